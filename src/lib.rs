@@ -17,7 +17,7 @@
 //!
 //! # Where to begin
 //!
-//! `src/README.md` has the life of an event, three sequences and the lexicon, `src/sessions/README.md` the life of a
+//! `docs/architecture.md` has the life of an event, three sequences and the lexicon, `docs/sessions.md` the life of a
 //! tracked event. Then read the heads of [`engine`] (a turn), [`engine::service`] (the seam), [`protocol`] (what holds
 //! on it), [`relay::mail`] (what cores tell each other, and why its order makes resuming exact), [`relay`] (the roles),
 //! and of them `owner` and `reader`; or, on the other side, [`sessions`] and its [`owner`](sessions::owner). The

@@ -15,16 +15,16 @@ const ADDRESS: &str = "http://127.0.0.1:8787";
 
 const PAGES: &[&str] = &[
     "README.md",
-    "src/README.md",
-    "src/ops/README.md",
-    "src/kit/README.md",
-    "src/relay/PROTOCOL.md",
-    "src/sessions/README.md",
-    "src/sessions/PROTOCOL.md",
-    "src/devices/README.md",
-    "src/devices/PROTOCOL.md",
-    "tests/README.md",
-    "perf/README.md",
+    "docs/architecture.md",
+    "docs/configuration.md",
+    "docs/deployment.md",
+    "docs/protocol-activity.md",
+    "docs/sessions.md",
+    "docs/protocol-sessions.md",
+    "docs/devices.md",
+    "docs/protocol-devices.md",
+    "docs/contributing.md",
+    "docs/benchmarks.md",
 ];
 
 /// Words of the README: it is a door, and what is behind it has pages of its own.
@@ -208,7 +208,7 @@ fn a_link_or_name_is_seen() {
 
 #[test]
 fn every_section_that_the_sources_cite_is_in_the_contract() {
-    let contract = page("src/relay/PROTOCOL.md");
+    let contract = page("docs/protocol-activity.md");
     let sections: Vec<&str> = contract.lines().filter_map(section).collect();
     assert!(sections.contains(&"6.7"), "{sections:?}");
     let mut files = Vec::new();
@@ -275,7 +275,7 @@ fn a_cited_section_is_seen() {
 fn the_tables_of_settings_are_those_of_the_help() {
     let help = Command::new(env!("CARGO_BIN_EXE_aep-relay")).arg("--help").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
-    let all = settings(&page("src/ops/README.md"));
+    let all = settings(&page("docs/configuration.md"));
     assert!(all.len() > 25, "the table of settings is found");
     for (variable, [flag, _]) in &all {
         assert!(help.contains(variable.as_str()), "{variable} is not in --help");
