@@ -98,6 +98,8 @@ table! {
     remembered_bytes: Gauge,
     /// Events accepted, duplicates included.
     events_in: Counter,
+    /// Accepted events that AEP_VALIDATE=strict would refuse.
+    events_nonconforming: Counter,
     /// Events and batches rejected, by code.
     rejected: Counters<RejectionCode>,
     /// Events whose source and id the session's buffer already held.
@@ -132,6 +134,12 @@ table! {
     session_acknowledged: Counter,
     /// Tracked deliveries that were given up.
     session_dead_letters: Counter,
+    /// Events marked at_least_once that matched no tracked subscription.
+    session_unmatched: Counter,
+    /// Tracked subscriptions whose session has no client.
+    session_dormant_subscriptions: Gauge,
+    /// Tracked subscriptions that ended after AEP_SUBSCRIPTION_EXPIRY without a client.
+    session_subscriptions_expired: Counter,
     /// Connections of registered devices.
     device_routes: Gauge,
     /// Updates of timelines sent to phones.
