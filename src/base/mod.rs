@@ -1,4 +1,4 @@
-//! Containers and values: no I/O, no protocol, no clock.
+//! General-purpose containers and value types. They open no files or sockets, read no clock and know no protocol.
 
 pub(crate) mod aged_map;
 pub(crate) mod buckets;
@@ -10,6 +10,7 @@ pub mod segment_pool;
 pub(crate) mod seldom;
 pub(crate) mod shared_token_bucket;
 pub(crate) mod slab;
+pub(crate) mod text;
 pub mod time;
 pub(crate) mod timer_wheel;
 pub(crate) mod token_bucket;
