@@ -3,7 +3,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use crate::store::error::StoreError;
@@ -13,11 +13,55 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// Bytes that must be free besides, or the reserve would be wanted at once.
 const SPARE_BYTES: u64 = 8 << 20;
 
+/// The file name of the session transport's database.
+pub(super) const DATABASE: &str = "delivery.db";
+
+/// Creates an empty file with mode 0600, unless it exists. A file that root creates is given to the directory's owner,
+/// so that the service can write it. SQLite copies a database's mode and owner to its `-wal` and `-shm` files.
+pub(super) fn create_private(path: &Path) -> Result<(), StoreError> {
+    match create_new(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            Err(StoreError::Directory(path.to_owned(), error))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn create_new(path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let directory = fs::metadata(path.with_file_name("."))?;
+    if file.metadata()?.uid() == 0 && directory.uid() != 0 {
+        // Root may lack CAP_CHOWN in a container. The file is still usable by this process.
+        if let Err(error) = fchown(&file, Some(directory.uid()), Some(directory.gid())) {
+            tracing::warn!("{} belongs to root because its owner could not be changed: {error}", path.display());
+        }
+    }
+    Ok(file)
+}
+
+/// Fails unless `path` exists. Commands call this so that a mistyped `--data-dir` creates nothing.
+pub(super) fn require(path: &Path) -> Result<(), StoreError> {
+    fs::metadata(path).map(drop).map_err(|error| {
+        let advice = match error.kind() {
+            io::ErrorKind::PermissionDenied => "run the command as root or as the relay's user",
+            _ => "set --data-dir to the relay's data directory",
+        };
+        StoreError::Directory(path.to_owned(), io::Error::new(error.kind(), format!("{error}; {advice}")))
+    })
+}
+
+/// Returns the device and inode numbers of a file.
+fn identity(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+}
+
 /// A locked directory. The lock goes with the value, or with the process.
 #[derive(Debug)]
 pub(super) struct DataDirectory {
     lock: File,
     path: PathBuf,
+    /// Open files that must stay in place, each with its [`identity`].
+    watched: Vec<(PathBuf, (u64, u64))>,
 }
 
 impl DataDirectory {
@@ -37,8 +81,7 @@ impl DataDirectory {
     /// It cannot be made or written, or another process has it.
     pub(super) fn make(path: &Path, lock: &str) -> Result<Self, StoreError> {
         Self::create(path)?;
-        let made = OpenOptions::new().append(true).create(true).open(path.join(lock));
-        made.map_err(|error| StoreError::Directory(path.to_owned(), error))?;
+        create_private(&path.join(lock))?;
         Self::lock(path, lock)
     }
 
@@ -59,18 +102,18 @@ impl DataDirectory {
             Err(TryLockError::Error(error)) => return Err(refused(error)),
         }
         lock.set_len(0).map_err(refused)?;
-        Ok(Self { lock, path: path.to_owned() })
+        Ok(Self { lock, path: path.to_owned(), watched: Vec::new() })
     }
 
     /// None, for a store that has no file.
     #[cfg(test)]
     pub(super) fn nowhere() -> Self {
-        Self { lock: File::open("/dev/null").unwrap(), path: PathBuf::from("/dev/null") }
+        Self { lock: File::open("/dev/null").unwrap(), path: PathBuf::from("/dev/null"), watched: Vec::new() }
     }
 
     /// Where the database is.
     pub(super) fn database(&self) -> PathBuf {
-        self.path.join("delivery.db")
+        self.path.join(DATABASE)
     }
 
     /// Lets others know where this process serves.
@@ -82,15 +125,31 @@ impl DataDirectory {
         written.map_err(|error| StoreError::Directory(self.path.clone(), error))
     }
 
-    /// Whether it is still where it was.
+    /// Makes [`Self::check`] cover an open SQLite database and its write-ahead log.
+    pub(super) fn watch(&mut self, database: &Path) {
+        let mut log = database.as_os_str().to_owned();
+        log.push("-wal");
+        for path in [database.to_owned(), log.into()] {
+            self.watched.extend(identity(&path).map(|identity| (path, identity)));
+        }
+    }
+
+    /// Checks that the lock and the watched files are still in place.
     ///
     /// # Errors
-    /// It was removed: what is written from now on is lost with the process.
+    /// A file was removed or replaced, so further writes would be lost when the process exits.
     pub(super) fn check(&self) -> Result<(), StoreError> {
-        let removed = |error| StoreError::Directory(self.path.clone(), error);
-        match self.lock.metadata().map_err(removed)?.nlink() {
-            0 => Err(removed(io::Error::other("what was in it has been removed"))),
-            _ => Ok(()),
+        let removed = |path: &Path, what: &str| {
+            let why =
+                format!("{what} while the relay was running; stop the relay, restore a backup and start it again");
+            Err(StoreError::Directory(path.to_owned(), io::Error::other(why)))
+        };
+        if self.lock.metadata().map_err(|error| StoreError::Directory(self.path.clone(), error))?.nlink() == 0 {
+            return removed(&self.path, "its lock file has been removed");
+        }
+        match self.watched.iter().find(|(path, opened)| identity(path) != Some(*opened)) {
+            Some((path, _)) => removed(path, "the file has been removed or replaced"),
+            None => Ok(()),
         }
     }
 
@@ -100,7 +159,8 @@ impl DataDirectory {
     /// There is not so much, and some to spare.
     pub(super) fn reserve(&self) -> io::Result<()> {
         let take = || {
-            let mut file = File::create(self.path.join("reserve"))?;
+            self.release();
+            let mut file = create_new(&self.path.join("reserve"))?;
             io::copy(&mut io::repeat(0).take(RESERVE_BYTES + SPARE_BYTES), &mut file)?;
             file.set_len(RESERVE_BYTES)
         };

@@ -39,7 +39,7 @@ impl fmt::Display for StoreError {
             }
             Self::Damaged(path, what) => write!(f, "{} is damaged and was left as it is: {what}", path.display()),
             Self::File(path, error) => write!(f, "cannot use {}: {error}", path.display()),
-            Self::Accounts(why) => write!(f, "cannot use the accounts' database: {why}"),
+            Self::Accounts(why) => write!(f, "cannot use the account database: {why}"),
             Self::Thread(error) => write!(f, "cannot start a thread for the store: {error}"),
         }
     }

@@ -78,14 +78,24 @@ impl OpenStore {
     /// # Errors
     /// See [`StoreError`]. Nothing is made where there is no store.
     pub fn existing(directory: &Path) -> Result<Self, StoreError> {
-        Self::locked(DataDirectory::lock(directory, LOCK)?)
+        let database = directory::require(&directory.join(directory::DATABASE));
+        if database.is_ok() {
+            // A backup has no lock file.
+            directory::create_private(&directory.join(LOCK))?;
+        }
+        match DataDirectory::lock(directory, LOCK) {
+            Err(in_use @ StoreError::Locked(..)) => Err(in_use),
+            locked => database.and(locked).and_then(Self::locked),
+        }
     }
 
-    fn locked(directory: DataDirectory) -> Result<Self, StoreError> {
+    fn locked(mut directory: DataDirectory) -> Result<Self, StoreError> {
         // Also with a full disk a store can be opened.
         directory.release();
         let path = directory.database();
+        directory::create_private(&path)?;
         let connection = schema::open(&path)?;
+        directory.watch(&path);
         let database = Database::new(connection, DEAD_LETTERS_MAX).map_err(|error| StoreError::File(path, error))?;
         Ok(Self::new(directory, database))
     }
