@@ -22,5 +22,6 @@ mod promtool;
 #[cfg(feature = "client")]
 mod proxies;
 mod python;
+mod schemas;
 mod tool;
 mod watch;

@@ -26,7 +26,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("store", &["engine::service", "engine::spawn", "wire", "base", "limits", "ops::metrics"]),
     ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics"]),
     ("gateway", &["relay", "protocol", "engine::service", "wire", "base", "limits", "ops"]),
-    ("admin", &["gateway", "protocol", "engine", "ops", "wire", "base", "limits"]),
+    ("admin", &["gateway", "store::accounts", "protocol", "engine", "ops", "wire", "base", "limits"]),
     (
         "server",
         &[
@@ -34,7 +34,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "limits",
         ],
     ),
-    ("commands", &["sessions::admin", "store", "ops", "wire"]),
+    ("commands", &["sessions::admin", "store", "ops", "wire", "base"]),
     ("main", &["commands", "server", "ops"]),
     ("build", &[]),
     ("lib", &[]),
@@ -61,12 +61,12 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/",
             "store/worker.rs",
             "store/accounts/handle.rs",
-            "store/accounts/postgres.rs",
+            "store/accounts/postgres",
             "store/accounts/worker.rs",
             "store/push/worker.rs",
         ],
     ),
-    (&["SystemTime::now"], &["engine/clock.rs", "ops/", "server", "commands/client/"]),
+    (&["SystemTime::now"], &["engine/clock.rs", "ops/", "server", "commands/client/", "store/accounts/database.rs"]),
     (
         &["std::fs", "File::open"],
         &[
@@ -80,12 +80,13 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "server/snapshot.rs",
             "store/directory.rs",
             "store/accounts/policy.rs",
-            "commands/client/publish.rs",
+            "store/accounts/postgres/tls.rs",
+            "commands/client/publish",
             "commands/client/tail/positions.rs",
         ],
     ),
     (&["rusqlite::"], &["store/"]),
-    (&["tokio::", "tokio_postgres::"], &["store/accounts/postgres.rs"]),
+    (&["tokio::", "tokio_postgres::"], &["store/accounts/postgres"]),
     (&["ureq::"], &["commands/agent.rs", "commands/dead_letters/relay.rs", "commands/client/", "store/push/gorush.rs"]),
     (
         &["std::net", "TcpListener", "TcpStream"],

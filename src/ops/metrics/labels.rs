@@ -220,6 +220,8 @@ labels! {
         Drain => "drain",
         /// To read the settings anew.
         Reload => "reload",
+        /// A change to an account or its credentials.
+        Account => "account",
         /// To send clients here, or no more.
         Ready => "ready",
         /// To log through another filter.
