@@ -64,6 +64,8 @@ pub struct Limits {
     pub body_bytes_max: usize,
     /// Events in one NDJSON batch: 413 `too-many-events`.
     pub batch_events_max: usize,
+    /// Whether events must match the full schema. Otherwise the looser rules of the reference relay apply.
+    pub strict_validation: bool,
     /// Events kept per session; the lowest position leaves first.
     pub buffer_events_max: usize,
     /// Sessions kept; the least recently written one is evicted.
@@ -265,6 +267,7 @@ impl Default for Limits {
             retry_spread: Duration::from_secs(5),
             body_bytes_max,
             batch_events_max: 10_000,
+            strict_validation: false,
             buffer_events_max: 10_000,
             sessions_max,
             replay_bytes_max: 1 << 30,
