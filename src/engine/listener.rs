@@ -220,7 +220,7 @@ impl Acceptor {
         }
         match self.try_accept() {
             Err(error) if is_out_of_descriptors(&error) => {
-                debug!(%error, "no descriptor for a connection");
+                debug!(%error, "cannot accept a connection: out of file descriptors");
                 self.short_of_descriptors = true;
                 self.accept_on_reserve(now)
             }

@@ -161,11 +161,12 @@ impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Listen(address, error) => write!(f, "cannot listen on {address}: {error}"),
-            Self::Core(error) => write!(f, "cannot set up a core: {error}"),
+            Self::Core(error) => write!(f, "cannot create an event loop: {error}"),
             Self::Thread(cores, error) => {
                 write!(
                     f,
-                    "cannot start a thread for each of AEP_CORES={cores} cores: {error} (limits of threads and memory)"
+                    "cannot start a thread for each of AEP_CORES={cores} cores: {error}; lower AEP_CORES, or raise the \
+                 limits on threads and memory"
                 )
             }
         }
@@ -293,5 +294,5 @@ impl Engine {
 /// A core's thread.
 fn run<S: Service>(core: Core<S>) -> Outcome {
     // As a panic, since its message is waited for before the end; the log's lines are not.
-    core.run().unwrap_or_else(|error| panic!("the poll of a core failed: {error}"))
+    core.run().unwrap_or_else(|error| panic!("cannot poll for socket events: {error}"))
 }

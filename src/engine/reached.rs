@@ -30,11 +30,18 @@ impl Reached {
         match limit {
             Limit::Connections => warn!(
                 times,
-                "AEP_MAX_CONNECTIONS is reached, or AEP_ADMIN_CONNECTIONS at the admin listener: new connections are turned away"
+                "AEP_MAX_CONNECTIONS is reached (on the admin listener: AEP_ADMIN_CONNECTIONS): rejecting new \
+                 connections; raise the limit to accept more"
             ),
-            Limit::Descriptors => warn!(times, "out of file descriptors: new connections are turned away"),
-            Limit::Receiving => warn!(times, "AEP_RECEIVE_BYTES is reached: bodies and messages are refused"),
-            Limit::Backlog => warn!(times, "AEP_BACKLOG_BYTES is reached: the slowest consumers are cut"),
+            Limit::Descriptors => {
+                warn!(times, "out of file descriptors: rejecting new connections; raise `ulimit -n` or LimitNOFILE")
+            }
+            Limit::Receiving => {
+                warn!(times, "AEP_RECEIVE_BYTES is reached: rejecting large uploads; raise it to accept more at once")
+            }
+            Limit::Backlog => {
+                warn!(times, "AEP_BACKLOG_BYTES is reached: disconnecting the slowest consumers to free memory")
+            }
         }
     }
 }

@@ -155,11 +155,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     ) -> Result<HandlerOf<A, B, C>, Response> {
         let refused = |code, detail: &'static str| Err(Refusal::new(code, detail).response(Vec::new()));
         if !self.is_for_us(head) {
-            return refused(HttpCode::Misdirected, "AEP_HOSTS: requests for this host are not served");
+            return refused(HttpCode::Misdirected, "AEP_HOSTS: the request's Host is not in the allowed list");
         }
         let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
         if (changes || self.config.origins == Origins::Own) && !self.cors.admits(head) {
-            return refused(HttpCode::ForbiddenOrigin, "AEP_ORIGINS: pages of this origin may not change anything");
+            return refused(HttpCode::ForbiddenOrigin, "AEP_ORIGINS: the request's Origin is not in the allowed list");
         }
         match route {
             None => refused(HttpCode::NotFound, "no such path"),

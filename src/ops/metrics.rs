@@ -58,43 +58,43 @@ macro_rules! table {
 table! {
     /// Open connections.
     connections: Gauges<ConnectionKind>,
-    /// Connections taken from the listeners.
+    /// Connections accepted.
     accepted: Counter,
-    /// Connections answered 503 for the connection limit or for want of file descriptors.
+    /// Connections rejected with 503 because the connection or file descriptor limit was reached.
     refused: Counter,
-    /// Connections handed over to a core with fewer of them.
+    /// New connections moved to a core that had fewer connections.
     handed_over: Counter,
-    /// Connections that ended, by reason.
+    /// Connections closed, by reason.
     endings: Counters<Ending>,
     /// Requests answered, by endpoint and status class.
     requests: Counters<RequestLabels>,
-    /// How long publishes took, from the end of the request to its 202 in the queue.
+    /// Time from receiving a complete publish request to queueing its 202 response.
     publish_seconds: Histogram,
-    /// How long consumers waited for what was written to them, from the turn in which their core had it.
+    /// Time from a core having data for a consumer to writing it to the socket.
     delivery_seconds: Histogram,
-    /// Connections for which more than so many bytes wait, their sockets being full.
+    /// Connections with a full socket and more queued bytes than the size in the label.
     lagging: Gauges<LaggingOver>,
     /// Bytes read from sockets.
     bytes_in: Counter,
     /// Bytes written to sockets.
     bytes_out: Counter,
-    /// Write calls that took bytes.
+    /// Socket write calls that wrote at least one byte.
     writes: Counter,
-    /// Turns of the event loop.
+    /// Event loop iterations.
     turns: Counter,
-    /// How long turns took, from the end of one poll to the beginning of the next.
+    /// Duration of event loop iterations, excluding time spent waiting for I/O.
     turn_seconds: Histogram,
-    /// Turns at whose end publishers had to wait for consumers.
+    /// Event loop iterations that ended with backpressure on publishers.
     congested_turns: Counter,
-    /// Bytes of mail from other cores that waits to be read.
+    /// Bytes of inter-core messages waiting to be processed.
     mailbox_bytes: Gauge,
-    /// Bytes of delivery blocks in use.
+    /// Bytes of shared buffers that hold events being delivered.
     delivery_block_bytes: Gauge,
-    /// Bytes copied out of delivery blocks for connections that lag.
+    /// Bytes held in the backlogs of slow consumers.
     backlog_bytes: Gauge,
     /// Bytes of requests, bodies and messages being received.
     receiving_bytes: Gauge,
-    /// Bytes of what connections say of themselves, subscribe to and claim.
+    /// Bytes used to store hello messages, subscriptions and session claims.
     remembered_bytes: Gauge,
     /// Events accepted, duplicates included.
     events_in: Counter,
@@ -104,35 +104,35 @@ table! {
     rejected: Counters<RejectionCode>,
     /// Events whose source and id the session's buffer already held.
     duplicates: Counter,
-    /// Events handed to consumers, once for each.
+    /// Events queued for delivery, counted once per consumer.
     deliveries: Counter,
-    /// Events not handed to a consumer that fell behind, once for each.
+    /// Events dropped because a consumer was too slow, counted once per consumer.
     dropped: Counter,
-    /// Consumers cut for being too slow.
+    /// Consumers disconnected for being too slow.
     slow_consumers: Counter,
-    /// Event streams and WebSocket subscriptions.
+    /// Active SSE streams and WebSocket subscriptions.
     subscriptions: Gauge,
-    /// Replays begun.
+    /// Replays started.
     replays: Counter,
-    /// Gaps announced to consumers.
+    /// Gap notices sent to consumers that asked for events that are no longer buffered.
     replay_exhausted: Counter,
-    /// Sessions held.
+    /// Sessions in the replay buffers.
     sessions: Gauge,
-    /// Sessions evicted whole, by the bound that asked for it.
+    /// Sessions evicted from the replay buffers, by the limit that was reached.
     sessions_evicted: Counters<EvictionCause>,
-    /// Bytes of replay buffers.
+    /// Bytes used by replay buffers.
     replay_bytes: Gauge,
     /// Control commands, by outcome.
     commands: Counters<CommandOutcome>,
-    /// Events that session logs have taken, once for each log.
+    /// Events appended to session logs, counted once per log.
     session_entries: Counter,
-    /// Tracked deliveries of sessions that nobody has settled.
+    /// Tracked deliveries waiting to be acknowledged.
     session_pending: Gauge,
-    /// Attempts to make tracked deliveries again.
+    /// Retries of tracked deliveries.
     session_retries: Counter,
     /// Tracked deliveries that were acknowledged.
     session_acknowledged: Counter,
-    /// Tracked deliveries that were given up.
+    /// Tracked deliveries that became dead letters.
     session_dead_letters: Counter,
     /// Events marked at_least_once that matched no tracked subscription.
     session_unmatched: Counter,
@@ -140,43 +140,43 @@ table! {
     session_dormant_subscriptions: Gauge,
     /// Tracked subscriptions that ended after AEP_SUBSCRIPTION_EXPIRY without a client.
     session_subscriptions_expired: Counter,
-    /// Connections of registered devices.
+    /// Open connections of registered devices.
     device_routes: Gauge,
-    /// Updates of timelines sent to phones.
+    /// Timeline updates sent to phones.
     device_updates: Counter,
-    /// Replies of desktops that nobody waited for.
+    /// Desktop replies ignored because they matched no pending call.
     device_replies_ignored: Counter,
-    /// Frames of devices over the rate limit.
+    /// Device frames dropped by the rate limit.
     device_frames_dropped: Counter,
-    /// How long commits of the store took.
+    /// Duration of commits to the delivery database.
     store_commit_seconds: Histogram,
-    /// Changes that the store has committed.
+    /// Changes committed to the delivery database.
     store_changes: Counter,
-    /// Times that the store could not write.
+    /// Failed writes to the delivery database.
     store_failures: Counter,
-    /// Bytes of changes that wait for the store.
+    /// Bytes of changes waiting to be written to the delivery database.
     store_queue_bytes: Gauge,
-    /// Dead letters held.
+    /// Dead letters currently stored.
     dead_letters: Gauge,
-    /// Dead letters that left because there were too many.
+    /// Dead letters deleted because the dead letter queue was full.
     dead_letters_pushed_out: Counter,
-    /// How long questions to the accounts' database took, waiting included.
+    /// Duration of account database queries, including time in the queue.
     account_question_seconds: Histogram,
-    /// Questions to the accounts' database that are not answered yet.
+    /// Account database queries queued or in flight.
     account_questions: Gauge,
-    /// Questions that the accounts' database did not answer.
+    /// Account database queries that failed or timed out.
     account_failures: Counter,
-    /// Pushes to phones, by outcome.
+    /// Push notifications, by outcome.
     pushes: Counters<PushOutcome>,
-    /// Pushes to phones that wait for the push server.
+    /// Push notifications waiting to be sent to the push server.
     push_queue: Gauge,
-    /// What operators asked for through the admin listener, by action and outcome.
+    /// Actions requested through the admin API, by action and outcome.
     admin_actions: Counters<AdminLabels>,
-    /// 1 while the admin listener answers that clients should be sent elsewhere.
+    /// 1 while /readyz reports that the relay is not ready, otherwise 0.
     not_ready: Gauge,
-    /// Cores that have begun no turn for five seconds, where there is an admin listener or a watchdog.
+    /// Cores whose event loop has been stuck for five seconds. Requires the admin listener or the systemd watchdog.
     hanging_cores: Gauge,
-    /// Reloads of the configuration, by outcome.
+    /// Configuration reloads, by outcome.
     config_reloads: Counters<ReloadOutcome>,
 }
 
@@ -359,7 +359,7 @@ mod tests {
         metrics.core(0).bytes_in.add(5);
         let text = own(&metrics);
         assert!(text.contains("\naep_relay_network_receive_bytes_total 5\n"), "{text}");
-        assert!(text.contains("\n# HELP aep_relay_bytes_in_total Deprecated"), "{text}");
+        assert!(text.contains("\n# HELP aep_relay_bytes_in_total Alias of"), "{text}");
         assert!(text.contains("\naep_relay_bytes_in_total 5\n"), "{text}");
     }
 

@@ -49,15 +49,19 @@ pub fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
     let refused = |code, detail: &'static str, fields| Err(Refusal::new(code, detail).response(fields));
     let upgrade = ("upgrade", Cow::Borrowed("websocket"));
     match Handshake::of(request.head) {
-        Handshake::NotAnUpgrade => refused(HttpCode::UpgradeRequired, "this path speaks WebSocket only", vec![upgrade]),
+        Handshake::NotAnUpgrade => {
+            refused(HttpCode::UpgradeRequired, "this path requires a WebSocket upgrade", vec![upgrade])
+        }
         Handshake::BadVersion => {
             let fields = vec![upgrade, ("sec-websocket-version", Cow::Borrowed("13"))];
-            refused(HttpCode::UpgradeRequired, "sec-websocket-version: 13", fields)
+            refused(HttpCode::UpgradeRequired, "sec-websocket-version: must be 13", fields)
         }
         Handshake::BadKey(detail) => refused(HttpCode::BadRequest, detail, Vec::new()),
-        Handshake::Accept(_) if request.is_foreign => {
-            refused(HttpCode::ForbiddenOrigin, "this origin may not open a WebSocket", Vec::new())
-        }
+        Handshake::Accept(_) if request.is_foreign => refused(
+            HttpCode::ForbiddenOrigin,
+            "this origin may not open a WebSocket; add it to AEP_ORIGINS",
+            Vec::new(),
+        ),
         Handshake::Accept(accept) => Ok(accept),
     }
 }

@@ -40,7 +40,9 @@ impl BodyKind {
         let kind = match head.field("content-type").map(media_type) {
             Some(kind) if kind.eq_ignore_ascii_case(b"application/json") => Self::Single,
             Some(kind) if kind.eq_ignore_ascii_case(b"application/x-ndjson") => Self::Lines,
-            _ => return Err(BodyRefusal::Unsupported("content-type: application/json or application/x-ndjson")),
+            _ => {
+                return Err(BodyRefusal::Unsupported("content-type: must be application/json or application/x-ndjson"));
+            }
         };
         if head.fields_named("content-encoding").any(|coding| !coding.eq_ignore_ascii_case(b"identity")) {
             return Err(BodyRefusal::Unsupported("content-encoding: only identity"));

@@ -115,24 +115,25 @@ impl<C: WireCode> Refusal<C> {
 pub fn fault_response(fault: HttpFault) -> Response {
     let refusal = match fault {
         HttpFault::Malformed(rule) => Refusal::new(HttpCode::BadRequest, rule),
-        HttpFault::Version => Refusal::new(HttpCode::VersionNotSupported, "HTTP/1.1 and HTTP/1.0 only"),
+        HttpFault::Version => Refusal::new(HttpCode::VersionNotSupported, "unsupported HTTP version; use 1.1 or 1.0"),
         HttpFault::UriTooLong => Refusal::new(HttpCode::UriTooLong, "AEP_HEAD_BYTES: the request line is too long"),
         HttpFault::HeadTooLarge => {
-            Refusal::new(HttpCode::HeadTooLarge, "AEP_HEAD_BYTES: the request head is too large")
+            Refusal::new(HttpCode::HeadTooLarge, "AEP_HEAD_BYTES: the request headers are too large")
         }
         HttpFault::TooManyFields => {
-            Refusal::new(HttpCode::HeadTooLarge, format!("more than {HEADER_FIELDS_MAX} header fields"))
+            Refusal::new(HttpCode::HeadTooLarge, format!("the request has more than {HEADER_FIELDS_MAX} header fields"))
         }
-        HttpFault::Expectation => Refusal::new(HttpCode::ExpectationFailed, "expect: only 100-continue"),
-        HttpFault::BodyTooLarge(max) => {
-            Refusal::new(HttpCode::PayloadTooLarge, format!("AEP_MAX_BODY: more than {max} bytes in one body"))
-        }
-        HttpFault::Timeout => Refusal::new(HttpCode::Timeout, "the request came in too slowly"),
-        HttpFault::Busy => Refusal::new(HttpCode::Busy, "AEP_MAX_CONNECTIONS: too many connections"),
+        HttpFault::Expectation => Refusal::new(HttpCode::ExpectationFailed, "expect: only 100-continue is supported"),
+        HttpFault::BodyTooLarge(max) => Refusal::new(
+            HttpCode::PayloadTooLarge,
+            format!("AEP_MAX_BODY: more than {max} bytes in one body; send smaller requests"),
+        ),
+        HttpFault::Timeout => Refusal::new(HttpCode::Timeout, "timed out while receiving the request"),
+        HttpFault::Busy => Refusal::new(HttpCode::Busy, "AEP_MAX_CONNECTIONS: too many connections; retry later"),
         HttpFault::NoRoom => {
-            Refusal::new(HttpCode::Busy, "AEP_RECEIVE_BYTES: no memory for this body beside others being received")
+            Refusal::new(HttpCode::Busy, "AEP_RECEIVE_BYTES: too many large uploads are in progress; retry later")
         }
-        HttpFault::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down"),
+        HttpFault::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
     };
     let later = matches!(fault, HttpFault::Busy | HttpFault::NoRoom | HttpFault::Draining);
     refusal.response(if later { come_back_later() } else { Vec::new() })
@@ -142,7 +143,10 @@ pub fn fault_response(fault: HttpFault) -> Response {
 #[must_use]
 pub fn refused_response(refused: Refused) -> Response {
     match refused {
-        Refused::Method => Refusal::new(HttpCode::MethodNotAllowed, "see Allow").response(Vec::new()),
+        Refused::Method => {
+            Refusal::new(HttpCode::MethodNotAllowed, "this path only supports the methods in the Allow header")
+                .response(Vec::new())
+        }
         Refused::Unauthorized => json_response(401, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
         Refused::Forbidden => json_response(403, Vec::new(), &b"{\"error\":\"unauthorized\"}"[..]),
         Refused::Fault(fault) => fault_response(fault),

@@ -100,7 +100,7 @@ fn await_time(relay: &Relay, offset: i64) {
     wait_until("the log shows the time that was set", || {
         assert_eq!(relay.get("/healthz").status, 200);
         let log = relay.stderr();
-        let stamp = log.lines().rev().find(|line| line.contains("connection over"));
+        let stamp = log.lines().rev().find(|line| line.contains("connection closed"));
         stamp.and_then(|line| line.split(' ').next()).is_some_and(|stamp| is_now(stamp, offset))
     });
 }

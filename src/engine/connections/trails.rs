@@ -148,7 +148,7 @@ impl Trails {
             close = some(&trail.close),
             bytes_in = trail.bytes_in,
             bytes_out = trail.bytes_out,
-            "connection over"
+            "connection closed"
         );
     }
 
@@ -180,7 +180,7 @@ impl Trails {
             queued_bytes = cut.queued_bytes,
             behind_ms = whole_ms(cut.lag),
             quiet_ms = whole_ms(cut.quiet),
-            "{} cut",
+            "{} disconnected",
             cut.ending.word().replace('-', " ")
         );
         if self.is_watched {

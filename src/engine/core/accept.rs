@@ -220,7 +220,7 @@ fn turn_away_at_once<S: Service>(hosted: &mut Hosted<S>, intake: &mut Intake, st
     let means = &mut hosted.context_mut().means;
     means.metrics.refused.increment();
     let mut socket = Socket::new(stream);
-    debug!(peer = socket.peer().map(display), "connection turned away: no descriptor is left to hear it on");
+    debug!(peer = socket.peer().map(display), "connection rejected: out of file descriptors");
     if write_refusal(&mut socket, means, &terms, &response) {
         intake.discard(&mut socket);
     }
@@ -231,7 +231,7 @@ fn register<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: Tcp
     let id = context.connections.insert(Connection::new(Socket::new(stream), context.means.clock.now()));
     let mut conn = context.connections.find(id, &mut context.means)?;
     if let Err(error) = conn.socket.register(registry, token::of(id)) {
-        debug!(%error, "connection not registered");
+        debug!(%error, "cannot register the connection with the event loop");
         context.connections.remove(id, &mut context.means);
         return None;
     }

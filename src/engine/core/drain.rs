@@ -165,7 +165,7 @@ impl Drain {
             hosted.remove_ended();
             match self.next_stage(hosted, expects_more) {
                 DrainStep::To(stage) => {
-                    debug!(core = hosted.context().means.core.0, ?stage, "drain goes on");
+                    debug!(core = hosted.context().means.core.0, ?stage, "drain reached the next stage");
                     self.stage = stage;
                     if stage == DrainStage::Leave {
                         let (now, drain_time) = (hosted.now(), hosted.context().means.limits.drain_time);
@@ -198,7 +198,7 @@ impl Drain {
             return DrainStep::Done(Outcome::Drained);
         }
         if self.until.is_due(now) {
-            debug!(core = context.means.core.0, connections, "drain time over");
+            debug!(core = context.means.core.0, connections, "drain timed out");
             return DrainStep::Done(Outcome::TimedOut);
         }
         let work_left = has_work_left(hosted);

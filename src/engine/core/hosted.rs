@@ -125,15 +125,15 @@ impl<S: Service> Hosted<S> {
         let (fault, close, ending) = match conn.judge_reception() {
             None | Some(Standing::Good) => return false,
             Some(Standing::TooSlow) => {
-                let reason = "AEP_BODY_TIME: the message came in too slowly";
+                let reason = "AEP_BODY_TIME: timed out while receiving the message";
                 (HttpFault::Timeout, WebSocketClose { code: 1008, reason }, Ending::Timeout)
             }
             Some(Standing::NoRoom) => {
-                let reason = "AEP_RECEIVE_BYTES: no memory for the message";
+                let reason = "AEP_RECEIVE_BYTES: receive buffers are full; reconnect and resend the message";
                 (HttpFault::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
             }
         };
-        debug!(slot = id.slot, ?fault, "a body or message is not received on");
+        debug!(slot = id.slot, ?fault, "stopped receiving a request body or message");
         if matches!(conn.half, Half::Http(_)) {
             self.refuse(id, fault);
         } else {

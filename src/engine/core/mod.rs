@@ -180,7 +180,7 @@ impl<S: Service> Core<S> {
             self.acceptance.close_port(self.poll.registry());
         }
         if self.drain.is_none() && context.means.process.orders.drain.load(Ordering::Acquire) {
-            debug!(core = context.means.core.0, connections = context.connections.len(), "core drains");
+            debug!(core = context.means.core.0, connections = context.connections.len(), "core started draining");
             self.drain = Some(Drain::begin(&mut self.hosted));
         }
         if let Some(drain) = self.drain.as_mut().filter(|drain| drain.closes_port(&self.hosted)) {

@@ -20,7 +20,7 @@ use crate::ops::log;
 /// The one metric of the table that is told apart by core.
 const BY_CORE: &str = "connections";
 
-/// Names that the table has from before, and what they are called now. Both are served for one version.
+/// Metrics that are served under two names: the name in the table, and the conventional Prometheus name.
 const RENAMED: [(&str, &str); 2] = [("bytes_in", "network_receive_bytes"), ("bytes_out", "network_transmit_bytes")];
 
 /// The commit that the program was built from, where the build says so.
@@ -105,7 +105,7 @@ impl Collector for Table {
                 None => encode_row(&mut encoder, row.name, row.help.trim_start(), row, metrics)?,
                 Some((before, name)) => {
                     encode_row(&mut encoder, name, row.help.trim_start(), row, metrics)?;
-                    let help = format!("Deprecated, gone with the next version: aep_relay_{name}_total.");
+                    let help = format!("Alias of aep_relay_{name}_total.");
                     encode_row(&mut encoder, before, &help, row, metrics)?;
                 }
             }
@@ -114,12 +114,22 @@ impl Collector for Table {
         encode_bounds(&mut encoder, metrics)?;
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("commit", COMMIT)];
         encoder
-            .encode_descriptor("build_info", "What runs; always 1.", None, MetricType::Gauge)?
+            .encode_descriptor(
+                "build_info",
+                "Version and commit of the relay, as labels. Always 1.",
+                None,
+                MetricType::Gauge,
+            )?
             .encode_family(&labels)?
             .encode_gauge(&1u64)?;
         // The one count that is the process's: any thread may log.
         encoder
-            .encode_descriptor("log_lines_dropped", "Lines left out of the log.", None, MetricType::Counter)?
+            .encode_descriptor(
+                "log_lines_dropped",
+                "Log lines dropped by the rate limit or a full buffer.",
+                None,
+                MetricType::Counter,
+            )?
             .encode_counter::<NoLabelSet, u64, u64>(&log::left_out(), None)
     }
 }
@@ -147,7 +157,7 @@ impl Collector for ProcessTable {
 
 /// How long each core was held by its turns: the sums of `turn_seconds`, told apart.
 fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
-    let help = "How long each core was at work. Its rate is the core's load, 1 at the most.";
+    let help = "Time each core spent working. Its rate is the core's utilization, from 0 to 1.";
     let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, MetricType::Counter)?;
     for (core, set) in metrics.cores().enumerate() {
         let labels = [("core", core.to_string())];
@@ -158,12 +168,12 @@ fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::R
 
 fn encode_bounds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let levels: Vec<_> = metrics.levels().collect();
-    let used = "What is used of each limit; see aep_relay_limit.";
+    let used = "Current usage of each limit, in the same unit as aep_relay_limit.";
     let mut metric = encoder.encode_descriptor("limit_used", used, None, MetricType::Gauge)?;
     for level in &levels {
         metric.encode_family(&[("what", level.what)])?.encode_gauge(&level.used)?;
     }
-    let max = "Limits of the process, by setting: connections, sessions or questions, and bytes.";
+    let max = "Configured limits, by setting. The unit is connections, sessions, database queries or bytes.";
     let mut metric = encoder.encode_descriptor("limit", max, None, MetricType::Gauge)?;
     for level in &levels {
         metric.encode_family(&[("what", level.what)])?.encode_gauge(&level.max)?;

@@ -30,13 +30,13 @@ pub(super) fn figures(connections: u64) -> Vec<Figure> {
     let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
     let row = |name, help, is_counter, value: Option<f64>| value.map(|value| Figure { name, help, is_counter, value });
     let rows = [
-        row("cpu_seconds", "User and system time spent.", true, cpu_seconds(&stat)),
+        row("cpu_seconds", "User and system CPU time used.", true, cpu_seconds(&stat)),
         row("resident_memory_bytes", "Resident memory.", false, status_bytes(&status, "VmRSS:")),
         row("virtual_memory_bytes", "Virtual memory.", false, status_bytes(&status, "VmSize:")),
         row("open_fds", "Open file descriptors.", false, open_descriptors(connections).map(|count| count as f64)),
-        row("max_fds", "File descriptors that may be open.", false, descriptors_max()),
+        row("max_fds", "Maximum number of open file descriptors.", false, descriptors_max()),
         row("threads", "Threads.", false, status_field(&status, "Threads:")),
-        row("start_time_seconds", "Start of the process, in seconds since the Unix epoch.", false, started(&stat)),
+        row("start_time_seconds", "Process start time, in seconds since the Unix epoch.", false, started(&stat)),
     ];
     rows.into_iter().flatten().collect()
 }

@@ -165,7 +165,7 @@ impl BodyDecoder {
         Ok(match (self.state, b) {
             (BodyState::Size { size, digits }, b) if b.is_ascii_hexdigit() => {
                 if digits == SIZE_DIGITS_MAX {
-                    return malformed("a chunk size of too many digits");
+                    return malformed("the chunk size has too many digits");
                 }
                 let digit = char::from(b).to_digit(16).unwrap_or_default();
                 BodyState::Size { size: size << 4 | u64::from(digit), digits: digits + 1 }
@@ -179,7 +179,7 @@ impl BodyDecoder {
             }
             (BodyState::Extension { size }, b) if is_text(b) => self.extension_byte(size)?,
             (BodyState::Size { .. } | BodyState::BeforeExtension { .. } | BodyState::Extension { .. }, _) => {
-                return malformed("a chunk size is followed by neither an extension nor CR LF");
+                return malformed("expected an extension or CR LF after the chunk size");
             }
             (BodyState::SizeLf { size: 0 }, b'\n') => BodyState::Trailer,
             (BodyState::SizeLf { size }, b'\n') => {
@@ -190,7 +190,7 @@ impl BodyDecoder {
             }
             (BodyState::ContentCr, b'\r') => BodyState::ContentLf,
             (BodyState::ContentLf, b'\n') => BodyState::Size { size: 0, digits: 0 },
-            (BodyState::ContentCr | BodyState::ContentLf, _) => return malformed("a chunk is longer than its size"),
+            (BodyState::ContentCr | BodyState::ContentLf, _) => return malformed("a chunk exceeds its declared size"),
             (BodyState::Trailer, b'\r') => BodyState::LastLf,
             (BodyState::Trailer | BodyState::TrailerName, b) if is_tchar(b) => {
                 self.trailer_byte(BodyState::TrailerName)?
@@ -199,12 +199,12 @@ impl BodyDecoder {
             (BodyState::TrailerValue, b'\r') => BodyState::TrailerLf,
             (BodyState::TrailerValue, b) if is_text(b) => self.trailer_byte(BodyState::TrailerValue)?,
             (BodyState::Trailer | BodyState::TrailerName | BodyState::TrailerValue, _) => {
-                return malformed("a trailer is not a field line");
+                return malformed("a trailer is not a valid header line");
             }
             (BodyState::TrailerLf, b'\n') => self.trailer_byte(BodyState::Trailer)?,
             (BodyState::LastLf, b'\n') => BodyState::Done,
             (BodyState::SizeLf { .. } | BodyState::TrailerLf | BodyState::LastLf, _) => {
-                return malformed("a bare CR in the chunk framing");
+                return malformed("the chunk framing contains a CR without LF");
             }
             // Content is taken whole before framing, and nothing is read once the body is done.
             (BodyState::Length(_) | BodyState::Content(_) | BodyState::Done, _) => self.state,
@@ -214,7 +214,7 @@ impl BodyDecoder {
     fn extension_byte(&mut self, size: u64) -> Result<BodyState, BodyFault> {
         self.extension_bytes += 1;
         if self.extension_bytes > EXTENSION_BYTES_MAX {
-            return Err(BodyFault::Malformed("too many bytes of chunk extensions"));
+            return Err(BodyFault::Malformed("the chunk extensions are too large"));
         }
         Ok(BodyState::Extension { size })
     }
@@ -222,7 +222,7 @@ impl BodyDecoder {
     fn trailer_byte(&mut self, next: BodyState) -> Result<BodyState, BodyFault> {
         self.trailer_bytes += 1;
         if self.trailer_bytes > TRAILER_BYTES_MAX {
-            return Err(BodyFault::Malformed("too many bytes of trailers"));
+            return Err(BodyFault::Malformed("the trailers are too large"));
         }
         Ok(next)
     }

@@ -36,18 +36,18 @@ impl FieldFacts {
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         if is("host") {
             if std::mem::replace(&mut self.host, true) {
-                return Err(HeadFault::Malformed("repeated Host"));
+                return Err(HeadFault::Malformed("repeated Host header"));
             }
         } else if is("content-length") {
             // RFC 9112 §6.3 would allow equal repetitions; nobody honest sends them.
             if self.content_length.is_some() {
-                return Err(HeadFault::Malformed("repeated Content-Length"));
+                return Err(HeadFault::Malformed("repeated Content-Length header"));
             }
-            let length = parse_length(value).ok_or(HeadFault::Malformed("Content-Length is not a length"))?;
+            let length = parse_length(value).ok_or(HeadFault::Malformed("Content-Length is not a valid number"))?;
             self.content_length = Some(length);
         } else if is("transfer-encoding") {
             if std::mem::replace(&mut self.chunked, true) || !value.eq_ignore_ascii_case(b"chunked") {
-                return Err(HeadFault::Malformed("Transfer-Encoding is not a single chunked"));
+                return Err(HeadFault::Malformed("Transfer-Encoding must appear once, with the value chunked"));
             }
         } else if is("connection") {
             for option in list(value) {
@@ -66,7 +66,7 @@ impl FieldFacts {
 
     /// Only HTTP/1.0 may leave `Host` out (RFC 9112 §3.2).
     pub(super) fn require_host(&self, version: Version) -> Result<(), HeadFault> {
-        if self.host || version == Version::Http10 { Ok(()) } else { Err(HeadFault::Malformed("missing Host")) }
+        if self.host || version == Version::Http10 { Ok(()) } else { Err(HeadFault::Malformed("missing Host header")) }
     }
 
     /// Whether the connection persists (RFC 9112 §9.3); `close` wins over `keep-alive`.
@@ -77,9 +77,11 @@ impl FieldFacts {
     /// How the content is delimited.
     pub(super) fn framing(&self, version: Version) -> Result<Framing, HeadFault> {
         match (self.chunked, self.content_length) {
-            (true, Some(_)) => Err(HeadFault::Malformed("Content-Length with Transfer-Encoding")),
+            (true, Some(_)) => Err(HeadFault::Malformed("send Content-Length or Transfer-Encoding, not both")),
             // RFC 9112 §6.1: its framing is to be treated as faulty, as a hop may have passed it on unread.
-            (true, None) if version == Version::Http10 => Err(HeadFault::Malformed("Transfer-Encoding in HTTP/1.0")),
+            (true, None) if version == Version::Http10 => {
+                Err(HeadFault::Malformed("Transfer-Encoding requires HTTP/1.1"))
+            }
             (true, None) => Ok(Framing::Chunked),
             (false, None | Some(0)) => Ok(Framing::None),
             (false, Some(length)) => Ok(Framing::Length(length)),

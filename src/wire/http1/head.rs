@@ -84,14 +84,14 @@ impl<'a> RequestHead<'a> {
         let mut request = httparse::Request::new(&mut []);
         match request.parse_with_uninit_headers(lines, &mut headers) {
             Ok(httparse::Status::Complete(_)) => {}
-            Ok(httparse::Status::Partial) => return Err(HeadFault::Malformed("incomplete head")),
+            Ok(httparse::Status::Partial) => return Err(HeadFault::Malformed("incomplete request headers")),
             Err(error) => return Err(syntax_fault(error, lines)),
         }
         let (Some(method), Some(target), Some(minor)) = (request.method, request.path, request.version) else {
             return Err(HeadFault::Malformed("incomplete request line"));
         };
         if !is_target(method, target) {
-            return Err(HeadFault::Malformed("request target is not in origin-form or absolute-form"));
+            return Err(HeadFault::Malformed("the request target must be a path or an absolute URL"));
         }
         let version = if minor == 0 { Version::Http10 } else { Version::Http11 };
         let mut facts = FieldFacts::default();
@@ -154,7 +154,7 @@ impl HeadSearch {
     pub fn decode<'a>(&mut self, bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadFault> {
         // Another protocol (TLS, mostly) is refused at its first byte instead of being waited for.
         if bytes.first().is_some_and(|&b| !is_tchar(b) && b != b'\r' && b != b'\n') {
-            return Decoded::Invalid(HeadFault::Malformed("method is not a token"));
+            return Decoded::Invalid(HeadFault::Malformed("invalid HTTP method; this port expects plain HTTP"));
         }
         let window = bytes.get(..limits.head_bytes_max).unwrap_or(bytes);
         let fault = match self.search(window) {
@@ -191,18 +191,18 @@ impl HeadSearch {
         while let Some(found) = window.get(self.scanned..).and_then(|rest| memchr2(b'\r', b'\n', rest)) {
             self.scanned += found;
             if window.get(self.scanned) == Some(&b'\n') {
-                return HeadLines::Fault(HeadFault::Malformed("a line of the head ends in a bare LF"));
+                return HeadLines::Fault(HeadFault::Malformed("a request or header line ends in LF instead of CR LF"));
             }
             match window.get(self.scanned + 1) {
                 None => return HeadLines::Incomplete,
                 Some(b'\n') => {}
-                Some(_) => return HeadLines::Fault(HeadFault::Malformed("a bare CR in the head")),
+                Some(_) => return HeadLines::Fault(HeadFault::Malformed("the headers contain a CR without LF")),
             }
             let next_line = self.scanned + 2;
             if self.line_start < self.scanned {
                 let first = window.get(self.line_start);
                 if self.lines > 0 && matches!(first, Some(b' ' | b'\t')) {
-                    return HeadLines::Fault(HeadFault::Malformed("a field line begins with white space"));
+                    return HeadLines::Fault(HeadFault::Malformed("a header line begins with whitespace"));
                 }
                 if self.lines > HEADER_FIELDS_MAX {
                     return HeadLines::Fault(HeadFault::TooManyFields);
@@ -260,11 +260,11 @@ fn syntax_fault(error: httparse::Error, lines: &[u8]) -> HeadFault {
     HeadFault::Malformed(match error {
         httparse::Error::TooManyHeaders => return HeadFault::TooManyFields,
         httparse::Error::Version if names_version(lines) => return HeadFault::Version,
-        httparse::Error::HeaderName => "a field line without a well-formed name and colon",
-        httparse::Error::HeaderValue => "a control character in a field value",
-        httparse::Error::NewLine => "a line of the head does not end in CR LF",
+        httparse::Error::HeaderName => "a header line must begin with a valid name and a colon",
+        httparse::Error::HeaderValue => "a header value contains a control character",
+        httparse::Error::NewLine => "a request or header line does not end in CR LF",
         httparse::Error::Version | httparse::Error::Token | httparse::Error::Status => {
-            "the request line is not method, target and version"
+            "the request line must have the form METHOD TARGET HTTP/1.1"
         }
     })
 }

@@ -69,7 +69,7 @@ impl fmt::Display for JsonFault {
                 write!(f, "nesting deeper than {JSON_DEPTH_MAX} at byte {at}")
             }
             JsonFaultKind::Syntax(rule) => write!(f, "{rule} at byte {at}"),
-            JsonFaultKind::Trailing => write!(f, "something behind the JSON value at byte {at}"),
+            JsonFaultKind::Trailing => write!(f, "unexpected data after the JSON value at byte {at}"),
             JsonFaultKind::TooLong => write!(f, "text longer than {} bytes", u32::MAX),
         }
     }
@@ -364,7 +364,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
                     self.place.at += 1;
                 }
             }
-            _ => return Err(self.unexpected("no such escape")),
+            _ => return Err(self.unexpected("invalid escape sequence")),
         }
         Ok(())
     }
@@ -378,7 +378,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         if self.peek() == b'0' {
             self.place.at += 1;
             if self.peek().is_ascii_digit() {
-                return Err(self.unexpected("a number may not begin with 0"));
+                return Err(self.unexpected("a number must not have a leading zero"));
             }
         } else {
             self.digits()?;

@@ -75,7 +75,7 @@ impl Fault {
 /// dropped: it is for people, and a peer's text does not belong in our log.
 pub(super) fn decode_close(body: &[u8]) -> Result<Option<CloseCode>, Fault> {
     let Some((code, reason)) = body.split_first_chunk::<2>() else {
-        return if body.is_empty() { Ok(None) } else { Err(Fault::protocol("close body of one byte")) };
+        return if body.is_empty() { Ok(None) } else { Err(Fault::protocol("truncated close code")) };
     };
     let code = CloseCode::from_wire(u16::from_be_bytes(*code)).ok_or(Fault::protocol("close code not allowed"))?;
     match simdutf8::basic::from_utf8(reason) {

@@ -194,10 +194,10 @@ fn decode_length(short: u8, rest: &[u8]) -> Decoded<u64, &'static str> {
         length => (u64::from(length), 0, 0),
     };
     if length < least {
-        return Decoded::Invalid("length not in its shortest form");
+        return Decoded::Invalid("frame length is not minimally encoded");
     }
     if length > i64::MAX as u64 {
-        return Decoded::Invalid("length over 63 bits");
+        return Decoded::Invalid("frame length exceeds 63 bits");
     }
     Decoded::Done { value: length, consumed }
 }
@@ -227,9 +227,9 @@ mod tests {
             ("5.1 unmasked", b"\x81\x05", "client frame without mask"),
             ("5.1 unmasked empty", b"\x81\x00", "client frame without mask"),
             ("5.5 ping of 126", b"\x89\xfe", "control frame over 125 bytes"),
-            ("5.2 126 for 125", b"\x81\xfe\x00\x7d", "length not in its shortest form"),
-            ("5.2 127 for 65535", b"\x81\xff\0\0\0\0\0\0\xff\xff", "length not in its shortest form"),
-            ("5.2 most significant bit", b"\x81\xff\x80\0\0\0\0\0\0\0", "length over 63 bits"),
+            ("5.2 126 for 125", b"\x81\xfe\x00\x7d", "frame length is not minimally encoded"),
+            ("5.2 127 for 65535", b"\x81\xff\0\0\0\0\0\0\xff\xff", "frame length is not minimally encoded"),
+            ("5.2 most significant bit", b"\x81\xff\x80\0\0\0\0\0\0\0", "frame length exceeds 63 bits"),
         ];
         for (section, bytes, reason) in cases {
             assert_eq!(head(bytes), Decoded::Invalid(Fault::protocol(reason)), "{section}");

@@ -48,7 +48,7 @@ impl Handshake {
             return Self::BadVersion;
         }
         if head.field("sec-websocket-key").is_none() {
-            return Self::BadKey("no Sec-WebSocket-Key");
+            return Self::BadKey("missing Sec-WebSocket-Key header");
         }
         match only(head, "sec-websocket-key") {
             None => Self::BadKey("more than one Sec-WebSocket-Key"),
@@ -161,7 +161,7 @@ mod tests {
             assert!(matches!(with("dGhlIHNhbXBsZSBub25jZQ==", key), Handshake::BadKey(_)), "{key}");
         }
         let line = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-        assert_eq!(with(line, ""), Handshake::BadKey("no Sec-WebSocket-Key"));
+        assert_eq!(with(line, ""), Handshake::BadKey("missing Sec-WebSocket-Key header"));
         assert_eq!(with(line, &line.repeat(2)), Handshake::BadKey("more than one Sec-WebSocket-Key"));
     }
 

@@ -315,7 +315,7 @@ impl MessageDecoder {
         if let (Opcode::Continuation, Some(message)) = (head.opcode, message)
             && message.count_fragment() > self.fragments_max
         {
-            return Err(Fault::too_big("message of too many fragments").into());
+            return Err(Fault::too_big("message has too many fragments").into());
         }
         let left = usize::try_from(head.payload_bytes).unwrap_or(usize::MAX);
         Ok(OpenFrame { opcode: head.opcode, fin: head.fin, mask: head.mask, taken: 0, left })
@@ -405,7 +405,9 @@ impl Rules {
         }
         let before = match (opcode, self.open_bytes) {
             (Opcode::Continuation, Some(bytes)) => bytes as u64,
-            (Opcode::Continuation, None) => return Err(Fault::protocol("continuation of no message").into()),
+            (Opcode::Continuation, None) => {
+                return Err(Fault::protocol("continuation frame without a first frame").into());
+            }
             (_, Some(_)) => return Err(Fault::protocol("new message inside a fragmented one").into()),
             (Opcode::Binary, None) => return Err(Fault::not_text().into()),
             (_, None) => 0,

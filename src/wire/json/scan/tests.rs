@@ -48,8 +48,8 @@ fn names_the_rule_and_the_place() {
         (b"{}\x00", "NUL byte at byte 2"),
         (b"\"ab\xC3\"", "invalid UTF-8 at byte 3"),
         (b"\"\xED\xA0\x80\"", "invalid UTF-8 at byte 1"),
-        (b"{}{}", "something behind the JSON value at byte 2"),
-        (b"1 2", "something behind the JSON value at byte 2"),
+        (b"{}{}", "unexpected data after the JSON value at byte 2"),
+        (b"1 2", "unexpected data after the JSON value at byte 2"),
         (b"{\"a\"", "unexpected end of text at byte 4"),
         (b"\"abcdefghijk", "unexpected end of text at byte 12"),
         (b"\"a\nb\"", "a control character must be escaped in a string at byte 2"),
@@ -57,7 +57,7 @@ fn names_the_rule_and_the_place() {
         (b"{\"a\":1 \"b\"}", "expected `,` or `}` at byte 7"),
         (b"[1 2]", "expected `,` or `]` at byte 3"),
         (b"{a:1}", "expected a member name or `}` at byte 1"),
-        (b"01", "a number may not begin with 0 at byte 1"),
+        (b"01", "a number must not have a leading zero at byte 1"),
     ] {
         assert_eq!(scan(text).unwrap_err().to_string(), message, "{}", text.escape_ascii());
     }
