@@ -185,6 +185,11 @@ pub(crate) struct SessionArgs {
 }
 
 impl SessionArgs {
+    /// Returns the options that control tracked delivery.
+    pub(crate) fn tracking(&self) -> session::Tracking {
+        session::Tracking { tracked: self.tracked, ack_delay: self.ack_delay, ack_loss: self.ack_loss }
+    }
+
     /// Streams of all sessions.
     pub(crate) fn connections(&self) -> u64 {
         u64::from(self.subscribers.max(1)) * u64::from(self.streams)
@@ -201,7 +206,7 @@ impl SessionArgs {
         if self.connections() * strands > ACCOUNTS_MAX {
             return Err(Failure::Usage("too many streams times publishers to keep account of".into()));
         }
-        pace.check(session::event_bytes_min(self, pace.publishers))
+        pace.check(session::event_bytes_min(self.tracking(), pace.publishers))
     }
 }
 

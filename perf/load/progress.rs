@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-use super::report::shown;
-
 /// How often the line is written anew.
 const REDRAWN: Duration = Duration::from_millis(100);
 /// Steps of the bar.
@@ -89,7 +87,7 @@ fn left(passed: Duration, share: f64) -> Duration {
 /// "25 s", "4 min".
 fn rounded(time: Duration) -> String {
     let seconds = time.as_secs_f64().ceil();
-    if seconds < 100.0 { format!("{seconds} s") } else { format!("{} min", shown((seconds / 60.0).round())) }
+    if seconds < 100.0 { format!("{seconds} s") } else { format!("{} min", (seconds / 60.0).round()) }
 }
 
 #[cfg(test)]

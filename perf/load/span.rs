@@ -6,6 +6,8 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use hdrhistogram::Histogram;
+
 use super::process;
 use super::shared::Shared;
 
@@ -140,6 +142,11 @@ impl<'a> Timeline<'a> {
             server_cpu: self.last.3.saturating_sub(cpu),
         });
     }
+}
+
+/// Creates an auto-resizing histogram of durations in nanoseconds, with three significant digits.
+pub(crate) fn nanoseconds() -> Histogram<u64> {
+    Histogram::new(3).expect("three digits are allowed")
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
+mod load;
 mod parts;
 mod sources;
 
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use sources::{Source, collect, report, sources};
+use sources::{Source, collect, load_sources, report, sources};
 
 /// What each room of `src/` may see of the others, by path prefix. A room may always see itself; a room without a row
 /// fails the test.
@@ -160,12 +161,13 @@ fn the_foundation_stands_on_std_alone() {
 
 #[test]
 fn every_file_says_what_it_owns() {
-    report(sources().into_iter().filter(|s| !s.text.starts_with("//! ")).map(|s| format!("{}: no `//!`", s.path)));
+    let all = sources().into_iter().chain(load_sources());
+    report(all.filter(|s| !s.text.starts_with("//! ")).map(|s| format!("{}: no `//!`", s.path)));
 }
 
 #[test]
 fn no_file_imports_another_that_imports_it() {
-    report(circles(&sources()).into_iter());
+    report(circles(&sources()).into_iter().chain(circles(&load_sources())));
 }
 
 /// The imports that make circles of files. What a file has of the module that it is a part of is no import.

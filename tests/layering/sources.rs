@@ -11,17 +11,27 @@ pub(crate) fn report(offenders: impl Iterator<Item = String>) {
     assert!(offenders.is_empty(), "\n{}", offenders.into_iter().collect::<Vec<_>>().join("\n"));
 }
 
-/// A file of `src/`.
+/// A Rust source file.
 pub(crate) struct Source {
-    /// Relative to `src/`, with `/`.
+    /// Relative to the directory of its crate root (`src/` or `perf/`), with `/` as the separator.
     pub(crate) path: String,
     pub(crate) text: String,
 }
 
+/// Reads the relay's sources.
 pub(crate) fn sources() -> Vec<Source> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    read("src", "")
+}
+
+/// Reads the load generator's sources. Their paths begin with `load/`.
+pub(crate) fn load_sources() -> Vec<Source> {
+    read("perf", "load")
+}
+
+fn read(crate_root: &str, folder: &str) -> Vec<Source> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(crate_root);
     let mut files = Vec::new();
-    collect(&root, &mut files);
+    collect(&root.join(folder), &mut files);
     assert!(files.len() > 10, "the sources are where they are looked for");
     let source = |file: PathBuf| Source {
         path: file.strip_prefix(&root).unwrap().to_str().unwrap().replace('\\', "/"),

@@ -3,8 +3,8 @@
 
 use hdrhistogram::Histogram;
 
-use super::{add_histogram, nanoseconds};
-use crate::load::span::{PARTS, SLICE};
+use super::add_histogram;
+use crate::load::span::{PARTS, SLICE, nanoseconds};
 
 /// Nanoseconds from events' stamps to their receipt, by part.
 #[derive(Debug)]

@@ -23,6 +23,7 @@ use super::check::{Follows, Tally};
 use super::event::session::Course;
 use super::failure::Failure;
 use super::shared::Shared;
+use super::span::nanoseconds;
 use super::target::Target;
 
 use crew::Crew;
@@ -130,11 +131,6 @@ impl Seen {
         self.outcomes.add(&other.outcomes);
         add_histogram(&mut self.acknowledging, &other.acknowledging);
     }
-}
-
-/// A histogram of durations in nanoseconds, to three digits; it grows as far as it has to.
-pub(crate) fn nanoseconds() -> Histogram<u64> {
-    Histogram::new(3).expect("three digits are allowed")
 }
 
 fn add_histogram(sum: &mut Histogram<u64>, other: &Histogram<u64>) {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use memchr::{memchr, memmem};
 
 use super::{Frame, SOME_TIME, least};
-use crate::load::arguments::SessionArgs;
 use crate::load::decode::Labels;
 
 /// Strands of one publisher.
@@ -30,6 +29,17 @@ pub(crate) struct Name {
     pub(crate) seq: u64,
 }
 
+/// How many events are tracked, and how subscribers acknowledge them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Tracking {
+    /// Fraction of events that are tracked.
+    pub(crate) tracked: f64,
+    /// Time from receiving an event to acknowledging it.
+    pub(crate) ack_delay: Duration,
+    /// Fraction of acknowledgements that are never sent.
+    pub(crate) ack_loss: f64,
+}
+
 /// What a run does on the session transport.
 #[derive(Debug)]
 pub(crate) struct Course {
@@ -45,8 +55,8 @@ pub(crate) struct Course {
 }
 
 impl Course {
-    pub(crate) fn new(run: u32, publishers: u32, arguments: &SessionArgs) -> Self {
-        let SessionArgs { tracked, ack_delay, ack_loss, .. } = *arguments;
+    pub(crate) fn new(run: u32, publishers: u32, tracking: Tracking) -> Self {
+        let Tracking { tracked, ack_delay, ack_loss } = tracking;
         let timeout = (ACK_TIMEOUT + ack_delay).as_millis();
         let retry = format!(
             ",\"retry\":{{\"max_attempts\":{ATTEMPTS},\"backoff_ms\":{BACKOFF_MS},\"ack_timeout_ms\":{timeout}}}"
@@ -164,8 +174,8 @@ pub(crate) fn posted(kind: &str, payload: &str) -> Vec<u8> {
 }
 
 /// The least size that every event of such a run can have.
-pub(crate) fn event_bytes_min(arguments: &SessionArgs, publishers: u32) -> usize {
-    let course = Course::new(0, publishers, arguments);
+pub(crate) fn event_bytes_min(tracking: Tracking, publishers: u32) -> usize {
+    let course = Course::new(0, publishers, tracking);
     [0, course.strands() - 1].into_iter().map(|strand| least(course.frame(strand, SOME_TIME))).max().unwrap_or(0)
 }
 
@@ -247,9 +257,7 @@ pub(crate) mod testing {
 
     /// A run of one publisher, half of whose strands are tracked.
     pub(crate) fn course(ack_loss: f64) -> Course {
-        let arguments =
-            SessionArgs { subscribers: 1, streams: 1, tracked: 0.5, ack_delay: Duration::ZERO, ack_loss, unmatched: 0 };
-        Course::new(0xfeed, 1, &arguments)
+        Course::new(0xfeed, 1, Tracking { tracked: 0.5, ack_delay: Duration::ZERO, ack_loss })
     }
 }
 

@@ -15,10 +15,10 @@ use hdrhistogram::Histogram;
 use mio::{Events, Poll, Token, Waker};
 
 use super::arguments::{PaceArgs, Publishing};
-use super::consumers::nanoseconds;
 use super::event::Author;
 use super::failure::Failure;
 use super::shared::Shared;
+use super::span::nanoseconds;
 use super::target::{Target, Written};
 
 use publisher::{Publisher, Turn};

@@ -323,9 +323,9 @@ mod tests {
     fn a_report_tells_the_same_in_text_json_and_html() {
         let mut report = Report::new("fanout");
         report.tally(&Tally { delivered: 9, lost: 1, ..Tally::default() }, 10);
-        let mut latency = crate::load::consumers::nanoseconds();
+        let mut latency = crate::load::span::nanoseconds();
         latency.record_n(50_000, 90).unwrap();
-        let own_lag = crate::load::consumers::nanoseconds();
+        let own_lag = crate::load::span::nanoseconds();
         report.latency(&latency, &own_lag);
         let slice = |at, sent| Slice { at, seconds: 0.5, sent, delivered: 45, ..Slice::default() };
         report.span(Span {
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn only_a_lag_that_matters_is_noted() {
         let histogram = |nanoseconds| {
-            let mut histogram = crate::load::consumers::nanoseconds();
+            let mut histogram = crate::load::span::nanoseconds();
             histogram.record(nanoseconds).unwrap();
             histogram
         };

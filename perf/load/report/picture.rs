@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     fn times(samples: u64) -> Histogram<u64> {
-        let mut times = crate::load::consumers::nanoseconds();
+        let mut times = crate::load::span::nanoseconds();
         (1..=samples).for_each(|sample| times.record(sample * 1000).unwrap());
         times
     }

@@ -21,7 +21,7 @@ const UNMATCHED_EACH: u32 = 200;
 pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> Result<Report, Failure> {
     arguments.check(load)?;
     let common = Common { kind: Kind::Sessions, ..common.clone() };
-    let course = |run| Arc::new(Course::new(run, load.publishers, arguments));
+    let course = |run| Arc::new(Course::new(run, load.publishers, arguments.tracking()));
     let rig = Rig::new(&common, course(0).strands())?;
     let course = course(rig.shared.run);
     let mut report = Report::new("sessions");

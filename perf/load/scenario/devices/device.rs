@@ -7,7 +7,8 @@ use hdrhistogram::Histogram;
 
 use super::text::Number;
 use crate::load::check::Tally;
-use crate::load::consumers::{Link, nanoseconds};
+use crate::load::consumers::Link;
+use crate::load::span::nanoseconds;
 
 /// Updates of which it is remembered when they were sent.
 const UPDATES_REMEMBERED: usize = 64;
