@@ -1,27 +1,33 @@
-//! aep-relay: a relay for agent activity events, built for high fan-out.
+//! A relay that delivers events from coding agents to many consumers, and routes commands back to the agents.
 //!
-//! The floors, bottom to top; imports point down only (`tests/layering` reads them):
+//! This library implements the `aep-relay` binary. To install and operate the relay, see `README.md` and `docs/`.
 //!
-//! 1. [`limits`] and [`base`]: every bound that can be set, and containers without I/O, protocol or clock.
-//! 2. [`wire`]: codecs, bytes ⇄ values, sans-IO.
-//! 3. [`ops`]: configuration, authentication, metrics, logging: values for the operator.
-//! 4. [`engine`]: the only code that knows `mio`; [`engine::service`] is the seam to what stands above.
-//!    Beside it [`store`]: the only code that knows databases and the push server, on threads of their own.
-//! 5. [`protocol`]: what every protocol is made of; sees only the seam.
-//! 6. [`relay`], [`sessions`] and [`devices`]: the activity relay, the session transport and the device relay, each a
-//!    state machine per core that sees the seam and what protocols are made of. None sees another.
-//! 7. [`gateway`]: routes, CORS and refusals; hands a connection to its protocol.
-//!    Beside it [`admin`]: how the process is and what may be done about it, on a port and a thread of its own.
-//! 8. [`server`]: the composition root, which alone knows everybody.
-//!    Beside it [`commands`]: what the binary does instead of serving.
+//! # Layers
 //!
-//! # Where to begin
+//! The modules are listed from the bottom up. Imports only point down, which `tests/layering` enforces.
 //!
-//! `docs/architecture.md` has the life of an event, three sequences and the lexicon, `docs/sessions.md` the life of a
-//! tracked event. Then read the heads of [`engine`] (a turn), [`engine::service`] (the seam), [`protocol`] (what holds
-//! on it), [`relay::mail`] (what cores tell each other, and why its order makes resuming exact), [`relay`] (the roles),
-//! and of them `owner` and `reader`; or, on the other side, [`sessions`] and its [`owner`](sessions::owner). The
-//! leaves, [`wire`], [`base`], `relay/buffer`, `relay/filter`, stand by themselves and can be read in any order.
+//! 1. [`limits`] defines the configurable limits. [`base`] has data structures that use no I/O and no clock.
+//! 2. [`wire`] encodes and decodes HTTP, WebSocket, SSE and JSON, without doing I/O.
+//! 3. [`ops`] handles configuration, authentication, metrics and logging.
+//! 4. [`engine`] runs one `mio` event loop per core. Protocols use it through [`engine::service`]. [`store`] accesses
+//!    the databases and the push server on dedicated threads.
+//! 5. [`protocol`] defines the trait that each protocol implements, and components that protocols share.
+//! 6. [`relay`], [`sessions`] and [`devices`] implement the activity relay, the session transport and the device relay.
+//!    Each is a per-core state machine, independent of the other two.
+//! 7. [`gateway`] authenticates each request and routes it to a protocol. [`admin`] serves the admin API on a separate
+//!    port and thread.
+//! 8. [`server`] assembles and starts the relay. [`commands`] implements the CLI subcommands.
+//!
+//! # Reading order
+//!
+//! Start with `docs/architecture.md`, which follows an event through the code and has a glossary. Then read:
+//!
+//! 1. [`engine`], for the event loop.
+//! 2. [`engine::service`] and [`protocol`], for the interface between the engine and a protocol.
+//! 3. [`relay::mail`], for the messages between cores and how their order prevents gaps on resume.
+//! 4. [`relay`] with its `owner` and `reader` modules, or [`sessions`] with its [`owner`](sessions::owner).
+//!
+//! [`wire`], [`base`], `relay/buffer` and `relay/filter` are self-contained and can be read in any order.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 

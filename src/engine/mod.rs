@@ -1,42 +1,40 @@
-//! The event loop: the only code that knows `mio`.
+//! The event loop. This is the only module that uses `mio`.
 //!
-//! One core is one thread with a poll, a listener, connections, a timer wheel, a mailbox and a [`Service`]. Cores share
-//! a few counts (`process.rs`) and send each other mail (`mailbox/`); there is no lock. What stands above sees
-//! [`service`] alone.
+//! A *core* is a thread with its own poll instance, listener, connections, timer wheel, mailbox and [`Service`]. Cores
+//! share a few atomic counters (`process.rs`) and exchange messages, called *mail* (`mailbox/`). They take no locks.
+//! Protocols use the engine only through [`service`].
 //!
-//! # A turn
+//! # One iteration of the event loop
 //!
-//! 1. *Poll*, and read the clock before and behind it. Edges are remembered in the connections they belong to.
-//! 2. *Accept*, within a budget; a core that has many more connections than another hands them over.
-//! 3. *Expire*: find the deadlines and alarms that have come.
-//! 4. *Read* connections with input, within a budget each and together; decoded requests and messages go to the
-//!    service.
-//! 5. *Mail*: bags filled so far leave; the fan-out lane is emptied, the ingest lane within a budget.
-//! 6. *Work*: [`Service::on_turn`]. What it sends leaves at once.
-//! 7. *Flush*: answers first, then consumers in turn, within a budget; each takes all that is ready for it.
-//!    Expired deadlines are judged only now, so that what was read and written in this turn still counts.
-//! 8. *Bounds*: backlogs, delivery blocks, whether publishers have to wait; then blocks nobody refers to are free
-//!    again.
+//! The code calls an iteration a *turn*. It has these steps:
 //!
-//! No step holds the core for more than some milliseconds, whatever a peer sent: each has a budget of what it looks at,
-//! and so has the service. `turn_seconds` of the metrics tells how long turns take.
+//! 1. *Poll.* Read the clock before and after polling, and record each readiness event on its connection.
+//! 2. *Accept* new connections. A core with many more connections than another passes new ones to that core.
+//! 3. *Expire.* Collect the deadlines and alarms that are due.
+//! 4. *Read* from readable connections, and pass decoded requests and messages to the service.
+//! 5. *Mail.* Send the outgoing batches. Process all incoming fan-out mail and a limited amount of ingest mail.
+//! 6. *Work.* Call [`Service::on_turn`], then send the mail that it produced.
+//! 7. *Flush.* Write responses first, then each consumer's queued data. Expired deadlines are enforced only now, so
+//!    that progress made during this iteration counts.
+//! 8. *Enforce limits* on backlogs and delivery blocks, update backpressure, and free unreferenced blocks.
 //!
-//! What a budget leaves over stays on a list, and then the next poll does not sleep. So an idle core adds no delay, and
-//! a busy one coalesces by itself.
+//! Each step has a work budget, and so does the service, so that no client can block a core for more than a few
+//! milliseconds. The `turn_seconds` metric records the duration of iterations.
 //!
-//! # Where to read on
+//! Work that exceeds a budget is left for the next iteration, which then polls without sleeping. An idle core therefore
+//! adds no delay, and a busy core combines more events into each write.
 //!
-//! - The turn: `core/mod.rs`. Its parts: `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/drain.rs`, the end;
-//!   they reach the service through `core/hosted.rs`.
-//! - What connections speak, without sockets: `connection/http.rs`, `connection/websocket.rs`,
-//!   `connection/event_stream.rs`. What becomes of it: `core/feed.rs`.
-//! - All connections of a core, and what can be done to one: `connections/mod.rs`; what a service may ask for:
-//!   `connections/outbox.rs`.
-//! - How one copy of an event reaches a thousand consumers: `blocks.rs`, `write_queue.rs`, `connections/push.rs`,
-//!   `connections/flush.rs`.
-//! - Who may send how much, and how slowly: `connections/receiving.rs`; who has to wait for whom:
-//!   `connections/pacing.rs`.
-//! - How other threads send mail: `mailbox/post.rs`.
+//! # Files
+//!
+//! | Topic | Files |
+//! |---|---|
+//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/drain.rs` |
+//! | Calls into the service | `core/hosted.rs`, `core/feed.rs` |
+//! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
+//! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
+//! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
+//! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
+//! | Mail from other threads | `mailbox/post.rs` |
 
 mod blocks;
 mod clock;

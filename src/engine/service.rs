@@ -1,11 +1,14 @@
-//! The seam between the engine and the protocols: a [`Service`] hears what happens, an [`Outbox`] takes what shall
-//! happen, a [`Post`] mail besides. No `mio` type appears here, no socket, no clock.
+//! The interface between the engine and the protocols.
 //!
-//! One core runs one service. All calls of one core come from its one thread, so a service is plain
-//! single-threaded data; what it shares with the services of other cores it sends as mail.
+//! The engine calls a [`Service`] when something happens, such as a request or a timeout. The service acts on
+//! connections through an [`Outbox`] and sends messages to other cores through a [`Post`]. The interface exposes no
+//! `mio` types, sockets or system clock.
 //!
-//! What an author of a protocol must know, each rule with what guards it, is the head of `protocol/mod.rs`.
-//! A small service to begin with is `Demo` in `tests/engine/service.rs`.
+//! Each core has one service and calls it from one thread, so a service needs no synchronization. Services on different
+//! cores share data by sending messages.
+//!
+//! The module documentation in `protocol/mod.rs` lists the rules of this interface and the tests that check them. For a
+//! small example, see `Demo` in `tests/engine/service.rs`.
 
 use std::collections::VecDeque;
 use std::fmt;

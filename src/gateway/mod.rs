@@ -1,11 +1,12 @@
-//! The gateway: hosts, origins, routes, authentication, CORS; hands a connection to its protocol (contract §4).
+//! Checks each HTTP request and routes it to a protocol (`docs/protocol-activity.md` §4).
 //!
-//! [`Gateway`] is the engine's service, composed of up to three protocols ([`Protocols`]). It decides whether a request
-//! may be, in the contract's order (host and origin, path, method, token), states the terms of its answer, and answers
-//! what concerns no protocol: `/healthz`, `/metrics`, the watch page, preflights, and what is refused before its path
-//! is known. The protocol whose path it is refuses in its own form. Everything else is that protocol's.
+//! [`Gateway`] is the service that the engine runs. It combines up to three protocols ([`Protocols`]). It checks a
+//! request's host and origin, path, method and token, in that order, and chooses the response's CORS headers.
 //!
-//! Invariant: it keeps nothing of a connection but which protocol it belongs to.
+//! The gateway itself serves `/healthz`, `/metrics`, the watch page and CORS preflights. It also responds to errors
+//! found before the path is known. Later errors use the format of the protocol that owns the path.
+//!
+//! The gateway's only per-connection state is the protocol that the connection belongs to.
 
 mod absent;
 mod cors;

@@ -1,226 +1,230 @@
-//! What every protocol is made of: the floor between the engine and the protocols.
+//! The [`Protocol`] trait, the rules for implementing it, and components that protocols share.
 //!
-//! It sees [`engine::service`](crate::engine::service), `wire`, `base`, `limits` and `ops::metrics`: no protocol,
-//! nothing else of the engine. Each file is a mechanism that judges nothing: what a value means, who may wait for what,
-//! and what is said to whom is its protocol's, which hands in its own types. What only one protocol needs stays in that
+//! The gateway combines the protocols into the engine's [`Service`]. This module may import only
+//! [`engine::service`](crate::engine::service), `wire`, `base`, `limits` and `ops::metrics`. Its components are
+//! generic: each protocol supplies its own types and policies. Code that only one protocol needs belongs in that
 //! protocol.
 //!
-//! What follows is for who writes a protocol: a [`Protocol`], which the gateway composes with others into the engine's
-//! [`Service`]. Behind each rule stands what guards it: a test (`file::name`), or an assertion of debug builds in its
-//! own words.
-//!
-//! | file | is for |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`routes`] | the paths of a protocol: patterns, methods, who may ask |
-//! | [`refusal`] | answers to what is refused, for who has no form of its own |
-//! | [`shares`] | which lanes of runs and which pace group each protocol has |
-//! | [`binding`] | what an event stream begins with, and the bytes of one message there or on a WebSocket |
-//! | [`run_group`] | connections that get the same runs, one push per member and turn |
-//! | [`paging`] | one page outstanding, the next when the socket has drained, then live |
-//! | [`by_conn`] | a value per connection |
-//! | [`body`] | bodies that hold events: what a head must say of them, and their lines |
-//! | [`owners`] | name → core that owns it, sets of cores |
-//! | [`barrier`] | who waits until all that was handed over is acknowledged |
-//! | [`gather`] | an answer of which every core has a part |
-//! | [`inflow`] | mail that waits for its turn |
+//! | [`routes`] | A protocol's paths, methods and authentication requirements |
+//! | [`refusal`] | The default format of error responses |
+//! | [`shares`] | The output lanes and backpressure group assigned to each protocol |
+//! | [`binding`] | Opening an SSE stream, and framing a message for SSE or WebSocket |
+//! | [`run_group`] | Sending the same bytes to many connections, with one push per connection and turn |
+//! | [`paging`] | Replaying one page at a time as the socket drains, then switching to live delivery |
+//! | [`by_conn`] | A map from connections to values |
+//! | [`body`] | Checking the headers of a publish request, and splitting its body into events |
+//! | [`owners`] | Mapping a name to the core that owns it; sets of cores |
+//! | [`barrier`] | Waiting until other cores have acknowledged all work sent to them |
+//! | [`gather`] | Collecting parts of a response from every core |
+//! | [`inflow`] | Queueing inter-core messages that exceed the current turn's budget |
 //!
-//! A new protocol is a [`Protocol`], a row of [`shares`], and in `server.rs` a value in place of an `Absent`
-//! (`Protocols::new`); what its answers are counted under are rows of `ops/metrics/labels.rs`. Examples:
-//! `simulation/notes` (streams and bodies), `simulation/chat` (WebSockets), and `tests/engine/three/protocols.rs`,
-//! where two run beside each other.
+//! # Adding a protocol
 //!
-//! # Input and answers
+//! 1. Implement [`Protocol`].
+//! 2. Add a row to [`shares`].
+//! 3. In `server.rs`, pass the protocol to `Protocols::new` in place of an `Absent`.
+//! 4. Add its endpoint labels to `ops/metrics/labels.rs`.
 //!
-//! - A connection's input arrives in order. After [`Verdict::Later`], or [`Flow::Park`], nothing more of that
-//!   connection is handed over until it was answered, or resumed; what it sent meanwhile waits in the kernel and in a
-//!   bounded buffer. `engine/http::pipelined_requests_are_answered_in_order_on_one_connection`,
+//! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
+//! `tests/engine/three/protocols.rs` (two protocols in one process).
+//!
+//! The following sections give the rules. A rule is followed by the test (`file::name`) or the quoted debug assertion
+//! that checks it. A *turn* is one iteration of the event loop. *Mail* is a message between cores. A *push* adds bytes
+//! to a connection's write queue. A *run* is a range of bytes that is written once and pushed to many queues. A service
+//! is *quiescent* when it has no work in flight.
+//!
+//! # Requests and responses
+//!
+//! - A connection's input arrives in order. After [`Verdict::Later`] or [`Flow::Park`], the engine passes on no more of
+//!   its input until the protocol responds or resumes it. Meanwhile, input waits in the kernel and in a bounded buffer.
+//!   `engine/http::pipelined_requests_are_answered_in_order_on_one_connection`,
 //!   `engine/websocket::a_parked_connection_goes_on_where_it_stopped`.
-//! - [`Outbox::resume`] before the call that returns [`Flow::Park`] is over cancels that park.
+//! - Only WebSockets can be parked. An HTTP connection is already paused until its request is answered.
+//! - Calling [`Outbox::resume`] during the callback that returns [`Flow::Park`] cancels the park.
 //!   `engine/traps::a_resume_before_the_park_cancels_it`.
-//! - Each request has exactly one answer: the verdict, or one of [`Outbox::respond`], [`Outbox::open_event_stream`] and
-//!   [`Outbox::upgrade`]. "a request is answered once". One that is never answered keeps its connection until the drain
-//!   finds it: "a quiescent service has answered every request";
+//! - Answer each request exactly once: with the returned verdict, [`Outbox::respond`], [`Outbox::open_event_stream`] or
+//!   [`Outbox::upgrade`] ("a request is answered once"). An unanswered request keeps its connection open until shutdown
+//!   ("a quiescent service has answered every request").
 //!   `engine/traps::an_answer_that_never_comes_is_found_when_the_service_is_quiescent`.
-//! - What holds for whatever answers a request ([`Service::terms`]) is stated once, with its head: the fields of
-//!   cross-origin rules, and what the answer is counted under. Nobody repeats it, and no answer is counted elsewhere.
+//! - [`Service::terms`] supplies a request's CORS headers and metric label once, when its headers arrive. The engine
+//!   applies them to any response, so protocols must not add these headers or count responses.
 //!   `engine/http::the_terms_of_a_request_hold_for_whatever_answers_it`.
-//! - What the engine refuses is asked of the service ([`Service::refusal`]), with the connection if the service has
-//!   heard of the request. `engine/http::a_refusal_names_the_connection_whose_request_the_service_has_heard`.
-//! - An answer has the fields that the protocol gives it, and those of the framing: nobody adds a `Content-Type`.
-//! - [`Outbox::respond`] to a connection that is closing is a no-op: its answer has become needless, or the engine has
-//!   refused the request. A peer that has ended its own side is served to the end of its answer, and of its stream.
-//!   `sse::a_client_that_ended_its_side_and_then_left_is_forgotten`.
-//! - [`Outbox::open_event_stream`] may be called at once, within [`Service::on_request`], which then returns
-//!   [`Verdict::Later`]. When it returns the stream is open and takes pushes. `first`, `heartbeat` and the `last` of
-//!   [`Outbox::end_event_stream`] are plain messages, which the engine frames.
-//! - Whether a request becomes a WebSocket may be decided at once ([`Verdict::Upgrade`]) or later
-//!   ([`Outbox::upgrade`]); either way what came behind its head is its first input.
+//! - When the engine rejects a request, it gets the response from [`Service::refusal`]. It passes the connection if the
+//!   service has already seen the request.
+//!   `engine/http::a_refusal_names_the_connection_whose_request_the_service_has_heard`.
+//! - The engine adds framing headers to a response. The protocol must set `Content-Type` itself.
+//! - [`Outbox::respond`] does nothing on a closing connection. A client that has only shut down its sending side still
+//!   receives its whole response or stream. `sse::a_client_that_ended_its_side_and_then_left_is_forgotten`.
+//! - [`Service::on_request`] may call [`Outbox::open_event_stream`] and then return [`Verdict::Later`]. The stream
+//!   accepts pushes as soon as it is opened. Pass `first`, `heartbeat` and the `last` of [`Outbox::end_event_stream`]
+//!   unframed; the engine frames them.
+//! - A protocol can accept a WebSocket immediately ([`Verdict::Upgrade`]) or later ([`Outbox::upgrade`]). In both
+//!   cases, bytes that followed the request headers become the WebSocket's first input.
 //!   `engine/websocket::frames_behind_the_head_are_the_first_input_though_the_upgrade_is_decided_later`.
-//! - What the WebSockets of a protocol are bound to ([`WebSocketRules`]) is one value of each core: message and frames,
-//!   queue, silence, whether they slow anybody.
-//! - A message that came in pieces is memory of its own: who keeps it takes it with [`Payload::into_vec`].
-//! - Only WebSockets are parked ([`Flow::Park`]): a request waits for its answer anyway.
+//! - Each protocol has one [`WebSocketRules`] value per core. It sets the message, fragment and queue limits, the idle
+//!   timeout, and whether slow clients cause backpressure.
+//! - A message that arrived in pieces has its own allocation. Use [`Payload::into_vec`] to keep it without copying.
 //!
-//! # Pushes
+//! # Writing to connections
 //!
-//! - How a message of a stream is framed depends on the version of its request: `StreamFraming::of(head.version)`, kept
-//!   as a [`binding::Binding`]. Consumers of the same messages that differ in this get different runs, on different
-//!   lanes. `binding::a_message_is_whole_in_every_binding_and_bears_id_and_kind_on_event_streams_alone`.
-//! - Every push, and every run, consists of whole WebSocket frames, or of whole messages framed for the stream, so that
-//!   a queue can be cut between two of them. They leave in the order of the pushes, each whole or not at all.
+//! - SSE framing depends on the request's HTTP version: `StreamFraming::of(head.version)`, stored as a
+//!   [`binding::Binding`]. Consumers with different bindings need different runs, on different lanes.
+//!   `binding::a_message_is_whole_in_every_binding_and_bears_id_and_kind_on_event_streams_alone`.
+//! - Every push and run must consist of whole WebSocket frames or whole framed SSE messages, so that the engine can
+//!   truncate a queue between them. Messages are sent in push order, each completely or not at all.
 //!   `write_queue::a_cut_leaves_whole_messages_only`,
 //!   `engine/websocket::a_websocket_that_is_cut_ends_with_whole_frames`.
-//! - A run is pushed in the turn that wrote it, otherwise it is [`Pushed::Stale`]; to how many connections is the
-//!   service's affair. `engine/traps::a_run_kept_past_its_turn_is_not_queued`.
-//! - A [`Lane`] is where runs are written one behind the other. In a queue, runs that lie side by side become one
-//!   piece, so what different sets of connections get needs different lanes, or they would never lie side by side. A
-//!   *mark* tells later how far a queue has got: pushes whose marks advance by their length, or stay, may come back
-//!   joined. `write_queue::adjacent_runs_of_two_streams_stay_apart`.
-//! - [`Pushed::Full`] queues nothing, and nothing happens by itself: the protocol waits ([`Outbox::notify_drained`]),
-//!   drops what is to be dropped and says so later, or cuts ([`Outbox::cut`]), with the reason that log and metrics are
-//!   to name. [`Service::on_overflow`] is another thing: all queues of the process together are over their bound, and
-//!   this connection's is the largest. Who does not cut it then has it cut without a word.
-//! - A text for a WebSocket is framed where it is stored ([`Outbox::push_text`], [`Outbox::write_text_run`]), without a
-//!   copy in between. `engine/websocket::a_text_of_any_length_is_one_frame`.
-//! - A push to a connection that has no stream or WebSocket yet is [`Pushed::NotOpen`]. With [`Verdict::Upgrade`] a
-//!   WebSocket opens when the call that returns it is over, so within that call, too.
-//!   `engine/traps::a_push_before_there_is_a_stream_says_so`.
-//! - [`Outbox::push_always`] has no bound: who uses it bounds what it sends, or counts it elsewhere.
-//!   [`Outbox::queued_bytes`] counts everything unsent: also heads, pongs and heartbeats, which no push of the service
-//!   has brought, so it is never a measure of one's own pushes; [`Outbox::unsent`] tells them apart, for their mark is
-//!   0.
+//! - A run can be pushed to any number of connections, but only in the turn that wrote it. A later push returns
+//!   [`Pushed::Stale`]. `engine/traps::a_run_kept_past_its_turn_is_not_queued`.
+//! - Runs on the same [`Lane`] are stored consecutively, and a queue merges adjacent runs into one entry. Use different
+//!   lanes for different sets of connections, so that each set's runs stay adjacent.
+//! - Each push carries a *mark*, a number by which the protocol can later identify unsent data. Pushes may be merged if
+//!   their marks are equal or advance by their length. `write_queue::adjacent_runs_of_two_streams_stay_apart`.
+//! - [`Pushed::Full`] means that nothing was queued. The protocol must then wait ([`Outbox::notify_drained`]), drop the
+//!   message and notify the client later, or disconnect ([`Outbox::cut`]) with a reason for the log and metrics.
+//! - [`Service::on_overflow`] means that the total of all queues exceeds its limit, and this connection's queue is the
+//!   largest. If the protocol does not disconnect the client, the engine does so without a closing message.
+//! - [`Outbox::push_text`] and [`Outbox::write_text_run`] frame WebSocket text in place, without an extra copy.
+//!   `engine/websocket::a_text_of_any_length_is_one_frame`.
+//! - A push returns [`Pushed::NotOpen`] until the stream or WebSocket is open. With [`Verdict::Upgrade`], the WebSocket
+//!   opens only after the callback returns. `engine/traps::a_push_before_there_is_a_stream_says_so`.
+//! - [`Outbox::push_always`] ignores the queue limit. The caller must limit or account for those bytes.
+//! - [`Outbox::queued_bytes`] includes the engine's own output, such as headers, pongs and heartbeats. To count only
+//!   the protocol's pushes, use [`Outbox::unsent`], where the engine's output has mark 0.
 //!
-//! # Whose connection it is
+//! # Sharing a process with other protocols
 //!
-//! - A protocol brings its paths ([`Protocol::paths`]), each method with who may ask ([`routes::Auth`]); what it hears
-//!   of is known and permitted. What stands in a variable segment comes as it was sent, still encoded.
+//! - A protocol declares its paths ([`Protocol::paths`]) and the authentication for each method ([`routes::Auth`]). It
+//!   receives only matching, authorized requests. Variable path segments are still percent-encoded.
 //!   `engine/three::a_path_says_who_may_ask`.
-//! - A connection belongs to one protocol from its request on, and every call about it goes there and nowhere else. The
-//!   next request of a kept connection may be for another: keep nothing of an HTTP connection beyond its answer. Its
-//!   end is told to the protocol it asked last, to none if it asked the gateway.
+//! - All callbacks for a connection go to the protocol that handled its latest request. The next request on a
+//!   keep-alive connection may go to another protocol, so keep no state for an HTTP connection after responding. If the
+//!   gateway handled the last request, no protocol is notified of the close.
 //!   `engine/three::each_protocol_hears_its_own_connections_only`,
 //!   `engine/three::a_kept_connection_belongs_to_the_protocol_it_asked_last`.
-//! - What is refused once the path is known has the protocol's own form ([`Protocol::refusal`]), also where the engine
-//!   finds it in a body; what is refused before that has the gateway's.
+//! - Once the path is known, errors use the protocol's format ([`Protocol::refusal`]), including errors that the engine
+//!   finds in the body. Earlier errors use the gateway's format.
 //!   `engine/three::what_the_engine_refuses_has_the_form_of_its_protocol_and_the_fields_of_its_request`.
-//! - Turns are shared: a protocol that never rests keeps the core from sleeping, and one that is never quiescent makes
-//!   the drain of all fail. `engine/three::a_drain_ends_all_three`.
-//! - Lanes, pace and ingest mail are not. Each protocol has a row of [`shares`]: the lanes of runs that are its own,
-//!   and the group its connections ([`EventStreamOpen`], [`WebSocketUpgrade`]), its publishers ([`Outbox::admits`],
-//!   [`Outbox::admitted`]) and its mail ([`Mail::group`]) are in. A connection that needs time slows down its own
-//!   group, unless its rules say otherwise, and so does mail that is not dealt with.
-//!   `shares::a_lane_of_another_is_refused`,
+//! - Protocols share the event loop. One that is never idle keeps the core from sleeping. One that is never quiescent
+//!   makes the whole drain fail. `engine/three::a_drain_ends_all_three`.
+//! - Each protocol has its own output lanes and backpressure group, assigned in [`shares`]. The group covers its
+//!   connections ([`EventStreamOpen`], [`WebSocketUpgrade`]), publishers ([`Outbox::admits`], [`Outbox::admitted`]) and
+//!   mail ([`Mail::group`]). Unprocessed mail and slow connections slow down only their own group. A connection's rules
+//!   can exempt it from causing backpressure. `shares::a_lane_of_another_is_refused`,
 //!   `engine/pacing::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
 //!   `engine/pacing::a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits`,
 //!   `engine/pacing::who_waits_for_room_is_woken_by_who_makes_it_and_no_core_looks_meanwhile`.
 //!
-//! # A turn
+//! # Order of callbacks in a turn
 //!
-//! In this order: due alarms; requests, bodies and messages; ends of connections; mail, fan-out before ingest;
-//! [`Service::on_turn`]; the flush. *Behind the flush* come alarms of connections that had something to read or write
-//! first, then [`Service::on_drained`], [`Service::on_overflow`] and further ends.
+//! 1. Due alarms.
+//! 2. Requests, bodies and messages.
+//! 3. Closed connections.
+//! 4. Fan-out mail, then ingest mail.
+//! 5. [`Service::on_turn`], after which the engine flushes the write queues.
+//! 6. Alarms that were deferred because their connection had pending I/O.
+//! 7. [`Service::on_drained`], [`Service::on_overflow`] and more closed connections.
 //!
-//! - `on_turn` follows every other call, in the same turn or in the next one, which then comes without sleeping. What
-//!   is kept for `on_turn` by a call behind the flush is done in another turn: a run written there must be pushed
-//!   there. `engine/traps::an_overflow_is_followed_by_a_turn_without_sleeping`. [`Service::on_goodbye`] alone is
-//!   followed only by itself.
-//! - Never block, and bound the work of one call: what is left is [`Work::Left`]. `turn_seconds` of the metrics tells.
-//! - Who waits for room ([`Outbox::admits`], [`Post::ingest_room`]) returns [`Work::Idle`] and asks again in each
-//!   `on_turn`: one comes when the answer may be another, since who was told less than [`Admits::Everything`] is woken.
-//!   `engine/pacing::who_waits_for_a_consumer_that_stalls_goes_on_in_time_and_no_core_looks_meanwhile`.
-//! - What is due and is no connection's: [`Service::next_deadline`] is asked before the core sleeps, and `on_turn`
-//!   follows when it has come, never early and at most a tick late.
+//! These rules apply:
+//!
+//! - Every callback except [`Service::on_goodbye`] is followed by `on_turn`. After steps 6 and 7, that call comes in
+//!   the next turn, which starts without sleeping. Runs written in those steps must therefore be pushed immediately.
+//!   `engine/traps::an_overflow_is_followed_by_a_turn_without_sleeping`.
+//! - Never block, and limit the work done in each callback. Return [`Work::Left`] to continue in the next turn. The
+//!   `turn_seconds` metric reveals slow callbacks.
+//! - To wait for capacity ([`Outbox::admits`], [`Post::ingest_room`]), return [`Work::Idle`] and check again in each
+//!   `on_turn`. After any result below [`Admits::Everything`], the engine wakes the core when the result may have
+//!   changed. `engine/pacing::who_waits_for_a_consumer_that_stalls_goes_on_in_time_and_no_core_looks_meanwhile`.
+//! - For a timer that belongs to no connection, implement [`Service::next_deadline`]. The engine reads it before
+//!   sleeping and calls `on_turn` at the deadline, never early and at most one timer tick late.
 //!   `engine/deadlines::a_deadline_without_a_connection_wakes_an_idle_core_for_itself_alone`.
-//! - Who keeps a bound takes it anew in [`Protocol::on_reload`], which comes at the begin of a turn. What was begun
-//!   under the former one goes on under it. `reload::each_bound_holds_from_the_reload_on`.
+//! - Update cached limits in [`Protocol::on_reload`], which runs at the start of a turn. Operations in flight keep the
+//!   old limits. `reload::each_bound_holds_from_the_reload_on`.
 //!
-//! # Mail
+//! # Messages between cores
 //!
-//! - *Ingest* (core to owner) is what sockets cause. Who sends asks [`Post::ingest_room`] first, in the same turn, and
-//!   without room parks the socket: "mail that sockets cause asks for room first". *Fan-out* (owner to core) ends in
-//!   write queues and never waits. So no two cores wait for each other.
-//! - What an owner fans out is bounded at its source: an event is taken in only if the group [`Outbox::admits`] it
-//!   *and* the owner's lane has [`Post::ingest_room`]; the lesser of both counts. `admits` tells of consumers that need
-//!   time, and of fan-out mail that some core has not dealt with. [`Admits::Everything`] is needed by who publishes
-//!   much, [`Admits::Little`] is enough for who has published little of late; with [`Admits::Nothing`] all wait. Who
-//!   took events in says so once ([`Outbox::admitted`]), when it hands them to their owner, with their bytes: while
-//!   consumers need time, this is what the group's pace is measured by.
-//!   `pace::who_publishes_little_may_go_on_for_longer`.
-//! - All mail is taken. What a service does not deal with at once it tells ([`Outbox::tell_undone`]), with what it gave
-//!   its own core without mail: that counts as if it were in the lanes still, so who sends bounds its queues.
-//!   `mailbox::the_depth_counts_what_has_not_been_dealt_with`.
-//! - *Reserved* is the room of mail that answers mail, and of what a connection has at most one of under way. It asks
-//!   nobody: [`Post::mail_ingest_reserved`], [`Post::mail_fanout_reserved`]. An answer takes the other lane than its
-//!   question: what an owner answers is fan-out, what a core answers an owner is ingest. Mail that weighs nothing is
-//!   never held back for its weight. `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
-//! - Of fan-out mail a turn takes all that is there when it looks, of ingest mail some hundred letters; what comes
-//!   meanwhile waits. `mailbox::no_more_is_taken_than_was_there`.
-//! - Mail of one lane from one core to another arrives in the order it was sent, to the own core as well, in the next
-//!   turn. There is no order between the lanes, nor between mail to the own core and a call that does the same at once:
-//!   who shortens that way, which saves a turn, takes it for all mail that has to stay in order.
+//! - Mail travels in two lanes. The *ingest* lane carries client input to the core that owns the data. Check
+//!   [`Post::ingest_room`] in the same turn before sending, and park the connection if the lane is full ("mail that
+//!   sockets cause asks for room first"). The *fan-out* lane carries the owner's output to write queues and never
+//!   blocks. Two cores therefore cannot deadlock.
+//! - Fan-out is limited at the publisher: accept an event only if both [`Outbox::admits`] and [`Post::ingest_room`]
+//!   allow it. `admits` reflects slow consumers and unprocessed fan-out mail. High-volume publishers need
+//!   [`Admits::Everything`], low-volume publishers need only [`Admits::Little`], and [`Admits::Nothing`] pauses all of
+//!   them. `pace::who_publishes_little_may_go_on_for_longer`.
+//! - When sending accepted events to their owner, report their size once with [`Outbox::admitted`]. The engine uses it
+//!   to limit the group's publishing rate while consumers are behind.
+//! - A service must accept all mail. Report mail that it queues for later with [`Outbox::tell_undone`], including work
+//!   queued directly for its own core. The engine counts this as still in the lanes, so backpressure limits those
+//!   queues. `mailbox::the_depth_counts_what_has_not_been_dealt_with`.
+//! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] skip the capacity check. Use them only for
+//!   replies, and for messages of which a connection has at most one in flight. A reply uses the opposite lane from its
+//!   request. Mail with weight zero is never held back by the byte limit.
+//!   `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
+//! - A turn processes all fan-out mail that is already waiting, and a few hundred ingest messages. Mail that arrives
+//!   meanwhile waits for the next turn. `mailbox::no_more_is_taken_than_was_there`.
+//! - Mail between two cores on one lane arrives in order. Mail that a core sends to itself arrives in the next turn.
+//!   There is no order between lanes, or between mail and direct calls. If a protocol uses direct calls on its own core
+//!   to save a turn, it must do so for all messages that need to stay in order.
 //!   `mailbox::mail_keeps_its_order_and_its_end`.
-//! - A thread that is no core sends with a [`Poster`], which the composition root hands out before the cores start;
-//!   such mail is from [`CoreId::OUTSIDE`], and what comes before the start waits for it, as clients do. It asks for
-//!   room as everybody does. Its order is the thread's, within a lane. The root starts it with [`spawn`]: a panic on it
-//!   ends the process. No lane's end waits for it: who needs its answer is not quiescent before that has come, and what
-//!   a core has not taken when it ends is lost.
-//!   `engine/posts::letters_of_another_thread_arrive_in_order_and_wait_where_there_is_no_room`,
+//! - Other threads send mail through a [`Poster`], which the server creates before the cores start. Their mail comes
+//!   from [`CoreId::OUTSIDE`], is subject to the same capacity limits, and stays in order within a lane. Mail sent
+//!   before the cores start is queued. Start such threads with [`spawn`], so that a panic ends the process.
+//!   `engine/posts::letters_of_another_thread_arrive_in_order_and_wait_where_there_is_no_room`.
+//! - A drain does not wait for other threads, and mail still queued when a core exits is lost. A service that needs a
+//!   thread's reply must not be quiescent until it arrives.
 //!   `engine/posts::who_waits_for_room_of_a_core_waits_no_longer_than_it_lives`.
-//! - It is counted with the weight it had when it was sent; [`Mail::weight`] is asked once.
-//!   `mailbox::mail_leaves_with_the_weight_it_came_with`.
+//! - [`Mail::weight`] is called once, when the mail is sent. `mailbox::mail_leaves_with_the_weight_it_came_with`.
 //!
-//! # The end of a connection
+//! # Closing a connection
 //!
-//! - *Open* until the service, the peer or a fault ends it. Then *finishing*: what is queued is the last, and is still
-//!   written; a push is [`Pushed::Gone`], input is thrown away. Then *lingering*: everything is written, the peer's end
-//!   is awaited. Both last seconds at most, unless the peer goes on reading. A WebSocket that closes is as good as
-//!   finishing from its close frame on. `engine/websocket::our_close_waits_for_the_peers`.
-//! - [`Service::on_closing`] comes exactly once, within a turn of when nothing more is taken from or for the
-//!   connection: a close frame read, a cut, a fault, a body refused with 413 or 408, a drain; at the latest right
-//!   before `on_gone`. It never comes within the call that ends the connection ([`Outbox::end_event_stream`],
-//!   [`Outbox::cut`]), but later in the turn.
+//! - A connection is *open* until the service, the client or an error ends it. It is then *finishing*: queued data is
+//!   still written, pushes return [`Pushed::Gone`], and input is discarded. Finally it is *lingering*: the engine waits
+//!   for the client to close. Both states time out within seconds unless the client keeps reading. A WebSocket behaves
+//!   as finishing from its close frame on. `engine/websocket::our_close_waits_for_the_peers`.
+//! - [`Service::on_closing`] is called exactly once, within one turn after the connection stops being open, and before
+//!   `on_gone`. Causes include a close frame, a forced disconnect, an error, a 413 or 408 response and a drain. It is
+//!   never called from inside [`Outbox::end_event_stream`] or [`Outbox::cut`].
 //!   `engine/endings::every_connection_that_asked_is_told_of_twice_and_no_request_for_itself`.
-//! - [`Service::on_gone`] comes when all that is over, exactly once for each connection seen through
-//!   [`Service::on_request`]: once per connection, not per request. From then on its [`ConnId`] is dead and every call
-//!   with it a no-op. `engine/http::a_client_that_vanishes_leaves_nothing_behind`.
-//! - A connection has one alarm. It ends with Open: one that is set is forgotten, and [`Outbox::arm`] does nothing.
-//!   What must be done about a connection at some time is done in `on_gone` at the latest.
-//! - An alarm never comes early, and up to a tick of the timer wheel late, or later where the connection has something
-//!   to read or write first. `timer_wheel::never_early_and_less_than_a_tick_late`. To move it further away costs
-//!   nothing, since its entry in the wheel is looked at when it comes and goes back in. [`Outbox::disarm`] leaves that
-//!   entry until its time, too: so keep one alarm that is moved, not one for each thing that may be settled earlier.
-//! - Of a body that was asked for and refused with 413 or 408 nothing comes to [`Service::on_body`]. What was kept for
-//!   it is let go in [`Service::on_closing`], which follows.
+//! - [`Service::on_gone`] is called when the connection is fully closed. It is called once for each connection that
+//!   reached [`Service::on_request`], however many requests it made. Afterwards, calls with its [`ConnId`] do nothing.
+//!   `engine/http::a_client_that_vanishes_leaves_nothing_behind`.
+//! - Each connection has one alarm. Once the connection is no longer open, the alarm is cancelled and [`Outbox::arm`]
+//!   does nothing. Do any required cleanup in `on_gone` at the latest.
+//! - An alarm never fires early. It fires up to one timer tick late, or later if the connection has pending I/O.
+//!   `timer_wheel::never_early_and_less_than_a_tick_late`.
+//! - Postponing an alarm is cheap, because its timer entry is rescheduled only when it expires. [`Outbox::disarm`] also
+//!   leaves the entry in place until then. Prefer moving one alarm to arming and disarming one for each operation.
+//! - If the engine rejects a body with 413 or 408, it does not call [`Service::on_body`]. Release the request's state
+//!   in [`Service::on_closing`].
 //!
-//! # A drain
+//! # Draining
 //!
-//! - [`Service::on_drain`] comes first. Then no request and no message is handed over, whereas everything else goes on:
-//!   bodies in flight, mail, alarms, drained queues, overflows, ends, `on_turn`.
+//! - A drain starts with [`Service::on_drain`]. After that, the service receives no new requests or WebSocket messages.
+//!   All other callbacks continue, including those for bodies in flight.
 //!   `engine/drain::a_body_in_flight_comes_to_its_end_and_a_new_request_is_refused`.
-//! - A process may have time for the work in progress ([`Limits::drain_work_time`]): as long as any core works at
-//!   something, and no longer than that, the port stays open, and requests and messages are handed over that the
-//!   protocol says it hears late ([`Protocol::hears_late`]). When that time is over nothing is heard any more: who
-//!   still waits for something then gives it up, to be quiescent within the drain time, which begins there.
+//! - [`Limits::drain_work_time`] can add a grace period for work in progress. While any core has such work, the port
+//!   stays open, and the protocol receives the input that [`Protocol::hears_late`] accepts. When the period ends, the
+//!   drain timeout starts and the protocol must abandon any wait for client input.
 //!   `engine/drain::what_is_heard_late_is_answered_while_work_is_in_progress_and_all_else_is_refused`,
 //!   `engine/drain::work_has_its_time_and_the_drain_its_own_behind_it`.
-//! - A body under way is counted by the engine until [`Service::on_body`]; from then on the protocol counts it, and is
-//!   not quiescent ([`Service::is_quiescent`]) before it is answered. A drain closes no connection that awaits its
-//!   answer.
-//! - A core that has no work left and whose service is quiescent ends its ingest lane: it sends nothing more into it
-//!   but answers. Once all have done so, each core ends its fan-out lane in the same way as soon as it rests. Each
-//!   happens once. Behind an end come only answers to cores that wait for them, sent as reserved mail: "a lane ends
-//!   behind all mail that is no answer". Who needs such an answer is not quiescent before it has come; an answer that
-//!   nobody waits for may be lost.
-//! - When all lanes have ended, [`Service::on_goodbye`] comes, again and again until it returns [`Work::Idle`]; what it
-//!   does not close the engine closes then. `engine/drain::everybody_is_told`.
-//! - A service that is never quiescent, or never idle, makes the drain fail at its time. What is then queued is lost,
-//!   and `on_gone` does not come.
+//! - The engine tracks a request body until it calls [`Service::on_body`]. From then on, [`Service::is_quiescent`] must
+//!   return false until the request is answered. A drain does not close connections that are waiting for a response.
+//! - A core ends its ingest lane when it has no work and its service is quiescent. When all cores have done so, each
+//!   ends its fan-out lane as soon as it is idle. An ended lane carries only replies, sent as reserved mail ("a lane
+//!   ends behind all mail that is no answer"). A service that needs a reply must not be quiescent until it arrives, or
+//!   the reply may be lost.
+//! - When all lanes have ended, the engine calls [`Service::on_goodbye`] repeatedly until it returns [`Work::Idle`].
+//!   The engine then closes the remaining connections. `engine/drain::everybody_is_told`.
+//! - If a service never becomes quiescent or idle, the drain times out. Queued data is then lost, and `on_gone` is not
+//!   called.
 //!
-//! # Under one seed
+//! # Simulation tests
 //!
-//! `simulation/` drives any protocol without sockets, on several cores, in the worst order that all this allows. A
-//! protocol brings a world: who asks for what, and what must come back. `simulation::notes` and `simulation::chat` are
-//! small ones.
+//! `simulation/` runs any protocol on several simulated cores, without sockets. It uses a random seed to reorder
+//! callbacks as far as these rules allow. Each protocol supplies a *world* that generates client actions and checks the
+//! results. `simulation::notes` and `simulation::chat` are small examples.
 //!
 //! [`CoreId::OUTSIDE`]: crate::engine::service::CoreId::OUTSIDE
 //! [`Poster`]: crate::engine::Poster
@@ -266,10 +270,7 @@
 //! [`Service::is_quiescent`]: crate::engine::service::Service::is_quiescent
 //! [`Service::next_deadline`]: crate::engine::service::Service::next_deadline
 //! [`Service::on_closing`]: crate::engine::service::Service::on_closing
-//! [`Service::on_alarm`]: crate::engine::service::Service::on_alarm
 //! [`Service::on_body`]: crate::engine::service::Service::on_body
-//! [`Service::on_mail`]: crate::engine::service::Service::on_mail
-//! [`Service::on_message`]: crate::engine::service::Service::on_message
 //! [`Service::on_drain`]: crate::engine::service::Service::on_drain
 //! [`Service::on_drained`]: crate::engine::service::Service::on_drained
 //! [`Service::on_gone`]: crate::engine::service::Service::on_gone

@@ -1,15 +1,18 @@
-//! The activity relay of one core: a state machine over parsed input (contract §2–§9).
+//! The activity relay: a per-core state machine that implements §2–§9 of `docs/protocol-activity.md`.
 //!
-//! Three roles live on every core and talk only by messages, so a single core runs the same code as many: [`ingest`]
-//! takes events in, the [`owner`] orders those of its sessions, the [`reader`] delivers to its consumers. Beside them
-//! [`party`] knows the WebSocket clients.
+//! Every core runs three roles:
 //!
-//! This file is what the relay hears ([`Protocol`]), and the order of a turn (`on_turn`). That is the life of an event:
-//! parse → hand over → admit → fan out → push runs → settle the session cap → 202.
+//! - [`ingest`] parses published events and sends them to the core that owns their session.
+//! - [`owner`] orders and buffers the events of this core's sessions.
+//! - [`reader`] delivers events to this core's consumers.
 //!
-//! Knows the seam, not the engine: no socket, no clock, no file. Authentication and CORS are the gateway's.
+//! The roles communicate only through the FIFO queue [`Sent`], so the same code runs on one core or many. The [`party`]
+//! module keeps the state of WebSocket clients.
 //!
-//! Invariant: roles reach each other only through the FIFO [`Sent`].
+//! This file implements [`Protocol`]. Its `on_turn` runs the steps of publishing in order: parse, send to the owner,
+//! buffer, fan out, queue for consumers, enforce the session limit, and respond with 202.
+//!
+//! The module does not access sockets, files or the system clock. The gateway handles authentication and CORS.
 
 pub mod buffer;
 pub mod capture;

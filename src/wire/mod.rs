@@ -1,4 +1,6 @@
-//! Codecs: bytes ⇄ values. They know no socket, no protocol above them and no policy.
+//! Encoders and decoders for HTTP/1.1, WebSocket, SSE, JSON and related formats.
+//!
+//! They work on byte buffers. They do no I/O and contain no logic specific to the relay's protocols.
 
 mod digits;
 pub mod http1;
