@@ -21,17 +21,20 @@ use mio::{Events, Interest, Poll, Token};
 
 use socket::{BareSocket, field, push_text, upgrade};
 
-/// The bare loop: what a relay's speed is measured against.
+/// Baseline server for fan-out benchmarks. Writes each event to every consumer without parsing it.
 #[derive(Debug, Parser)]
-#[command(name = "aep-bare")]
+#[command(
+    name = "aep-bare",
+    after_help = "Example:\n  aep-bare --port 8787 &\n  aep-load fanout --kind bare --window 1"
+)]
 struct Arguments {
-    /// Port on 127.0.0.1; 0: any
+    /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0)]
     port: u16,
-    /// Write all events of a turn at once, not each alone
+    /// Combine all events from one event loop iteration into one write per consumer
     #[arg(long)]
     coalesce: bool,
-    /// Keep the frames of all events for `/stream?from=all`
+    /// Keep all events in memory for replay through `/stream?from=all`
     #[arg(long)]
     keep: bool,
 }

@@ -20,21 +20,21 @@ use serde_json::Value;
 
 use ink::{FAINT, GRID, MAIN, OTHER, PAPER, TEXT};
 
-/// Draws what `perf/compare` has measured.
+/// Draw the results of `perf/compare` as an SVG chart.
 #[derive(Debug, Parser)]
-#[command(name = "aep-chart")]
+#[command(name = "aep-chart", after_help = "Example:\n  aep-chart perf/results/compare.json chart.svg")]
 struct Arguments {
-    /// What `perf/compare` wrote
+    /// JSON results written by `perf/compare`
     #[arg(default_value = "perf/results/compare.json")]
     from: PathBuf,
-    /// The picture, SVG
+    /// SVG file to write
     #[arg(default_value = "perf/results/compare.svg")]
     to: PathBuf,
 }
 
 const FIGURE: &str = "server_cpu_us_per_delivery";
 const TITLE: &str = "Server CPU per delivery";
-const SUBTITLE: &str = "in multiples of the bare loop's, the least a server can do";
+const SUBTITLE: &str = "relative to the bare loop, which only writes to sockets";
 /// Servers in the order of their bars.
 const SERVERS: [(&str, &str); 6] = [
     ("bare", "bare loop"),
@@ -101,7 +101,10 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
     let document: Value = serde_json::from_str(&text).map_err(|e| format!("{}: {e}", arguments.from.display()))?;
     let charts = charts(&document);
     if charts.is_empty() {
-        return Err(format!("{}: none of the scenarios drawn here", arguments.from.display()));
+        return Err(format!(
+            "{}: nothing to draw; only the single and batch scenarios have charts",
+            arguments.from.display()
+        ));
     }
     let svg = picture(&charts, &about(&document)).map_err(|e| e.to_string())?;
     std::fs::write(&arguments.to, svg).map_err(|e| format!("{}: {e}", arguments.to.display()))
@@ -181,7 +184,7 @@ fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> Drawn {
     whisker(area, (MARGIN + 24, MARGIN + 46), y)?;
     let legend = match rounds {
         1 => "a single round; shorter is better".into(),
-        _ => format!("median of {rounds} rounds, least to greatest; shorter is better"),
+        _ => format!("median of {rounds} rounds, with min and max; shorter is better"),
     };
     words(area, &legend, (MARGIN + 54, y), HPos::Left, &TEXT)
 }

@@ -23,11 +23,11 @@ use mio::{Events, Interest, Poll, Token};
 
 use socket::{BareSocket, push_text, upgrade};
 
-/// The bare forwarder: what the device relay's speed is measured against.
+/// Baseline server for device relay benchmarks. Forwards WebSocket frames between paired connections.
 #[derive(Debug, Parser)]
-#[command(name = "aep-forward")]
+#[command(name = "aep-forward", after_help = "Example:\n  aep-forward --port 8787 &\n  aep-load devices --kind bare")]
 struct Arguments {
-    /// Port on 127.0.0.1; 0: any
+    /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0)]
     port: u16,
 }

@@ -16,19 +16,19 @@ use hdrhistogram::Histogram;
 use rusqlite::{Connection, params};
 use serde_json::{Value, json};
 
-/// The bare loop over SQLite: what the session transport's speed is measured against.
+/// Baseline for tracked delivery benchmarks. Writes the session transport's rows directly to SQLite.
 #[derive(Debug, Parser)]
-#[command(name = "aep-sqlite")]
+#[command(name = "aep-sqlite", after_help = "Example:\n  aep-sqlite \"$(mktemp -d)\" --group 50 --settle")]
 struct Arguments {
-    /// Directory that the file is made in
+    /// Directory in which to create the database
     directory: PathBuf,
-    /// Events of one commit
+    /// Events per commit
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(i64).range(1..=100_000))]
     group: i64,
-    /// Bytes of one event
+    /// Size of each event in bytes
     #[arg(long, default_value_t = 300)]
     size: usize,
-    /// Delete the events again, each group with the commit of the next
+    /// Simulate acknowledgements: each commit also deletes the events of the previous commit
     #[arg(long)]
     settle: bool,
     /// How long to write, such as 500ms or 2s

@@ -119,7 +119,7 @@ fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
     let [least, value, greatest] = ratio(&text, "cpu, with / without");
     assert!(least <= value && value <= greatest, "{text}");
     assert!(text.ends_with("no event was delivered\n") && !text.contains("lost"), "{text}");
-    assert_eq!(page.matches("<figcaption>Time to the answer by percentile<").count(), 1);
+    assert_eq!(page.matches("<figcaption>Response time by percentile<").count(), 1);
     for run in ["without subscriptions", "with subscriptions"] {
         assert_eq!(page.matches(&format!("</svg> {run}")).count(), 2, "{run}: {page}");
     }
@@ -139,7 +139,7 @@ fn the_report_is_one_page() {
     sound(&["fanout", "--consumers", "2", "--events", "20", "--report", path.to_str().unwrap()], &relay);
     let page = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
-    assert!(page.contains("<strong>sound</strong> <span>nothing lost"), "{page}");
+    assert!(page.contains("<strong>PASSED</strong> <span>nothing lost"), "{page}");
     // Of 40 deliveries five lie beyond the 87th percentile.
     assert!(page.contains("Latency by percentile") && page.contains("p50 ") && !page.contains("p99 "), "{page}");
 }
@@ -235,9 +235,10 @@ fn a_preload_is_what_the_server_keeps_at_most() {
 #[test]
 fn a_run_that_would_measure_nothing_is_refused() {
     let relay = Relay::plain();
-    for (arguments, why) in
-        [(&["resume", "--cut-every", "0"][..], "--preload"), (&["ingest", "--size", "20"][..], "an event has at least")]
-    {
+    for (arguments, why) in [
+        (&["resume", "--cut-every", "0"][..], "--preload"),
+        (&["ingest", "--size", "20"][..], "--size: must be at least"),
+    ] {
         let (status, _, stderr) = run(&mut aep_load(arguments, relay.address(), "aep"));
         assert_eq!(status, Some(2), "{arguments:?}");
         assert!(stderr.contains(why), "{stderr}");
@@ -266,7 +267,7 @@ fn a_server_that_is_absent_or_refuses_is_said_so() {
     let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let (status, _, stderr) = run(&mut aep_load(&["fanout"], gone, "aep"));
     assert_eq!(status, Some(2));
-    assert!(stderr.contains("nothing listens on"), "{stderr}");
+    assert!(stderr.contains("nothing is listening on"), "{stderr}");
 
     let relay = Relay::start(|options| {
         options.token("secret").env("AEP_MAX_CONNECTIONS", 5);
@@ -277,7 +278,7 @@ fn a_server_that_is_absent_or_refuses_is_said_so() {
 
     let (status, _, stderr) = run(aep_load(&["fanout"], relay.address(), "aep").env("AEP_TOKEN", "wrong"));
     assert_eq!(status, Some(2));
-    assert!(stderr.contains("the token was refused"), "{stderr}");
+    assert!(stderr.contains("the token is wrong"), "{stderr}");
 
     let too_many = ["fanout", "--consumers", "30", "--events", "1"];
     let (status, _, stderr) = run(aep_load(&too_many, relay.address(), "aep").env("AEP_TOKEN", "secret"));
@@ -352,9 +353,9 @@ fn every_fault_of_a_proxy_is_found_and_named() {
         (Fault::Late, "out of order"),
         (Fault::LeftOut { lost: 1, said: 0 }, "lost"),
         (Fault::LeftOut { lost: 3, said: 2 }, "lost"),
-        (Fault::LeftOut { lost: 0, said: 1 }, "announced"),
-        (Fault::LeftOut { lost: 1, said: 5 }, "announced"),
-        (Fault::LeftOut { lost: 3, said: 4 }, "announced"),
+        (Fault::LeftOut { lost: 0, said: 1 }, "wrongly reported as dropped"),
+        (Fault::LeftOut { lost: 1, said: 5 }, "wrongly reported as dropped"),
+        (Fault::LeftOut { lost: 3, said: 4 }, "wrongly reported as dropped"),
     ];
     let event_stream = [
         (Fault::Bit("id: ", 0), "damaged"),

@@ -15,15 +15,18 @@ use super::progress::Progress;
 const ACCOUNTS_MAX: u64 = 20_000_000;
 
 const STATUS: &str = "\
-TIME is written like 500ms, 2s or 1m30s. A token for the server is taken from AEP_TOKEN.
+Example:
+  aep-load fanout --consumers 1000 --rate 100 --duration 10s
 
-Status:
-  0  every event arrived once, whole and in order
-  1  some did not
-  2  the run could not be made, or ended early: interrupted by SIGINT or SIGTERM, or by the server.
-     The part measured until then is told, marked as incomplete; a second signal ends at once";
+TIME is a duration such as 500ms, 2s or 1m30s. If the server requires a token, set AEP_TOKEN.
 
-/// Loads an activity relay and checks what it delivers: nothing lost, nothing twice, everything in order.
+Exit status:
+  0  Every event arrived once, intact and in order.
+  1  Some events were lost, duplicated, reordered or damaged.
+  2  The run could not start, or was ended early by SIGINT, SIGTERM or the server.
+     Partial results are printed and marked as incomplete. A second signal exits immediately.";
+
+/// Load-test a relay, and check that every event arrives once and in order.
 #[derive(Debug, Parser)]
 #[command(name = "aep-load", version, subcommand_required = true, arg_required_else_help = true, after_help = STATUS)]
 pub(crate) struct Arguments {
@@ -35,24 +38,24 @@ pub(crate) struct Arguments {
 
 /// What every scenario takes.
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Options of every scenario")]
+#[command(next_help_heading = "Common options")]
 pub(crate) struct Common {
-    /// Server to load: http://HOST:PORT, or unix:/PATH
+    /// Server to test: http://HOST:PORT or unix:/PATH
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:8787")]
     pub(crate) target: String,
-    /// What the server is
+    /// Type of server to test
     #[arg(long, global = true, value_enum, default_value_t = Kind::Aep)]
     pub(crate) kind: Kind,
-    /// Process of the server, for its CPU and memory; may be repeated
+    /// Measure the CPU and memory use of this server process; may be repeated
     #[arg(long, global = true)]
     pub(crate) pid: Vec<u32>,
-    /// Print the figures as one JSON object
+    /// Print the results as one JSON object
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Write a self-contained HTML page
+    /// Write a self-contained HTML report to this file
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
-    /// Consumer threads; default: one less than the processors, at least one
+    /// Number of consumer threads (default: the number of CPUs minus one, at least 1)
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
     /// Give up after this long without any progress, such as 500ms or 2s
@@ -71,9 +74,9 @@ pub(crate) struct Common {
 pub(crate) enum Kind {
     /// An AEP relay
     Aep,
-    /// The Node relay of `perf/peers`, which speaks the same
+    /// The AEP reference relay, which runs on Node.js
     Node,
-    /// The bare loop: a relay's paths, no filters, no hello
+    /// A baseline server (aep-bare or aep-forward), which has no filters or hello handshake
     Bare,
     /// nginx with nchan: one channel, `/pub/load` and `/sub/load`
     Nchan,
@@ -86,76 +89,84 @@ pub(crate) enum Kind {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Publishers, and consumers that each receive what they follow
+    /// Measure delivery rate, latency and CPU use with many consumers
+    #[command(after_help = "Example:\n  aep-load fanout --consumers 1000 --rate 100 --duration 10s")]
     Fanout {
         #[command(flatten)]
         consumers: ConsumerArgs,
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Publishers alone
+    /// Measure publishing throughput with no consumers
+    #[command(after_help = "Example:\n  aep-load ingest --publishers 4 --batch 100 --size 2048")]
     Ingest {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Connections that are opened and held
+    /// Measure how fast connections open and how much memory idle ones use
+    #[command(after_help = "Example:\n  aep-load connect --consumers 10000 --binding ws --pid 1234")]
     Connect {
         #[command(flatten)]
         consumers: ConsumerArgs,
-        /// New connections a second; default: as fast as they open
+        /// New connections per second (default: as fast as possible)
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         ramp: Option<u32>,
-        /// How long to hold them, such as 500ms or 2s
+        /// How long to keep the connections open, such as 500ms or 2s
         #[arg(long, default_value = "5s", value_parser = humantime::parse_duration, value_name = "TIME")]
         hold: Duration,
     },
-    /// Consumers that cut their connection and resume where they were
+    /// Check that consumers lose nothing when they disconnect and resume
+    #[command(after_help = "Example:\n  aep-load resume --consumers 100 --rate 1000 --cut-every 500")]
     Resume {
         #[command(flatten)]
         consumers: ConsumerArgs,
         #[command(flatten)]
         load: LoadArgs,
-        /// Events published before the consumers come, which ask for all of them; no more to a session than the server
-        /// keeps for it (its `buffer`, AEP_BUFFER)
+        /// Number of events to publish before the consumers connect and replay them. Each session's events must fit
+        /// in the server's replay buffer (AEP_BUFFER)
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=10_000_000))]
         preload: u64,
-        /// Each consumer cuts after this many events; 0: never, and nothing is published after the --preload
+        /// Reconnect each consumer after this many events. With 0, only replay the --preload events
         #[arg(long, default_value_t = 500)]
         cut_every: u64,
     },
-    /// The same load without and with consumers that stop reading
+    /// Measure how consumers that stop reading affect the other consumers
+    #[command(after_help = "Example:\n  aep-load slow --stalled 0.1 --rate 1000 --size 1024 --duration 20s")]
     Slow {
         #[command(flatten)]
         consumers: ConsumerArgs,
         #[command(flatten)]
         load: LoadArgs,
-        /// Share of the consumers that stop reading
+        /// Fraction of consumers that stop reading, between 0 and 1
         #[arg(long, default_value_t = 0.1)]
         stalled: f64,
     },
-    /// The session transport: sessions that subscribe, acknowledge what is tracked, and leave some to be sent again
+    /// Test the session transport: subscriptions, acknowledgements and retries
+    #[command(after_help = "Example:\n  aep-load sessions --subscribers 10 --tracked 1 --rate 500")]
     Sessions {
         #[command(flatten)]
         sessions: SessionArgs,
         #[command(flatten)]
         pace: PaceArgs,
     },
-    /// The device relay: desktops and phones of many accounts that call, answer, show sessions and update them
+    /// Test the device relay: calls, replies and timeline updates between desktops and phones
+    #[command(after_help = "Example:\n  aep-load devices --accounts 100 --calls 1000 --data-dir ./aep-relay-data")]
     Devices {
         #[command(flatten)]
         devices: DeviceArgs,
     },
-    /// The cost of publishing without and with subscriptions that do not match
+    /// Measure how much non-matching subscriptions slow down publishing
+    #[command(after_help = "Example:\n  aep-load idle-match --subscriptions 10000 --batch 50 --pid 1234")]
     IdleMatch {
         #[command(flatten)]
         load: LoadArgs,
-        /// Subscriptions
+        /// Number of non-matching subscriptions
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         subscriptions: u32,
-        /// Subscriptions of one WebSocket connection
+        /// Subscriptions per WebSocket connection
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         per_connection: u32,
-        /// What their filters pin down
+        /// Event attribute that the subscriptions filter on
         #[arg(long, value_enum, default_value_t = Shape::Session)]
         shape: Shape,
     },
@@ -164,22 +175,23 @@ pub(crate) enum Command {
 /// The receiving side on the session transport.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SessionArgs {
-    /// Sessions that subscribe to what is published; 0: the streams watch the session it is published in
+    /// Number of subscribing sessions. With 0, streams read the publishing session directly
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub(crate) subscribers: u32,
-    /// Streams of each session that is watched; 0: what is tracked waits for one
+    /// Streams per receiving session. With 0, tracked events are stored but not delivered
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub(crate) streams: u32,
-    /// Share of the events that is tracked, to a tenth
-    #[arg(long, default_value_t = 0.0, value_name = "SHARE")]
+    /// Fraction of events that need an acknowledgement, from 0 to 1 in steps of 0.1
+    #[arg(long, default_value_t = 0.0, value_name = "FRACTION")]
     pub(crate) tracked: f64,
-    /// How long a session takes to acknowledge, such as 10ms
+    /// Delay before each acknowledgement, such as 10ms
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub(crate) ack_delay: Duration,
-    /// Share of the acknowledgements that is never sent; events then ask for 3 attempts, 200ms and the delay apart
-    #[arg(long, default_value_t = 0.0, value_name = "SHARE")]
+    /// Fraction of acknowledgements to skip, which forces retries. Each event then gets 3 attempts, with a timeout of
+    /// 200ms plus --ack-delay
+    #[arg(long, default_value_t = 0.0, value_name = "FRACTION")]
     pub(crate) ack_loss: f64,
-    /// Publish once without and once with so many subscriptions that nothing matches
+    /// Run twice, without and with this many non-matching subscriptions, and compare the results
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
     pub(crate) unmatched: u32,
 }
@@ -199,12 +211,14 @@ impl SessionArgs {
     pub(crate) fn check(&self, pace: &PaceArgs) -> Result<(), Failure> {
         for (name, share) in [("--tracked", self.tracked), ("--ack-loss", self.ack_loss)] {
             if !(0.0..=1.0).contains(&share) {
-                return Err(Failure::Usage(format!("{name}: a share between 0 and 1")));
+                return Err(Failure::Usage(format!("{name}: must be between 0 and 1")));
             }
         }
         let strands = u64::from(pace.publishers) * u64::from(session::STRANDS);
         if self.connections() * strands > ACCOUNTS_MAX {
-            return Err(Failure::Usage("too many streams times publishers to keep account of".into()));
+            return Err(Failure::Usage(
+                "too many streams and publishers to verify; lower --subscribers, --streams or --publishers".into(),
+            ));
         }
         pace.check(session::event_bytes_min(self.tracking(), pace.publishers))
     }
@@ -226,7 +240,7 @@ fn parse_frequency(text: &str) -> Result<Frequency, String> {
         "max" => Ok(Frequency::Always),
         rate => match rate.parse() {
             Ok(rate) if rate > 0.0 && f64::is_finite(rate) => Ok(Frequency::PerSecond(rate)),
-            _ => Err("none, max, or a number a second".into()),
+            _ => Err("expected none, max or a positive rate per second".into()),
         },
     }
 }
@@ -234,50 +248,50 @@ fn parse_frequency(text: &str) -> Result<Frequency, String> {
 /// Who is there on the device relay, and what they do.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeviceArgs {
-    /// Accounts, made with the relay's commands
+    /// Number of test accounts to create in the relay's database
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) accounts: u32,
-    /// Desktops of each account
+    /// Desktops per account
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=10_000))]
     pub(crate) desktops: u32,
-    /// Phones of each account, which share its desktops
+    /// Phones per account, spread over the account's desktops
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=10_000))]
     pub(crate) phones: u32,
-    /// Calls of all phones: none, max (each calls again when it was answered), or a number a second
+    /// Total calls per second: a number, none, or max (each phone calls again as soon as it has a reply)
     #[arg(long, default_value = "max", value_parser = parse_frequency)]
     pub(crate) calls: Frequency,
-    /// Updates of each desktop to the phones that show its session, a second
+    /// Timeline updates per second from each desktop to its phones
     #[arg(long, value_name = "RATE", default_value_t = 0.0)]
     pub(crate) updates: f64,
-    /// Events of each account's first desktop to all its devices: none, max (when all have the last), or a number a
-    /// second
+    /// Events per second that an account's first desktop broadcasts to the account: a number, none, or max (send the
+    /// next event as soon as all devices have the previous one)
     #[arg(long, value_parser = parse_frequency, default_value = "none")]
     pub(crate) events: Frequency,
-    /// Connections that are dropped and made again, a second
+    /// Connections to drop and reopen per second
     #[arg(long, value_name = "RATE", default_value_t = 0.0)]
     pub(crate) drops: f64,
-    /// Phones send without a pause what means nothing: what frames over the rate limit cost
+    /// Make phones send filler frames continuously, to measure the cost of rate limiting
     #[arg(long)]
     pub(crate) flood: bool,
-    /// Bytes of a call and of an event
+    /// Size of each call and event in bytes
     #[arg(long, default_value_t = 300)]
     pub(crate) size: usize,
-    /// Bytes of a reply
+    /// Size of each reply in bytes
     #[arg(long, default_value_t = 300)]
     pub(crate) reply_size: usize,
-    /// Bytes of an update
+    /// Size of each timeline update in bytes
     #[arg(long, default_value_t = 2048)]
     pub(crate) update_size: usize,
-    /// How long, such as 500ms or 2s
+    /// How long to measure, such as 500ms or 2s
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub(crate) duration: Duration,
-    /// How long before anything is measured, such as 500ms or 2s
+    /// How long to run before measuring, such as 500ms or 2s
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub(crate) warmup: Duration,
-    /// The relay's data directory, for its commands; default: AEP_DATA_DIR
+    /// The relay's data directory, where the accounts are created (default: AEP_DATA_DIR)
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// The relay's executable, for its commands; default: the one beside this one
+    /// The aep-relay binary that creates the accounts (default: the one in the same directory as aep-load)
     #[arg(long, value_name = "FILE")]
     pub(crate) relay: Option<PathBuf>,
 }
@@ -294,24 +308,26 @@ impl DeviceArgs {
         let is_relay = match kind {
             Kind::Aep => true,
             Kind::Bare => false,
-            _ => return usage("devices: only a relay has them, and the bare forwarder (--kind bare)"),
+            _ => return usage("the devices scenario requires --kind aep or --kind bare"),
         };
         if ![self.updates, self.drops].iter().all(|rate| (0.0..1e6).contains(rate)) {
-            return usage("--updates, --drops: a number a second");
+            return usage("--updates, --drops: must be at least 0 and below 1000000 per second");
         }
         let [calls, events] = [self.calls, self.events].map(|frequency| frequency != Frequency::Never);
         if !is_relay && (events || self.drops > 0.0) {
-            return usage("--events, --drops: the bare forwarder knows neither accounts nor devices");
+            return usage("--events and --drops require --kind aep, because aep-forward has no accounts");
         }
         if self.desktops == 0 && (calls || events || self.updates > 0.0) {
-            return usage("--desktops: nobody answers calls, updates a session or tells events");
+            return usage("--desktops: must be at least 1 to use --calls, --updates or --events");
         }
         if self.drops > 0.0 && events {
-            return usage("--drops: who is away misses --events, and nobody knows which");
+            return usage("--drops cannot be used with --events, because disconnected devices miss events");
         }
         let most = |size: usize, least: usize| (least..=EVENT_BYTES_MAX * 2).contains(&size);
         if !most(self.size, 200) || !most(self.reply_size, 120) || !most(self.update_size, 240) {
-            return usage("--size: from 200 bytes, --reply-size from 120, --update-size from 240, all to 32 MiB");
+            return usage(
+                "--size must be at least 200 bytes, --reply-size 120 and --update-size 240; the maximum is 32 MiB",
+            );
         }
         Ok(())
     }
@@ -320,13 +336,13 @@ impl DeviceArgs {
 /// Attribute a filter pins down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Shape {
-    /// A session of its own each
+    /// Each subscription filters on a different session
     Session,
-    /// An agent of its own each
+    /// Each subscription filters on a different agent
     Agent,
-    /// A type of its own each
+    /// Each subscription filters on a different event type
     Type,
-    /// A subject of its own each
+    /// Each subscription filters on a different subject
     Subject,
 }
 
@@ -345,9 +361,11 @@ impl Shape {
 /// How a consumer is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Binding {
+    /// Server-sent events
     Sse,
+    /// WebSocket
     Ws,
-    /// One half each
+    /// Half SSE and half WebSocket
     Mix,
 }
 
@@ -371,7 +389,7 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
         "one" => Ok(Filter::Sessions(1)),
         count => match count.parse() {
             Ok(count @ 1..) => Ok(Filter::Sessions(count)),
-            _ => Err("all, one, or a number of sessions".into()),
+            _ => Err("expected all, one or a number of sessions".into()),
         },
     }
 }
@@ -379,13 +397,13 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
 /// The receiving side.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsumerArgs {
-    /// Consumers
+    /// Number of consumers
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) consumers: u32,
-    /// How they are connected
+    /// Transport that consumers use
     #[arg(long, value_enum, default_value_t = Binding::Sse)]
     pub(crate) binding: Binding,
-    /// What each follows: all, one (a session each), or a number of sessions
+    /// How many sessions each consumer subscribes to: all, one or a number
     #[arg(long, default_value = "all", value_parser = parse_filter)]
     pub(crate) filter: Filter,
 }
@@ -393,25 +411,25 @@ pub(crate) struct ConsumerArgs {
 /// How much is published, and how fast.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PaceArgs {
-    /// Publishers
+    /// Number of publishers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) publishers: u32,
-    /// Events of one batch
+    /// Events per batch
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) batch: u32,
-    /// Bytes of one event
+    /// Size of each event in bytes
     #[arg(long, default_value_t = 300)]
     pub(crate) size: usize,
-    /// Events a second, all publishers together; default: as fast as the server takes them
+    /// Total events per second across all publishers (default: as fast as the server accepts them)
     #[arg(long)]
     pub(crate) rate: Option<f64>,
-    /// Events that may be on their way to consumers at a time; default: no bound
+    /// Maximum number of published events that have not yet reached all consumers (default: unlimited)
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) window: Option<u64>,
     /// How long to publish, such as 500ms or 2s
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub(crate) duration: Duration,
-    /// End after this many events, even if the duration is not over
+    /// Stop after this many events, even if --duration has not elapsed
     #[arg(long)]
     pub(crate) events: Option<u64>,
     /// How long to publish before anything is measured, such as 500ms or 2s
@@ -424,16 +442,16 @@ impl PaceArgs {
     fn check(&self, least: usize) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         if self.size > EVENT_BYTES_MAX {
-            return usage("--size: an event of at most 16 MiB");
+            return usage("--size: must be at most 16 MiB");
         }
         if self.size < least {
-            return usage(&format!("--size: such an event has at least {least} bytes"));
+            return usage(&format!("--size: must be at least {least} bytes to fit the event's attributes"));
         }
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate.is_finite())) {
-            return usage("--rate: events a second, above 0");
+            return usage("--rate: must be greater than 0");
         }
         if self.window.is_some_and(|window| window < u64::from(self.batch)) {
-            return usage("--window: at least one batch");
+            return usage("--window: must be at least as large as --batch");
         }
         Ok(())
     }
@@ -444,16 +462,16 @@ impl PaceArgs {
 pub(crate) struct LoadArgs {
     #[command(flatten)]
     pub(crate) pace: PaceArgs,
-    /// How publishers are connected
+    /// Transport that publishers use
     #[arg(long, value_enum, default_value_t = Publishing::Http)]
     pub(crate) publish: Publishing,
-    /// Sessions; default: one per publisher, or what the consumers' filters need
+    /// Number of sessions (default: one per publisher, or as many as --filter needs)
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) sessions: Option<u32>,
     /// Type of the events
     #[arg(long = "type", default_value = "tool.output", value_name = "TYPE")]
     pub(crate) event_type: String,
-    /// Severity of the events; default: not written
+    /// Severity of the events (default: omit the attribute)
     #[arg(long)]
     pub(crate) severity: Option<String>,
 }
@@ -468,20 +486,20 @@ impl LoadArgs {
         };
         let sessions = self.sessions.unwrap_or(self.pace.publishers.max(needed));
         if sessions < self.pace.publishers {
-            return usage("--sessions: at least one per publisher, so that each session has one writer");
+            return usage("--sessions: must be at least --publishers, because publishers do not share sessions");
         }
         if let Some(ConsumerArgs { filter, consumers, .. }) = consumers {
             let followed = match *filter {
                 Filter::All => sessions,
-                Filter::Sessions(count) if count > sessions => return usage("--filter: more sessions than there are"),
+                Filter::Sessions(count) if count > sessions => return usage("--filter: must not exceed --sessions"),
                 Filter::Sessions(count) => count,
             };
             if u64::from(*consumers) * u64::from(followed) > ACCOUNTS_MAX {
-                return usage("too many consumers times sessions to keep account of: fewer --consumers or --sessions");
+                return usage("too many consumers and sessions to verify; lower --consumers or --sessions");
             }
         }
         if !self.event_type.contains('.') {
-            return usage("--type: a type has a dot; over WebSocket anything else would not even be an event");
+            return usage("--type: an event type must contain a dot, as in tool.output");
         }
         self.pace.check(event_bytes_min(sessions, &self.event_type, self.severity.as_deref()))?;
         Ok(sessions)

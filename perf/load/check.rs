@@ -89,7 +89,7 @@ impl Tally {
             ("duplicated", self.duplicated),
             ("out of order", self.out_of_order),
             ("damaged", self.damaged),
-            ("announced as left out and were not", self.misannounced),
+            ("wrongly reported as dropped", self.misannounced),
         ]
     }
 }
@@ -131,7 +131,7 @@ impl Check {
         let sequence = self.follows.index(mark.session).and_then(|index| self.sequences.get_mut(index));
         let Some(sequence) = sequence else {
             self.on_damage();
-            return Err("nobody asked for its session");
+            return Err("the consumer did not subscribe to its session");
         };
         let new = sequence.note(mark.seq, &mut self.tally);
         self.tally.delivered += u64::from(new);

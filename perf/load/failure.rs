@@ -46,22 +46,22 @@ impl fmt::Display for Failure {
         match self {
             Self::Usage(what) => f.write_str(what),
             Self::Absent(address, error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                write!(f, "nothing listens on {address}: is the server running?")
+                write!(f, "nothing is listening on {address}: is the server running?")
             }
-            Self::Absent(address, error) => write!(f, "no connection to {address}: {error}"),
+            Self::Absent(address, error) => write!(f, "cannot connect to {address}: {error}"),
             Self::Unauthorized { request, with_token: false } => {
-                write!(f, "{request} was refused with 401: the server wants a token, set AEP_TOKEN")
+                write!(f, "{request} was refused with 401: the server requires a token; set AEP_TOKEN")
             }
             Self::Unauthorized { request, with_token: true } => {
-                write!(f, "{request} was refused with 401: the token was refused, see AEP_TOKEN")
+                write!(f, "{request} was refused with 401: the token is wrong; check AEP_TOKEN")
             }
             Self::Refused { request, status: 503, .. } => {
                 write!(f, "{request} was refused with 503: the server is at its connection limit or shutting down")
             }
             Self::Refused { request, status, answer } => write!(f, "{request} was refused with {status}: {answer}"),
-            Self::Stranger(what) => write!(f, "{what}: wrong --kind, or no relay at all?"),
-            Self::Local(what, error) => write!(f, "{what}: {error}"),
-            Self::Page(path, error) => write!(f, "--report {}: {error}", path.display()),
+            Self::Stranger(what) => write!(f, "{what}; check --target and --kind"),
+            Self::Local(what, error) => write!(f, "{what} failed: {error}"),
+            Self::Page(path, error) => write!(f, "cannot write the report to {}: {error}", path.display()),
             Self::Stuck(what) => f.write_str(what),
             Self::Interrupted => f.write_str("interrupted"),
         }

@@ -67,7 +67,8 @@ fn tell(what: &str) {
 
 /// Runs the scenario and delivers its report.
 fn load(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
-    interrupt::on_signals(&common.interrupted, NOT_MADE).map_err(|error| Failure::Local("signal handlers", error))?;
+    interrupt::on_signals(&common.interrupted, NOT_MADE)
+        .map_err(|error| Failure::Local("installing signal handlers", error))?;
     let page = common.report.as_deref().map(Page::open).transpose()?;
     // As far as the hard limit allows; what is still missing shows as a clear error of the connection that failed.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);

@@ -71,7 +71,7 @@ impl Target {
         }
         let address = authority
             .to_socket_addrs()
-            .map_err(|error| usage(format!("{url} is not http://HOST:PORT of a known host: {error}")))?
+            .map_err(|error| usage(format!("cannot resolve {url} as http://HOST:PORT: {error}")))?
             .next()
             .ok_or_else(|| usage(format!("{url} has no address")))?;
         Ok(Self { kind, address: address.into(), authority, token })
@@ -110,7 +110,9 @@ impl Target {
             Kind::Sessions => {
                 self.ask("GET /healthz", "/healthz", "\"ok\":true")?;
                 self.pending().map_err(|failure| match failure {
-                    Failure::Stranger(_) => Failure::Usage("the relay runs without its session transport".into()),
+                    Failure::Stranger(_) => {
+                        Failure::Usage("the session transport is disabled; start the relay with --sessions".into())
+                    }
                     other => other,
                 })?;
             }
@@ -170,7 +172,7 @@ impl Target {
         let fields =
             format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
         let request = [self.request("POST", "/api/devices", &fields), body.into_bytes()].concat();
-        self.exchange("entering a device", &request, id).map(|_| ())
+        self.exchange("adding a device", &request, id).map(|_| ())
     }
 
     /// The account's devices, as the relay lists them.
@@ -196,7 +198,7 @@ impl Target {
         stream.write_all(bytes).map_err(absent)?;
         let mut answer = Vec::new();
         stream.take(1 << 20).read_to_end(&mut answer).map_err(absent)?;
-        let stranger = || Failure::Stranger(format!("{} does not answer {request} as a relay does", self.authority));
+        let stranger = || Failure::Stranger(format!("{} sent an unexpected response to {request}", self.authority));
         let (head, body) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(stranger)?;
         let body = String::from_utf8_lossy(body);
         match head.status {
@@ -246,7 +248,7 @@ impl Target {
                 let decoder = Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, 1));
                 Ok(Some((self.upgrade("/socket", ""), decoder)))
             }
-            _ => Err(Failure::Usage("--publish ws: only a relay takes events over WebSocket".into())),
+            _ => Err(Failure::Usage("--publish ws requires an AEP relay; use --publish http".into())),
         }
     }
 

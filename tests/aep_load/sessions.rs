@@ -88,5 +88,5 @@ fn a_relay_without_sessions_is_said_so() {
     let relay = Relay::plain();
     let (status, report, stderr) = run(&mut aep_load(&["sessions"], relay.address(), "aep"));
     assert_eq!((status, report), (Some(2), json!(null)));
-    assert!(stderr.contains("without its session transport"), "{stderr}");
+    assert!(stderr.contains("start the relay with --sessions"), "{stderr}");
 }

@@ -72,7 +72,7 @@ impl Crew {
         ramp: Option<f64>,
     ) -> Result<Self, Failure> {
         let run = shared.run;
-        let poll = Poll::new().map_err(|error| Failure::Local("a poll", error))?;
+        let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         Ok(Self {
             desk: Desk::open(&target, &shared, &plans, poll.registry())?,
             target,
@@ -167,7 +167,7 @@ impl Crew {
                         }
                     }
                     Ok(None) => {}
-                    Err(why) => shared.trouble(format!("an event came damaged: {why}")),
+                    Err(why) => shared.trouble(format!("received an invalid event: {why}")),
                 }
             }
             Said::Open => heard.opened = true,
@@ -231,7 +231,7 @@ impl Crew {
                     self.shared.fail(if was_open {
                         Failure::Stuck(format!("a consumer could not resume: {why}"))
                     } else {
-                        Failure::Stranger(format!("a subscription ended before it stood ({why})"))
+                        Failure::Stranger(format!("a subscription ended before it was confirmed ({why})"))
                     });
                     return;
                 }

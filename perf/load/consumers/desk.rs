@@ -131,7 +131,7 @@ impl Desk {
             Turn::On => {}
             Turn::Refused(status, answer) => return Err(self.target.refused("acknowledging", status, answer)),
             Turn::Ended(why) => {
-                return Err(Failure::Stuck(format!("the server ended a connection that acknowledges: {why}")));
+                return Err(Failure::Stuck(format!("the server ended a connection used for acknowledgements: {why}")));
             }
         }
         if line.publisher.is_ready() {
@@ -152,7 +152,7 @@ impl Desk {
         let acks: Vec<Vec<u8>> = line.posted.iter().map(|name| line.course.ack(*name)).collect();
         self.target.push_session_post(line.publisher.out(), &line.session, acks.iter().map(|ack| &ack[..]));
         line.publisher.on_sent(now, acks.len() as u64, 1, None);
-        line.publisher.flush().map_err(|error| Failure::Local("a connection that acknowledges", error))
+        line.publisher.flush().map_err(|error| Failure::Local("a connection used for acknowledgements", error))
     }
 
     /// Closes the accounts: what has no outcome is a fault, unless the run was ended before.
@@ -161,7 +161,7 @@ impl Desk {
             seen.outcomes.add(&watch.outcomes);
             if watch.unsettled() > 0 && !self.shared.is_winding_up() {
                 seen.tally.damaged += watch.unsettled();
-                self.shared.trouble("tracked deliveries were neither settled by their acknowledgement nor given up");
+                self.shared.trouble("some tracked deliveries were neither acknowledged nor dead-lettered");
             }
         }
     }

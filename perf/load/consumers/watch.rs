@@ -87,10 +87,10 @@ impl Watch {
     }
 
     fn try_read(&mut self, reader: &mut Reader, event: &[u8], labels: &Labels<'_>) -> Result<Received, &'static str> {
-        let delivered = Delivered::read(event, labels).ok_or("it is not as a session's stream has it")?;
+        let delivered = Delivered::read(event, labels).ok_or("it is not in the session stream format")?;
         let is_logged = !labels.id.is_empty();
         if is_logged {
-            let sequence = delivered.sequence.ok_or("it has no place in its session's log")?;
+            let sequence = delivered.sequence.ok_or("it has no sequence number")?;
             let follows = self.last.is_none_or(|last| sequence == last + 1);
             self.last = Some(sequence);
             if !follows {
@@ -105,14 +105,14 @@ impl Watch {
                 let Received::Whole(mark) = received else { return Ok(received) };
                 let name = Name { strand: mark.session, seq: mark.seq };
                 if !self.course.is_delivered(name.strand, &delivered) {
-                    return Err("its delivery is not what was asked for");
+                    return Err("its delivery options differ from those requested");
                 }
                 if is_logged {
                     self.begin(name);
                     return Ok(received);
                 }
                 if self.announced.take() != Some(name) {
-                    return Err("it came again unannounced");
+                    return Err("it was repeated without a redelivery notice");
                 }
             }
             _ => {}
@@ -137,17 +137,17 @@ impl Watch {
     }
 
     fn on_redelivered(&mut self, delivered: &Delivered<'_>) -> Result<(), &'static str> {
-        let id = delivered.text("original_event_id").ok_or("it does not say what comes again")?;
-        let name = self.course.name(id).ok_or("it announces an event that never was")?;
+        let id = delivered.text("original_event_id").ok_or("redelivery notice without original_event_id")?;
+        let name = self.course.name(id).ok_or("redelivery notice for an unknown event")?;
         self.announced = Some(name);
         if !self.is_lead {
             return Ok(());
         }
-        let attempt = delivered.number("attempt").ok_or("it does not say which attempt comes")?;
-        let tracked = self.tracked.get_mut(&name).ok_or("it announces an event that was acknowledged")?;
+        let attempt = delivered.number("attempt").ok_or("redelivery notice without an attempt number")?;
+        let tracked = self.tracked.get_mut(&name).ok_or("redelivery notice for an acknowledged event")?;
         tracked.attempts += 1;
         if tracked.attempts != attempt || attempt > ATTEMPTS {
-            return Err("its attempt is not the next one");
+            return Err("redelivery notice with the wrong attempt number");
         }
         self.outcomes.redelivered += 1;
         if !tracked.is_settled {
@@ -160,11 +160,11 @@ impl Watch {
         if !self.is_lead {
             return Ok(());
         }
-        let id = delivered.text("original_event_id").ok_or("it does not say what is dead")?;
-        let name = self.course.name(id).ok_or("it is of an event that never was")?;
-        let tracked = self.tracked.get(&name).ok_or("it is of an event that was acknowledged")?;
+        let id = delivered.text("original_event_id").ok_or("dead letter without original_event_id")?;
+        let name = self.course.name(id).ok_or("dead letter for an unknown event")?;
+        let tracked = self.tracked.get(&name).ok_or("dead letter for an acknowledged event")?;
         if tracked.attempts != ATTEMPTS || delivered.number("attempts") != Some(ATTEMPTS) {
-            return Err("attempts were left");
+            return Err("dead letter before the last attempt");
         }
         if !tracked.is_settled {
             self.outcomes.dead_lettered += 1;
@@ -255,7 +255,7 @@ mod tests {
         // It was on its way.
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
         stream.watch.forget(1001 + CROSSING);
-        assert_eq!(stream.redelivered(1, 3), Received::Damaged("it announces an event that was acknowledged"));
+        assert_eq!(stream.redelivered(1, 3), Received::Damaged("redelivery notice for an acknowledged event"));
         assert_eq!(stream.watch.unsettled(), 1);
     }
 
@@ -263,9 +263,9 @@ mod tests {
     fn attempts_come_in_their_order_and_a_dead_letter_behind_the_last() {
         let mut stream = Stream::new(1.0);
         assert_eq!(stream.event(1, false), whole(1));
-        assert_eq!(stream.event(1, true), Received::Damaged("it came again unannounced"));
+        assert_eq!(stream.event(1, true), Received::Damaged("it was repeated without a redelivery notice"));
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
-        assert_eq!(stream.dead_lettered(1, 2), Received::Damaged("attempts were left"));
+        assert_eq!(stream.dead_lettered(1, 2), Received::Damaged("dead letter before the last attempt"));
         assert_eq!((stream.redelivered(1, 3), stream.event(1, true)), (Received::Foreign, Received::Foreign));
         assert_eq!((stream.watch.unsettled(), stream.dead_lettered(1, 3)), (1, Received::Foreign));
         assert_eq!((stream.watch.unsettled(), stream.watch.to_ack.len()), (0, 0));
@@ -277,7 +277,7 @@ mod tests {
     fn a_gap_in_the_log_and_another_attempt_than_the_next_are_damage() {
         let mut stream = Stream::new(1.0);
         assert_eq!(stream.event(1, false), whole(1));
-        assert_eq!(stream.redelivered(1, 3), Received::Damaged("its attempt is not the next one"));
+        assert_eq!(stream.redelivered(1, 3), Received::Damaged("redelivery notice with the wrong attempt number"));
         stream.sequence += 1;
         assert_eq!(stream.event(2, false), Received::Damaged("its session's log has a gap before it"));
         assert_eq!(stream.event(3, false), whole(3));

@@ -77,7 +77,7 @@ impl EventStream {
             return Ok(State::Refusal(head.status, body, Vec::new()));
         }
         if !head.field("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
-            return Err(Fault::new("an answer that is no event stream"));
+            return Err(Fault::new("a response that is not an SSE stream"));
         }
         if self.messages.dialect == Dialect::Any {
             on(Said::Open);
@@ -145,14 +145,14 @@ impl Messages {
 
     fn bounded(&self) -> Result<(), Fault> {
         if self.pending.len() > MESSAGE_BYTES_MAX {
-            return Err(Fault::new("a message without end"));
+            return Err(Fault::new("an oversized SSE message"));
         }
         Ok(())
     }
 
     /// Handles one message, its blank line included.
     fn on_message(&mut self, message: &[u8], on: Hear<'_>) -> Result<(), Fault> {
-        let strange = || Fault::new(format!("no message of a relay's event stream: {}", beginning(message)));
+        let strange = || Fault::new(format!("an unrecognized SSE message: {}", beginning(message)));
         let mut fields = Fields::default();
         let (mut is_comment, is_relay) = (false, self.dialect != Dialect::Any);
         self.joined.clear();

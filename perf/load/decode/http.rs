@@ -19,14 +19,14 @@ pub(crate) struct Head {
 
 impl Head {
     fn parse(bytes: &[u8]) -> Result<Self, Fault> {
-        let text = std::str::from_utf8(bytes).map_err(|_| Fault::new("a response head that is no text"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_| Fault::new("response headers that are not UTF-8"))?;
         let mut lines = text.split("\r\n");
         let status = lines
             .next()
             .and_then(|line| line.strip_prefix("HTTP/1."))
             .and_then(|line| line.get(2..5))
             .and_then(|code| code.parse().ok())
-            .ok_or_else(|| Fault::new("an answer that is not HTTP"))?;
+            .ok_or_else(|| Fault::new("a response that is not HTTP"))?;
         let fields = lines
             .filter_map(|line| line.split_once(':'))
             .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
@@ -62,7 +62,7 @@ impl HeadReader {
         self.0.extend_from_slice(input);
         let Some(end) = memmem::find(&self.0, b"\r\n\r\n") else {
             if self.0.len() > HEAD_BYTES_MAX {
-                return Err(Fault::new("a response head without end"));
+                return Err(Fault::new("oversized response headers"));
             }
             return Ok(None);
         };
@@ -149,7 +149,7 @@ impl Chunked {
                     let content = clamp(self.left.saturating_sub(2), taken.len());
                     let (piece, end) = taken.split_at(content);
                     if !is_end(end, self.left - content as u64) {
-                        return Err(Fault::new("a chunk that is not as long as it says"));
+                        return Err(Fault::new("a chunk whose size differs from its declared length"));
                     }
                     self.left -= taken.len() as u64;
                     if self.left == 0 {
@@ -165,7 +165,7 @@ impl Chunked {
                         self.line.extend_from_slice(input);
                         *input = &[];
                         if self.line.len() > SIZE_LINE_BYTES_MAX {
-                            return Err(Fault::new("a chunk size without end"));
+                            return Err(Fault::new("an oversized chunk header"));
                         }
                         return Ok(&[]);
                     };
@@ -186,7 +186,7 @@ impl Chunked {
     }
 
     fn on_line(&mut self, line: &[u8]) -> Result<(), Fault> {
-        let line = line.strip_suffix(b"\r\n").ok_or_else(|| Fault::new("a line of the framing without its end"))?;
+        let line = line.strip_suffix(b"\r\n").ok_or_else(|| Fault::new("a chunk line without CR LF"))?;
         if self.place == Place::Trailer {
             if line.is_empty() {
                 self.place = Place::End;

@@ -40,7 +40,7 @@ fn operations(input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<usize, 
             let Some(payload) = rest.get(behind..behind + bytes) else { return Ok(used) };
             let Some(end) = rest.get(behind + bytes..behind + bytes + 2) else { return Ok(used) };
             if end != b"\r\n" {
-                return Err(Fault::new("a MSG that is not as long as it says"));
+                return Err(Fault::new("a MSG whose size differs from its declared length"));
             }
             on(Said::Event(payload, None));
             used += behind + bytes + 2;

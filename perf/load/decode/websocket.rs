@@ -86,7 +86,7 @@ fn frames(input: &[u8], awaited: &mut Option<usize>, reply: &mut Vec<u8>, on: He
         let bytes = usize::try_from(bytes)
             .ok()
             .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
-            .ok_or_else(|| Fault::new("a frame above all bounds"))?;
+            .ok_or_else(|| Fault::new("an oversized frame"))?;
         let start = usize::try_from(cursor.position()).unwrap_or(usize::MAX);
         let Some(payload) = rest.get(start..start.saturating_add(bytes)) else { return Ok(used) };
         if header.mask.is_some() || !header.is_final {
@@ -96,7 +96,7 @@ fn frames(input: &[u8], awaited: &mut Option<usize>, reply: &mut Vec<u8>, on: He
             return Err(Fault::new("a frame with reserved bits"));
         }
         if matches!(header.opcode, OpCode::Control(_)) && bytes > CONTROL_BYTES_MAX {
-            return Err(Fault::new("a control frame above its bound"));
+            return Err(Fault::new("an oversized control frame"));
         }
         match header.opcode {
             OpCode::Data(Data::Text) => match awaited {
@@ -121,7 +121,7 @@ fn on_text(text: &[u8], awaited: &mut usize, on: Hear<'_>) -> Result<(), Fault> 
         on(Said::Event(text, None));
         return Ok(());
     }
-    let strange = || Fault::new(format!("neither an event nor a frame of a relay: {}", beginning(text)));
+    let strange = || Fault::new(format!("an unrecognized WebSocket message: {}", beginning(text)));
     let frame: serde_json::Value = serde_json::from_slice(text).map_err(|_| strange())?;
     match frame["type"].as_str().unwrap_or_default() {
         "hello" => {}

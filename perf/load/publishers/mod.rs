@@ -159,8 +159,8 @@ impl Press {
         publishing: Publishing,
         patience: Duration,
     ) -> Result<Self, Failure> {
-        let poll = Poll::new().map_err(|error| Failure::Local("a poll", error))?;
-        let gate = Waker::new(poll.registry(), GATE).map_err(|error| Failure::Local("a waker", error))?;
+        let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
+        let gate = Waker::new(poll.registry(), GATE).map_err(|error| Failure::Local("creating a waker", error))?;
         shared.set_gate(gate);
         let sessions = author.sessions();
         let publishers = (0..publishers)

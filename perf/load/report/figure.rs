@@ -15,6 +15,17 @@ const UNITS: [(&str, &str); 8] = [
     ("_share", "processors"),
     ("_share_held", "processors"),
 ];
+/// Parts of JSON keys, and the words that replace them in labels.
+const WORDING: [(&str, &str); 8] = [
+    ("p99_9", "p99.9"),
+    ("_with_to_without", ", with / without"),
+    ("shed_announced", "dropped with notice"),
+    ("misannounced", "wrongly reported as dropped"),
+    ("cuts_and_resumes", "reconnects"),
+    ("cut_by_server", "disconnected by server"),
+    ("latencies", "latency samples"),
+    ("answer_", "response time "),
+];
 /// Larger units, by the one that a figure has: from how much on each is taken, in that one. Largest first.
 const LARGER: [(&str, &[(f64, &str)]); 2] =
     [("µs", &[(1e6, "s"), (1e3, "ms")]), ("bytes", &[(1_073_741_824.0, "GiB"), (1_048_576.0, "MiB"), (1024.0, "KiB")])];
@@ -39,7 +50,7 @@ impl Figure {
             Some(end) if end.starts_with('_') && !end.contains("share") => name.strip_suffix(end).unwrap_or(name),
             _ => &quotient,
         };
-        short.replace("p99_9", "p99.9").replace("_with_to_without", ", with / without").replace('_', " ")
+        WORDING.iter().fold(short.to_owned(), |label, (key, words)| label.replace(key, words)).replace('_', " ")
     }
 
     /// The value and its unit, which a count has none of.
@@ -131,6 +142,8 @@ mod tests {
             ("megabytes_per_server_cpu_s", ("megabytes", "/s of server CPU")),
             ("latency_p99_99_us", ("latency p99.99", "µs")),
             ("measured_s", ("measured", "s")),
+            ("stalled_shed_announced", ("stalled dropped with notice", "")),
+            ("answer_p50_us", ("response time p50", "µs")),
             ("memory_per_connection_bytes", ("memory per connection", "bytes")),
             ("server_cpu_us_per_delivery", ("server cpu per delivery", "µs")),
             ("server_cpu_us_per_event_without", ("server cpu per event without", "µs")),

@@ -104,7 +104,7 @@ impl Report {
         let ratio = |[with, without]: [f64; 2]| with / without;
         let spread = Spread::of(parts.map(ratio));
         if spread.is_none() {
-            self.notes.push("the runs were too short to tell how far their ratio spreads: give them a second".into());
+            self.notes.push("the runs were too short to give a range for the ratio; use --duration 1s or more".into());
         }
         self.spreading(name, ratio(with_without), spread);
     }
@@ -181,8 +181,8 @@ impl Report {
         self.figure("generator_share", span.generator);
         if span.busiest_thread >= BUSY || span.generator >= BUSY {
             self.notes.push(
-                "the generator was busy nearly all the time: it may have been the bottleneck; CPU per delivery \
-                 still tells about the server, rates and latencies may tell about the generator"
+                "aep-load was near its CPU limit and may have been the bottleneck; server CPU per delivery \
+                 is still valid, but rates and latencies may not be"
                     .into(),
             );
         }
@@ -208,7 +208,7 @@ impl Report {
             self.figure("generator_lag_p99_us", lag);
             if !latency.is_empty() && lag > LAG_PART * p99_us(latency) {
                 self.notes.push(format!(
-                    "the generator was late itself, {} of the {} at the 99th percentile: latencies tell much about it",
+                    "aep-load sent events late, which inflates the latencies: its own p99 lag was {}, of {} measured",
                     time(lag),
                     time(p99_us(latency))
                 ));
@@ -271,7 +271,7 @@ impl Report {
         match std::io::stdout().write_all(text.as_bytes()) {
             // A reader that has seen enough.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-            written => written.map_err(|error| Failure::Local("standard output", error)),
+            written => written.map_err(|error| Failure::Local("writing to standard output", error)),
         }
     }
 
@@ -336,13 +336,13 @@ mod tests {
             ..Span::default()
         });
         assert!(!report.sound);
-        assert!(report.text().ends_with("FAULTY: 1 lost\n"));
+        assert!(report.text().ends_with("FAILED: 1 lost\n"));
         let json = report.json();
         assert_eq!((&json["sound"], &json["figures"]["lost"]), (&json!(false), &json!(1)));
         let page = report.page();
         assert!(page.starts_with("<!doctype html>"));
         assert_eq!(page.matches("<svg").count(), 2);
-        assert!(page.contains("<strong>FAULTY</strong> <span>1 lost</span>"), "{page}");
+        assert!(page.contains("<strong>FAILED</strong> <span>1 lost</span>"), "{page}");
         assert!(page.contains("<td>lost</td><td>1</td><td></td>"), "{page}");
         assert!(page.contains("<td>latency p99</td><td>50.0</td><td>µs</td>"), "{page}");
         assert!(page.contains("<td>events</td><td>10</td><td>/s</td><td>8–12</td>"), "{page}");
@@ -371,7 +371,7 @@ mod tests {
     #[test]
     fn a_page_has_four_tiles_whatever_was_measured() {
         let mut report = Report::new("ingest");
-        for (figure, said) in [(None, "to be had with --pid"), (Some("server_cpu_share"), "nothing was delivered")] {
+        for (figure, said) in [(None, "requires --pid"), (Some("server_cpu_share"), "nothing was delivered")] {
             figure.into_iter().for_each(|figure| report.figure(figure, 0.5));
             let page = report.page();
             assert_eq!(page.matches("<dt>").count(), 4);

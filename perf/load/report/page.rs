@@ -63,7 +63,7 @@ impl Report {
              <dl class=\"tiles\">\n{tiles}</dl>\n{ratios}\
              <p class=\"about\"><code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
              </header>\n{notes}<main>\n{pictures}</main>\n\
-             <h2>All figures</h2>\n<table>\n{rows}</table>\n</body></html>\n",
+             <h2>All results</h2>\n<table>\n{rows}</table>\n</body></html>\n",
             scenario = escaped(self.scenario),
             dark = ink::dark(),
             why = escaped(&why),
@@ -82,7 +82,7 @@ impl Report {
                 let samples = self.figures.iter().find(|figure| figure.name == "latencies");
                 let below = match samples.filter(|_| name.starts_with("latency")) {
                     Some(samples) => format!("of {} deliveries", samples.shown().0),
-                    None if figure.value == 0.0 => "nothing new: start the server afresh".into(),
+                    None if figure.value == 0.0 => "no increase; restart the server first".into(),
                     None => figure.range(),
                 };
                 (value, unit, below)
@@ -95,7 +95,7 @@ impl Report {
     fn missing(&self, name: &str) -> &'static str {
         let is_of_server = name.contains("cpu") || name.contains("memory");
         if is_of_server && !self.figures.iter().any(|figure| figure.name.starts_with("server_")) {
-            "to be had with --pid"
+            "requires --pid"
         } else if self.delivered == 0 && !name.contains("memory") {
             "nothing was delivered"
         } else {

@@ -30,16 +30,16 @@ impl Report {
         let faults = self.faults.join(", ");
         match self.verdict() {
             Verdict::Sound if self.delivered == 0 => {
-                ("sound", "the server did all it was asked to; no event was delivered".into())
+                ("PASSED", "all requests succeeded; no event was delivered".into())
             }
-            Verdict::Sound => ("sound", "nothing lost, doubled, out of order or damaged".into()),
-            Verdict::Faulty => ("FAULTY", faults),
+            Verdict::Sound => ("PASSED", "nothing lost, duplicated, out of order or damaged".into()),
+            Verdict::Faulty => ("FAILED", faults),
             Verdict::Incomplete(why) => {
-                let part = "the figures are those of the part until then";
+                let part = "the results cover only part of the run";
                 if self.sound {
                     ("INCOMPLETE", format!("{why}; {part}"))
                 } else {
-                    ("INCOMPLETE and FAULTY", format!("{why}; {part}, in which there were {faults}"))
+                    ("INCOMPLETE and FAILED", format!("{why}; {part}; errors: {faults}"))
                 }
             }
         }
@@ -61,12 +61,12 @@ mod tests {
             format!("{word}: {why}")
         };
         let seen = Tally { delivered: 9, ..Tally::default() };
-        assert_eq!(told(seen, None), "sound: nothing lost, doubled, out of order or damaged");
-        assert_eq!(told(Tally { lost: 1, damaged: 2, ..seen }, None), "FAULTY: 1 lost, 2 damaged");
-        let early = "INCOMPLETE: interrupted; the figures are those of the part until then";
+        assert_eq!(told(seen, None), "PASSED: nothing lost, duplicated, out of order or damaged");
+        assert_eq!(told(Tally { lost: 1, damaged: 2, ..seen }, None), "FAILED: 1 lost, 2 damaged");
+        let early = "INCOMPLETE: interrupted; the results cover only part of the run";
         assert_eq!(told(Tally { lost: 1, ..seen }, Some("interrupted")), early);
         let both = told(Tally { duplicated: 1, ..seen }, Some("interrupted"));
-        assert!(both.starts_with("INCOMPLETE and FAULTY: interrupted;") && both.ends_with("1 duplicated"), "{both}");
+        assert!(both.starts_with("INCOMPLETE and FAILED: interrupted;") && both.ends_with("1 duplicated"), "{both}");
     }
 
     #[test]
@@ -76,8 +76,8 @@ mod tests {
         for told in [report.text(), report.page(), report.json().to_string()] {
             assert!(!told.contains("lost"), "{told}");
         }
-        assert!(report.text().ends_with("sound: the server did all it was asked to; no event was delivered\n"));
+        assert!(report.text().ends_with("PASSED: all requests succeeded; no event was delivered\n"));
         report.tally(&Tally { lost: 3, ..Tally::default() }, 3);
-        assert!(report.text().ends_with("FAULTY: 3 lost\n"), "{}", report.text());
+        assert!(report.text().ends_with("FAILED: 3 lost\n"), "{}", report.text());
     }
 }

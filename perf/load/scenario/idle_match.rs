@@ -20,7 +20,7 @@ pub(super) fn run(
 ) -> Result<Report, Failure> {
     let rig = Rig::new(common, load.sessions_for(None)?)?;
     if !rig.target.is_relay() {
-        return Err(Failure::Usage("idle-match: only a relay has filters".into()));
+        return Err(Failure::Usage("the idle-match scenario uses filters, so it requires an AEP relay".into()));
     }
     let mut report = Report::new("idle-match");
     let mut press = rig.press(load)?;
@@ -28,7 +28,7 @@ pub(super) fn run(
     warm_up(&rig, &mut press, pace, load.pace.warmup)?;
     let without = rig.publish(&mut press, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
-    report.curve("Time to the answer", &press.answering);
+    report.curve("Response time", &press.answering);
     if rig.is_cut_short() {
         rig.finish(&mut report);
         report.figure("events_per_s_without", without.whole().events_per_s());
@@ -52,7 +52,7 @@ pub(super) fn run(
     report.run = "with subscriptions";
     report.span(with);
     report.percentiles("answer", &press.answering);
-    report.curve("Time to the answer", &press.answering);
+    report.curve("Response time", &press.answering);
     troubles(&mut report, &rig);
     Ok(report)
 }

@@ -22,7 +22,7 @@ pub(super) fn run(common: &Common, load: &LoadArgs) -> Result<Report, Failure> {
     }
     report.span(span);
     report.percentiles("answer", &press.answering);
-    report.curve("Time to the answer", &press.answering);
+    report.curve("Response time", &press.answering);
     troubles(&mut report, &rig);
     Ok(report)
 }

@@ -56,7 +56,7 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
     };
     if needed + SPARE_DESCRIPTORS > descriptors {
         return Err(Failure::Usage(format!(
-            "{needed} connections need more descriptors than the {descriptors} this process may have (ulimit -Hn)"
+            "{needed} connections do not fit in the limit of {descriptors} file descriptors; raise `ulimit -Hn`"
         )));
     }
     match command {
@@ -80,7 +80,7 @@ fn at_once<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -
     std::thread::scope(|scope| {
         let shares = all.chunks(all.len().div_ceil(AT_ONCE_MAX).max(1));
         let threads: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().try_for_each(&act))).collect();
-        let died = |_| Err(Failure::Local("a thread that asks the server", std::io::Error::other("it panicked")));
+        let died = |_| Err(Failure::Local("a setup thread", std::io::Error::other("it panicked")));
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(died))
     })
 }

@@ -23,18 +23,18 @@ pub(super) fn run(
 ) -> Result<Report, Failure> {
     let usage = |what: String| Err(Failure::Usage(what));
     if preload == 0 && cut_every == 0 {
-        return usage("--cut-every 0 without --preload: there is nothing to do".into());
+        return usage("--cut-every 0 only replays preloaded events, so it requires --preload".into());
     }
     let rig = Rig::new(common, load.sessions_for(Some(consumers))?)?;
     let replays = rig.target.kind == Kind::Bare && cut_every == 0;
     if !rig.target.is_relay() && !replays {
-        return usage("resume: only a relay resumes; the bare loop replays (--cut-every 0)".into());
+        return usage("the resume scenario requires an AEP relay, or --kind bare with --cut-every 0".into());
     }
     let kept = rig.target.replay_events_max()?.unwrap_or(u64::MAX);
     if preload.div_ceil(rig.sessions.into()) > kept {
         let most = kept.saturating_mul(rig.sessions.into());
         return usage(format!(
-            "--preload: at most {most} events, as the server keeps {kept} of a session (sessions here: {})",
+            "--preload: use at most {most} events; the server buffers {kept} per session, and --sessions is {}",
             rig.sessions
         ));
     }

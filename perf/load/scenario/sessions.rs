@@ -34,7 +34,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     warm_up(&rig, &mut press, pace, load.warmup)?;
     let mut without = None;
     if arguments.unmatched > 0 {
-        without = Some(rig.publish(&mut press, &pace, "without subscriptions that do not match")?);
+        without = Some(rig.publish(&mut press, &pace, "without non-matching subscriptions")?);
         open_unmatched(&rig, arguments.unmatched)?;
     }
     let span = rig.publish(&mut press, &pace, "publishing")?;
@@ -55,9 +55,9 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     }
     if let Some(without) = without {
         report.beside(&without, &span);
-        report.run = "without subscriptions that do not match";
+        report.run = "without non-matching subscriptions";
         report.timeline(without.timeline);
-        report.run = "with them";
+        report.run = "with non-matching subscriptions";
     }
     report.span(span);
     report.percentiles("answer", &press.answering);

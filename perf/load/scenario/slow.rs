@@ -13,7 +13,7 @@ use crate::load::rig::Rig;
 pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, share: f64) -> Result<Report, Failure> {
     let stalled = (f64::from(consumers.consumers) * share).round();
     if !(stalled >= 1.0 && stalled < f64::from(consumers.consumers)) {
-        return Err(Failure::Usage("--stalled: a share of the consumers between none and all of them".into()));
+        return Err(Failure::Usage("--stalled: must leave at least one consumer stalled and one reading".into()));
     }
     let stalled = stalled as u32;
     let mut report = Report::new("slow");
@@ -28,9 +28,9 @@ pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, sh
     report.figure("stalled_shed_announced", with.stalled_shed as f64);
     if with.stalled_cut + with.stalled_shed == 0 {
         report.notes.push(
-            "no stalled consumer's queue was ever full: none was cut, and nothing was left out for them; to get there, \
-             send each more than the server and the sockets hold for it (--duration, --rate, --size), or let a relay \
-             hold less (AEP_QUEUE_BYTES, and AEP_MAX_BODY below it)"
+            "no stalled consumer's queue filled up, so the server never dropped events or disconnected one; \
+             to test that, raise --duration, --rate or --size, or lower the relay's \
+             AEP_QUEUE_BYTES and AEP_MAX_BODY"
                 .into(),
         );
     }

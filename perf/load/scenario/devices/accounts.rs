@@ -60,7 +60,8 @@ fn command(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
     if let Some(directory) = &arguments.data_dir {
         command.env("AEP_DATA_DIR", directory);
     }
-    let output = command.args(words).output().map_err(|error| Failure::Local("the relay's commands", error))?;
+    let output =
+        command.args(words).output().map_err(|error| Failure::Local("running aep-relay (see --relay)", error))?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         return Err(Failure::Usage(format!("{} {}: {said}", relay.display(), words.join(" "))));

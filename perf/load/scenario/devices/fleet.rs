@@ -121,7 +121,7 @@ impl<'a> Fleet<'a> {
             common,
             arguments,
             accounts,
-            poll: Poll::new().map_err(|error| Failure::Local("a poll", error))?,
+            poll: Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?,
             told: vec![None; accounts.len()],
             agenda: BinaryHeap::new(),
             waiting: (0..devices.len()).collect(),

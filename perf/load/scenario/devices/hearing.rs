@@ -33,9 +33,9 @@ impl Fleet<'_> {
             Said::Event(text, _) if self.understand(place, text, replies).is_none() => {
                 self.seen.tally.damaged += 1;
                 let beginning = String::from_utf8_lossy(text.get(..200).unwrap_or(text)).into_owned();
-                self.trouble(format!("a device was told what it should not be: {beginning}"));
+                self.trouble(format!("a device received an unexpected message: {beginning}"));
             }
-            Said::Goodbye(reason) => self.trouble(format!("the server closes: {reason}")),
+            Said::Goodbye(reason) => self.trouble(format!("the server closed a connection: {reason}")),
             Said::Refused(status, answer) => self.trouble(format!("refused with {status}: {answer}")),
             _ => {}
         }
@@ -183,9 +183,9 @@ impl Fleet<'_> {
         let Calling::Open { sent, .. } = phone.calling else { return phone.dropped_call.map(|_| ()) };
         let since = self.devices[phone.desktop?].since;
         if code == LIMITED {
-            self.trouble("calls came over the rate limit: fewer of each phone, or a higher --device-rate".into());
+            self.trouble("calls exceeded the rate limit; lower --calls or raise the relay's --device-rate".into());
         } else if since.is_some_and(|since| since < sent) {
-            self.trouble(format!("a call was refused with {code} while its desktop was there"));
+            self.trouble(format!("a call was refused with {code} while its desktop was connected"));
             return None;
         }
         self.seen.refused += 1;
