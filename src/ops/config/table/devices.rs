@@ -26,7 +26,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "devices",
         chapter: DEVICES,
-        help: "Whether the device relay runs beside the activity relay: on or off",
+        help: "Enable the device relay: on or off",
         default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Own("ON|OFF"),
@@ -34,82 +34,132 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "device-policy",
         chapter: DEVICES,
-        help: "File that says which versions of the protocol are served, {\"minimumVersion\":\"M.m\"}; read at every registration",
+        help: "File with the oldest accepted protocol version, such as {\"minimumVersion\":\"1.0\"}",
         default: Some("default: version 1.0"),
         reloadable: false,
         kind: SettingKind::Own("PATH"),
     },
     SettingRow {
         flag: "push-url",
-        chapter: "Device relay",
-        help: "Gorush, the server that pushes to phones go through: http://host:port",
+        chapter: DEVICES,
+        help: "URL of the Gorush server that delivers push notifications: http(s)://host:port",
         default: Some("default: no pushes"),
         reloadable: false,
         kind: SettingKind::Own("URL"),
     },
-    bytes("device-frame-bytes", "One frame of a device; over it 1009", |limits| &mut limits.devices.frame_bytes_max),
-    count("device-max-fragments", "Fragments of one frame; over it 1009", |limits| &mut limits.devices.fragments_max),
-    count("device-rate", "Frames a device may send per second; those beyond are dropped", |limits| {
+    SettingRow {
+        flag: "push-topic",
+        chapter: DEVICES,
+        help: "Bundle id of the iOS app, sent as the APNs topic. Required if Gorush uses a .p8 key",
+        default: Some("default: no topic"),
+        reloadable: false,
+        kind: SettingKind::Own("BUNDLE_ID"),
+    },
+    SettingRow {
+        flag: "database-url-file",
+        chapter: DEVICES,
+        help: "File that contains the PostgreSQL URL for accounts, as an alternative to AEP_DATABASE_URL",
+        default: Some("default: SQLite in the data directory"),
+        reloadable: false,
+        kind: SettingKind::Own("PATH"),
+    },
+    bytes(
+        "device-frame-bytes",
+        "Maximum size of one frame from a device. A larger frame closes the connection (1009)",
+        |limits| &mut limits.devices.frame_bytes_max,
+    ),
+    count(
+        "device-max-fragments",
+        "Maximum WebSocket fragments per frame. More close the connection (1009)",
+        |limits| &mut limits.devices.fragments_max,
+    ),
+    count("device-rate", "Frames per second that one device may send. Excess frames are dropped", |limits| {
         &mut limits.devices.frames_per_second
     }),
-    count("device-burst", "Frames a device may send at once", |limits| &mut limits.devices.frames_burst),
-    seconds("device-register-time", "From the upgrade to the registration", |limits| &mut limits.devices.register_time),
-    seconds("device-register-interval", "Between two registrations of one device; a sooner one waits", |limits| {
-        &mut limits.devices.register_interval
+    count("device-burst", "Frames that one device may send in a burst before the rate limit applies", |limits| {
+        &mut limits.devices.frames_burst
     }),
-    seconds("device-validation-time", "How long the accounts' database may take to answer", |limits| {
-        &mut limits.devices.validation_time
-    }),
-    count("device-max-questions", "Questions to the accounts' database under way", |limits| {
-        &mut limits.devices.questions_max
-    }),
-    seconds("device-look-interval", "How often revocations by others are looked for", |limits| {
-        &mut limits.devices.look_interval
-    }),
-    seconds("device-ping-interval", "How often a device's connection is looked at, and pinged", |limits| {
-        &mut limits.devices.ping_interval
-    }),
-    seconds("device-silence-time", "Silence beyond which it is closed then", |limits| &mut limits.devices.silence_time),
-    seconds("device-grace-time", "From the end of a desktop's connection until it counts as offline", |limits| {
-        &mut limits.devices.grace_time
-    }),
-    seconds("device-resume-time", "From the last use of a resume session to its end", |limits| {
-        &mut limits.devices.resume_time
-    }),
-    seconds("device-sweep-interval", "How often expired sessions and calls are swept away", |limits| {
-        &mut limits.devices.sweep_interval
-    }),
-    seconds("device-record-time", "How long a call without a reply is remembered", |limits| {
-        &mut limits.devices.call_time
-    }),
-    count("device-max-records", "Calls of one phone that are remembered; the oldest is forgotten", |limits| {
-        &mut limits.devices.calls_max
-    }),
-    seconds("device-lease-time", "From a phone's last interest in a session to its end", |limits| {
-        &mut limits.devices.lease_time
+    seconds("device-register-time", "Timeout for the register frame after the WebSocket opens", |limits| {
+        &mut limits.devices.register_time
     }),
     seconds(
+        "device-register-interval",
+        "Minimum time between registrations of one device. Earlier attempts are delayed",
+        |limits| &mut limits.devices.register_interval,
+    ),
+    seconds(
+        "device-validation-time",
+        "Timeout for an account database query, including its time in the queue",
+        |limits| &mut limits.devices.validation_time,
+    ),
+    count("device-max-questions", "Maximum pending account database queries. Further requests are refused", |limits| {
+        &mut limits.devices.questions_max
+    }),
+    seconds("device-look-interval", "How often to check the database for revoked and expired credentials", |limits| {
+        &mut limits.devices.look_interval
+    }),
+    seconds("device-ping-interval", "How often to ping each device and check its idle timeout", |limits| {
+        &mut limits.devices.ping_interval
+    }),
+    seconds(
+        "device-silence-time",
+        "Idle timeout. A device that sends nothing for this long is disconnected",
+        |limits| &mut limits.devices.silence_time,
+    ),
+    seconds(
+        "device-grace-time",
+        "How long a disconnected desktop is shown as reconnecting before it goes offline",
+        |limits| &mut limits.devices.grace_time,
+    ),
+    seconds("device-resume-time", "How long a resume token stays valid after its last use", |limits| {
+        &mut limits.devices.resume_time
+    }),
+    seconds("device-sweep-interval", "How often expired resume tokens and calls are removed from memory", |limits| {
+        &mut limits.devices.sweep_interval
+    }),
+    seconds("device-record-time", "How long the relay tracks a call that has no final reply", |limits| {
+        &mut limits.devices.call_time
+    }),
+    count(
+        "device-max-records",
+        "Maximum open calls per phone. Above it, the relay stops tracking the oldest",
+        |limits| &mut limits.devices.calls_max,
+    ),
+    seconds(
+        "device-lease-time",
+        "How long a phone receives a session's updates without renewing its lease",
+        |limits| &mut limits.devices.lease_time,
+    ),
+    seconds(
         "device-flush-interval",
-        "Between two updates to one phone, for each started --device-event-bytes",
+        "Pause between updates to one phone, per --device-event-bytes sent (rounded up)",
         |limits| &mut limits.devices.flush_interval,
     ),
-    bytes("device-event-bytes", "An update that waits beside others; a larger one waits alone", |limits| {
-        &mut limits.devices.event_bytes
-    }),
-    count("device-max-updates", "Updates that wait for one phone; the oldest leaves", |limits| {
+    bytes(
+        "device-event-bytes",
+        "Size above which an update is large. Only one large update is queued per phone",
+        |limits| &mut limits.devices.event_bytes,
+    ),
+    count("device-max-updates", "Maximum updates queued per phone. Above it, the oldest is dropped", |limits| {
         &mut limits.devices.updates_max
     }),
-    bytes("device-update-bytes", "The same in bytes", |limits| &mut limits.devices.updates_bytes_max),
-    bytes("device-waiting-bytes", "Updates that wait for all phones; beyond it none is kept that comes", |limits| {
-        &mut limits.devices.waiting_bytes_max
-    }),
-    count("device-max-devices", "Devices of one account; one more is answered 409", |limits| {
+    bytes(
+        "device-update-bytes",
+        "Maximum bytes of updates queued per phone. Above it, the oldest is dropped",
+        |limits| &mut limits.devices.updates_bytes_max,
+    ),
+    bytes(
+        "device-waiting-bytes",
+        "Maximum total bytes of updates queued for phones. Above it, new updates are dropped",
+        |limits| &mut limits.devices.waiting_bytes_max,
+    ),
+    count("device-max-devices", "Maximum devices per account. Adding another fails with status 409", |limits| {
         &mut limits.devices.devices_max
     }),
-    count("device-max-history", "Changes of a device's presence that are kept; the oldest leaves", |limits| {
+    count("device-max-history", "Presence changes stored per device. Older ones are deleted", |limits| {
         &mut limits.devices.history_max
     }),
-    seconds("device-drain-time", "How long a drain waits for work in progress", |limits| {
+    seconds("device-drain-time", "How long shutdown waits for pending account database queries", |limits| {
         &mut limits.devices.drain_time
     }),
 ];
