@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use memchr::memchr;
 
+use crate::wire::http1::gzip::has_coding;
 use crate::wire::http1::{Framing, RequestHead};
 use crate::wire::ndjson::LineCount;
 
@@ -44,8 +45,9 @@ impl BodyKind {
                 return Err(BodyRefusal::Unsupported("content-type: must be application/json or application/x-ndjson"));
             }
         };
-        if head.fields_named("content-encoding").any(|coding| !coding.eq_ignore_ascii_case(b"identity")) {
-            return Err(BodyRefusal::Unsupported("content-encoding: only identity"));
+        // The engine inflates gzip. Values that name no compression, such as `utf-8`, are ignored.
+        if has_coding(head, &["br", "compress", "deflate", "x-compress", "zstd"]) {
+            return Err(BodyRefusal::Unsupported("content-encoding: not supported; use gzip or no compression"));
         }
         match head.framing {
             Framing::Length(length) if length > bytes_max as u64 => Err(BodyRefusal::TooLarge),

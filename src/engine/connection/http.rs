@@ -23,6 +23,7 @@ use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::wire::Decoded;
 use crate::wire::http1::body::{BodyDecoder, BodyFault};
 use crate::wire::http1::fault::HeadFault;
+use crate::wire::http1::gzip::{Inflater, has_coding};
 use crate::wire::http1::head::{HeadLimits, HeadSearch};
 use crate::wire::http1::response::ReplyTo;
 use crate::wire::http1::{Framing, RequestHead, Version};
@@ -56,6 +57,8 @@ struct Exchange {
     /// Its content, as far as nobody has asked for it.
     unread: Framing,
     expect_continue: bool,
+    /// Whether its body is labelled as gzip.
+    gzip: bool,
     /// None as long as nobody has stated them.
     terms: Option<Terms>,
     /// The service has heard of it.
@@ -68,6 +71,7 @@ struct Exchange {
 struct IncomingBody {
     exchange: Exchange,
     decoder: BodyDecoder,
+    inflater: Inflater,
     bytes: Vec<u8>,
     bytes_max: usize,
     tag: u32,
@@ -208,6 +212,7 @@ impl Http {
         self.state = HttpState::Body(IncomingBody {
             exchange,
             decoder: BodyDecoder::new(unread),
+            inflater: Inflater::default(),
             bytes: Vec::with_capacity(room_for(unread).min(bytes_max)),
             bytes_max,
             tag,
@@ -254,7 +259,7 @@ impl Http {
     /// Memory that a body holds, bytes.
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         match &self.state {
-            HttpState::Body(body) => body.bytes.capacity(),
+            HttpState::Body(body) => body.bytes.capacity() + body.inflater.held_bytes(),
             _ => 0,
         }
     }
@@ -295,6 +300,11 @@ impl Http {
         matches!(self.state, HttpState::Body(_))
     }
 
+    /// Returns whether a gzip body is being received. Each call of [`Http::next`] then uses only part of its input.
+    pub(in crate::engine) const fn is_inflating(&self) -> bool {
+        matches!(&self.state, HttpState::Body(body) if body.exchange.gzip)
+    }
+
     /// Whether content that nobody wants is being read past.
     pub(in crate::engine) const fn is_discarding(&self) -> bool {
         matches!(self.state, HttpState::Discard { .. })
@@ -327,7 +337,12 @@ impl Http {
 
     fn next_body<'a>(&mut self, input: &'a [u8]) -> (usize, HttpStep<'a>) {
         let HttpState::Body(body) = &mut self.state else { return (0, HttpStep::Need) };
-        match body.decoder.decode(input, body.bytes_max, &mut body.bytes) {
+        let decoded = if body.exchange.gzip {
+            body.inflater.step(&mut body.decoder, input, body.bytes_max, &mut body.bytes)
+        } else {
+            body.decoder.decode(input, body.bytes_max, &mut body.bytes)
+        };
+        match decoded {
             Ok(progress) if !progress.done => (progress.consumed, HttpStep::Need),
             Ok(progress) => {
                 let (tag, content) = (body.tag, std::mem::take(&mut body.bytes));
@@ -368,6 +383,7 @@ impl Exchange {
             to: ReplyTo { version: head.version, keep_alive: head.keep_alive, head: head.method == "HEAD" },
             unread: head.framing,
             expect_continue: head.expect_continue,
+            gzip: !matches!(head.framing, Framing::None | Framing::Length(0)) && has_coding(head, &["gzip", "x-gzip"]),
             terms: None,
             heard: false,
             read_at: None,
@@ -380,6 +396,7 @@ impl Exchange {
             to: ReplyTo { version: Version::Http11, keep_alive: false, head: false },
             unread: Framing::None,
             expect_continue: false,
+            gzip: false,
             terms: None,
             heard: false,
             read_at: None,

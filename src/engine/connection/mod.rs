@@ -28,7 +28,7 @@ use crate::engine::connection::websocket::WebSocket;
 use crate::engine::service::Group;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
-use crate::limits::Limits;
+use crate::limits::{Limits, RECEIVE_BYTES_FREE};
 use crate::ops::metrics::ConnectionKind;
 use crate::wire::websocket::frame::frame_len;
 
@@ -175,6 +175,8 @@ impl Connection {
             (Phase::Open, Half::Http(half)) if half.has_partial_head() => {
                 Some(self.leftover.as_ref().map_or(0, |leftover| leftover.len()))
             }
+            // A few compressed bytes can take much memory, so none of them is exempt from the receive budget.
+            (Phase::Open, Half::Http(half)) if half.is_inflating() => Some(RECEIVE_BYTES_FREE + half.body_bytes()),
             (Phase::Open, Half::Http(half)) => Some(half.body_bytes()),
             (Phase::Open, Half::WebSocket(half)) => Some(half.message_bytes()),
             (Phase::Open, Half::EventStream(_)) | (Phase::Finishing(_) | Phase::Lingering(_) | Phase::Over, _) => None,
@@ -221,6 +223,11 @@ impl Connection {
 }
 
 impl Half {
+    /// Returns whether a gzip request body is being received.
+    pub(in crate::engine) const fn is_inflating(&self) -> bool {
+        matches!(self, Self::Http(half) if half.is_inflating())
+    }
+
     /// The body or message that is being received.
     pub(in crate::engine) fn reception_mut(&mut self) -> Option<&mut Reception> {
         match self {

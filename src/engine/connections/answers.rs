@@ -21,7 +21,11 @@ impl ConnectionMut<'_> {
     /// Answers the request that awaits it; nothing if none does. `ending` is the reason if the connection ends with it.
     pub(in crate::engine) fn answer(&mut self, response: &Response, ending: Ending) {
         let (draining, date) = (self.means.draining, self.means.clock.date());
-        let close = response.close || draining || !self.conn.flags.counted;
+        // A proxy may abandon a refused upload and reuse the connection. The next client's request would then be
+        // discarded as the rest of the body.
+        let leaves_body =
+            response.status >= 400 && matches!(&self.conn.half, Half::Http(half) if half.has_unread_content());
+        let close = response.close || leaves_body || draining || !self.conn.flags.counted;
         if response.status >= 400 {
             self.means.trails.tell_refusal(self.means.core, self.id, response);
         }

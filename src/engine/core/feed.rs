@@ -43,6 +43,10 @@ pub(super) fn feed<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &mut [
         if !conn.takes_input() {
             return Fed { used, partial: false };
         }
+        // Inflating is costly: the caller checks the time and memory budgets before each step.
+        if used > 0 && conn.half.is_inflating() {
+            return Fed { used, partial: false };
+        }
         let (bytes, needs_more) = match &mut conn.half {
             Half::Http(_) => feed_http(hosted, id, rest),
             Half::WebSocket(_) => feed_websocket(hosted, id, rest),
@@ -70,6 +74,7 @@ fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (u
     let had_begun = half.has_partial_head();
     let (used, step) = half.next(input, &head_limits);
     match step {
+        HttpStep::Need if half.is_inflating() => return (used, used == input.len()),
         HttpStep::Need => {
             // A head has its time from its first byte on; a guest's whole time runs from the accept.
             if !had_begun && half.has_partial_head() && conn.flags.counted {

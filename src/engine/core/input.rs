@@ -50,25 +50,29 @@ impl Intake {
         }
     }
 
-    /// Uses a connection's input up, within its budget. Returns the bytes read.
+    /// Processes a connection's input, within its budget. Returns the cost in bytes: those read, plus a whole budget
+    /// for a step of inflating.
     pub(super) fn read_one<S: Service>(&mut self, hosted: &mut Hosted<S>, id: ConnId) -> usize {
         let Some(mut conn) = hosted.find(id) else { return 0 };
         conn.membership.leave(OnList::Input);
         conn.flags.unread = false;
-        let mut read = 0;
+        let (mut read, mut inflating_cost) = (0, 0);
         loop {
             let Some(mut conn) = hosted.find(id) else { return read };
             let room = conn.room();
             if !conn.has_input() || !conn.takes_input() {
                 break;
             }
-            if read >= CONNECTION_BYTES_MAX {
+            if read + inflating_cost >= CONNECTION_BYTES_MAX {
                 conn.schedule_input();
                 break;
             }
             if room == 0 {
                 conn.wait_for_room();
                 break;
+            }
+            if conn.half.is_inflating() {
+                inflating_cost = CONNECTION_BYTES_MAX;
             }
             if let Some(leftover) = conn.leftover.take_if(|leftover| !leftover.is_partial()) {
                 use_leftover(hosted, id, leftover);
@@ -87,7 +91,7 @@ impl Intake {
             conn.count_receiving();
             conn.watch_reception();
         }
-        read
+        read + inflating_cost
     }
 
     /// Reads what has come on a socket, for nothing.

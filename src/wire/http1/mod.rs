@@ -6,6 +6,7 @@ pub mod chunk;
 pub mod date;
 pub mod fault;
 mod framing;
+pub(crate) mod gzip;
 pub mod head;
 pub mod response;
 pub mod status;
