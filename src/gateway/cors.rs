@@ -8,7 +8,8 @@ use crate::ops::origins::Origins;
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::Fields;
 
-const ALLOW_HEADERS: &str = "authorization, content-type, aep-version, last-event-id, cache-control";
+const ALLOW_HEADERS: &str =
+    "authorization, content-type, aep-version, last-event-id, cache-control, accept, content-encoding";
 /// Seconds a browser may remember a preflight.
 const MAX_AGE: &str = "86400";
 

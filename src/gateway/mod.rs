@@ -128,15 +128,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         known.or_else(|| self.is_for_page(head, path).then_some(metrics::Endpoint::Page))
     }
 
-    /// Whether the request bears the token, if one is needed.
+    /// Returns whether the request carries the token, or none is required.
     fn is_authorized(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
-        // Browsers' EventSource and WebSocket cannot set fields, so GET may carry the token in the query. One that does
-        // not decode is no token.
-        let query = (head.method == "GET" && self.config.origins != Origins::Own)
-            .then(|| target.first("access_token"))
-            .flatten()
-            .map(|token| token.unwrap_or(Cow::Borrowed("\0")));
-        self.config.access.permits(head.field("authorization"), query.as_deref().filter(|token| !token.is_empty()))
+        // Browsers cannot set headers on EventSource and WebSocket, so GET may carry the token in the query. The
+        // reference relay also allows that when publishing.
+        let takes_query = || (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own;
+        let access = &self.config.access;
+        access.permits(head.field("authorization"), None)
+            || (takes_query() && access.permits(None, target.first_lossy("access_token").as_deref()))
     }
 
     /// Whether the request is for a host that is served. Without `Host` (HTTP/1.0) it is from no browser.
@@ -211,12 +210,22 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 }
 
+/// Returns the first WebSocket subprotocol that the client offers. Browsers close the connection if none is selected.
+fn first_subprotocol(head: &RequestHead<'_>) -> Option<String> {
+    let name = head.field("sec-websocket-protocol")?.split(|byte| *byte == b',').next()?.trim_ascii();
+    (!name.is_empty() && name.iter().all(u8::is_ascii_graphic)).then(|| String::from_utf8_lossy(name).into_owned())
+}
+
 impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     type Mail = OneOf<A::Mail, B::Mail, C::Mail>;
 
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms {
         let label = head.and_then(|head| self.label(head));
-        Terms { fields: self.cors.fields(head), endpoint: label.unwrap_or(metrics::Endpoint::Other) }
+        let mut fields = self.cors.fields(head);
+        if label == Some(metrics::Endpoint::Socket) {
+            fields.extend(head.and_then(first_subprotocol).map(|name| ("sec-websocket-protocol", Cow::Owned(name))));
+        }
+        Terms { fields, endpoint: label.unwrap_or(metrics::Endpoint::Other) }
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {

@@ -99,12 +99,20 @@ impl<C: WireCode> Refusal<C> {
     /// The HTTP answer: `{"error":…,"detail":…,"line":…}` under `fields`.
     #[must_use]
     pub fn response(&self, fields: Fields) -> Response {
+        self.response_with(fields, &[])
+    }
+
+    /// Builds the HTTP response with additional numeric members, such as the limit that was exceeded.
+    pub(crate) fn response_with(&self, fields: Fields, figures: &[(&str, usize)]) -> Response {
         let (word, status) = self.code.row();
         let mut body = ObjectWriter::with_capacity(64 + self.detail.len());
         body.string("error", word);
         body.string("detail", &self.detail);
         if let Some(line) = self.line {
             body.number("line", line);
+        }
+        for (name, figure) in figures {
+            body.number(name, *figure as u64);
         }
         json_response(status, fields, body.finish())
     }
@@ -135,6 +143,9 @@ pub fn fault_response(fault: HttpFault) -> Response {
         }
         HttpFault::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
     };
+    if let HttpFault::BodyTooLarge(max) = fault {
+        return refusal.response_with(Vec::new(), &[("max_bytes", max)]);
+    }
     let later = matches!(fault, HttpFault::Busy | HttpFault::NoRoom | HttpFault::Draining);
     refusal.response(if later { come_back_later() } else { Vec::new() })
 }

@@ -22,8 +22,6 @@ pub enum Code {
     InvalidEvent,
     /// No filter, or on a WebSocket any fault of a `subscribe`.
     InvalidFilter,
-    /// No capture level.
-    InvalidCapture,
     /// No resume position.
     InvalidFrom,
     /// A named limit is exceeded.
@@ -34,8 +32,6 @@ pub enum Code {
     VersionUnsupported,
     /// A hello that breaks its rules.
     InvalidHello,
-    /// A frame that cannot be answered otherwise.
-    InvalidFrame,
     /// No live claimant.
     NoRoute,
     /// Several claimants.
@@ -65,13 +61,11 @@ impl WireCode for Code {
             Self::InvalidJson => ("invalid-json", 400),
             Self::InvalidEvent => ("invalid-event", 400),
             Self::InvalidFilter => ("invalid-filter", 400),
-            Self::InvalidCapture => ("invalid-capture", 400),
             Self::InvalidFrom => ("invalid-from", 400),
             Self::LimitExceeded => ("limit-exceeded", 400),
             Self::HelloRequired => ("hello-required", 0),
             Self::VersionUnsupported => ("version-unsupported", 0),
             Self::InvalidHello => ("invalid-hello", 0),
-            Self::InvalidFrame => ("invalid-frame", 0),
             Self::NoRoute => ("no-route", 0),
             Self::Ambiguous => ("ambiguous", 0),
             Self::Unsupported => ("unsupported", 0),

@@ -98,7 +98,7 @@ impl Relay {
                 self.answer_registered(out.outbox());
             }
             RelayMail::Page(page) => {
-                self.reader.on_page(out.outbox(), &mut self.sent, &mut self.parser, from, *page);
+                self.reader.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, *page);
             }
             RelayMail::Handover { token, target, command } => {
                 let taken = !command.is_empty() && self.reader.push_command(out.outbox(), target, &command.event(0));
@@ -121,7 +121,7 @@ impl Relay {
             }
             RelayMail::Gather(ask) => self.lists.on_asked(from, ask),
             RelayMail::Gathered(part) => {
-                if let Some(answer) = self.lists.on_part(&mut self.sent, part) {
+                if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {
                     self.answer(out.outbox(), answer);
                 }
             }

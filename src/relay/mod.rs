@@ -34,7 +34,6 @@ pub(crate) mod stream;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
@@ -82,7 +81,10 @@ pub struct Relay {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     websocket_rules: Arc<WebSocketRules>,
+    /// Validates incoming events as `AEP_VALIDATE` says.
     parser: Parser,
+    /// Reads buffered events. It is always lenient, because they may predate a switch to strict validation.
+    replay_parser: Parser,
     ingest: Ingest,
     allowances: Allowances,
     session_cap: SessionCap,
@@ -109,7 +111,8 @@ impl Relay {
         Self {
             core,
             websocket_rules: Arc::new(endpoints::websocket_rules(&shared.limits)),
-            parser: Parser::new(shared.fingerprinter.clone()),
+            parser: Parser::with_strictness(shared.fingerprinter.clone(), shared.limits.strict_validation),
+            replay_parser: Parser::lenient(shared.fingerprinter.clone()),
             ingest: Ingest::new(shared.owners.cores()),
             allowances: Allowances::new(shared.limits.allowance_bytes()),
             session_cap: SessionCap::default(),
@@ -134,8 +137,11 @@ impl Relay {
 
     /// Parses what has been posted, and answers what is refused.
     fn parse(&mut self, out: &mut dyn Outbox) {
-        let Parsed { refused, largest } = self.ingest.parse(&self.shared, &mut self.parser);
+        let Parsed { refused, empty, largest } = self.ingest.parse(&self.shared, &mut self.parser);
         self.inflow.deal(largest);
+        for conn in empty {
+            out.respond(conn, ingest::accepted_response(0));
+        }
         for (conn, code, response) in refused {
             self.metrics.rejected.increment(code.into());
             out.respond(conn, response);
@@ -198,9 +204,7 @@ impl Protocol for Relay {
     }
 
     fn health(&self, members: &mut ObjectWriter) {
-        members.number("sessions", self.shared.sessions() as u64);
-        members.number("subscribers", self.shared.counts.subscribers.load(Ordering::Relaxed) as u64);
-        members.number("connections", self.shared.counts.parties.load(Ordering::Relaxed) as u64);
+        self.shared.write_counts(members);
     }
 
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
@@ -238,6 +242,7 @@ impl Protocol for Relay {
     fn on_reload(&mut self, limits: &Limits, control: bool) {
         let shared = Arc::new(self.shared.reloaded(limits, control));
         self.websocket_rules = Arc::new(endpoints::websocket_rules(limits));
+        self.parser = Parser::with_strictness(shared.fingerprinter.clone(), limits.strict_validation);
         self.owner.reload(&shared);
         self.reader.reload(&shared);
         self.parties.reload(&shared);
@@ -300,7 +305,7 @@ impl Protocol for Relay {
         self.lists.go_on(&mut self.sent, &self.parties, &subscriptions);
         self.carry(out);
         if !self.inflow.had_large() {
-            let largest = self.owner.run(&mut self.parser, &mut self.sent);
+            let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.deal(largest);
         }
         self.carry(out);

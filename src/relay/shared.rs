@@ -18,6 +18,7 @@ use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::owners::Owners;
+use crate::wire::json::ObjectWriter;
 
 use crate::relay::event::Fingerprinter;
 use budgets::Budgets;
@@ -52,6 +53,8 @@ pub struct Shared {
 pub struct Counts {
     /// SSE streams and WebSocket subscriptions, all cores.
     pub subscribers: AtomicUsize,
+    /// The SSE streams among `subscribers`.
+    pub(crate) streams: AtomicUsize,
     /// WebSocket parties that have said hello, all cores.
     pub parties: AtomicUsize,
     /// Positions waiting to be judged against the first event of their session (`reader/replay.rs`).
@@ -69,7 +72,7 @@ pub struct Counts {
 
 /// What a subscription is told that [`Shared::refuses_to_remember`] for.
 pub const REMEMBERS_TOO_MUCH: &str =
-    "AEP_SUBSCRIPTION_BYTES: all connections together make the relay remember too much";
+    "AEP_SUBSCRIPTION_BYTES: the memory limit for subscriptions and claims is reached; try again later";
 
 impl Shared {
     /// What `cores` relays share under `limits`.
@@ -84,6 +87,7 @@ impl Shared {
             budgets: Budgets::default(),
             counts: Arc::new(Counts {
                 subscribers: AtomicUsize::new(0),
+                streams: AtomicUsize::new(0),
                 parties: AtomicUsize::new(0),
                 judgements: AtomicUsize::new(0),
                 remembered_bytes: AtomicUsize::new(0),
@@ -145,6 +149,13 @@ impl Shared {
     #[must_use]
     pub fn sessions(&self) -> usize {
         usize::try_from(self.counts.sessions.load(Ordering::Relaxed)).unwrap_or(0)
+    }
+
+    /// Writes the counts that `/healthz` and `/connections` report.
+    pub(crate) fn write_counts(&self, members: &mut ObjectWriter) {
+        members.number("sessions", self.sessions() as u64);
+        members.number("subscribers", self.counts.subscribers.load(Ordering::Relaxed) as u64);
+        members.number("connections", self.counts.parties.load(Ordering::Relaxed) as u64);
     }
 
     /// Counts a session that was created; whether it is over the cap, so that an eviction is owed for it.

@@ -12,7 +12,7 @@ use crate::wire::json::{self, Kind, Value};
 use crate::wire::url::Target;
 
 use super::error::Code;
-use super::event::{Capture, Position};
+use super::event::{Attribute, Capture, Position, loose};
 use super::filter::{Filter, FilterFault};
 use crate::protocol::refusal::Refusal;
 use crate::relay::mail::page::Asked;
@@ -36,36 +36,36 @@ impl AskBounds {
     }
 }
 
-/// What the query and the `Last-Event-ID` field ask for.
+/// Builds the subscription that the query and the `Last-Event-ID` header describe.
 ///
 /// # Errors
-/// The first parameter at fault, in the order filter, capture, from.
+/// `filter` or `from` is invalid. They are checked in that order.
 pub fn wanted(target: Target<'_>, last_event_id: Option<&[u8]>, bounds: AskBounds) -> Result<Wanted, Refusal<Code>> {
-    let filter = match parameter(target, "filter", Code::InvalidFilter)? {
-        Some(text) => filter(text.as_bytes(), bounds)?,
-        None => Filter::everything(),
-    };
-    let ceiling = match parameter(target, "capture", Code::InvalidCapture)? {
-        Some(level) => capture(&level)?,
-        None => Capture::Full,
-    };
-    let from = match parameter(target, "from", Code::InvalidFrom)? {
-        Some(text) => from(&text, bounds)?,
-        None => last_event_id.and_then(position_of).map_or(From::Now, |asked| From::Positions(vec![asked])),
-    };
-    // Any other value, and a broken one, is live.
-    let live = parameter(target, "live", Code::InvalidFrom).ok().flatten().is_none_or(|live| live != "0");
+    let parameter = |name| target.first_lossy(name).filter(|value| !value.is_empty());
+    let filter_text = parameter("filter");
+    let filter = filter_text.as_ref().map_or(Ok(Filter::everything()), |text| filter(text.as_bytes(), bounds))?;
+    let ceiling = parameter("capture").map_or(Capture::Full, |level| capture(&level));
+    let live = parameter("live").is_none_or(|live| live != "0");
+    let mut from = parameter("from").map_or(Ok(From::Now), |text| from(&text, bounds))?;
+    if (from == From::Now || from == From::Positions(Vec::new()))
+        && let Some(asked) = last_event_id.and_then(position_of)
+    {
+        from = From::Positions(vec![asked]);
+    }
+    // A replay-only stream includes the history of the one session that its filter names.
+    if let (false, From::Positions(asked), Some([session])) = (live, &mut from, filter.texts(Attribute::Session))
+        && filter_text.is_some_and(|text| has_session_string(&text))
+        && asked.iter().all(|asked| asked.session != *session)
+    {
+        asked.push(Asked { session: Arc::clone(session), position: None });
+    }
     Ok(Wanted { filter, ceiling, from, live, id: None })
 }
 
-/// The first value of a parameter; an empty one counts as absent.
-fn parameter<'a>(target: Target<'a>, name: &str, code: Code) -> Result<Option<Cow<'a, str>>, Refusal<Code>> {
-    match target.first(name) {
-        None => Ok(None),
-        Some(Ok(value)) if value.is_empty() => Ok(None),
-        Some(Ok(value)) => Ok(Some(value)),
-        Some(Err(_)) => Err(Refusal::new(code, format!("{name}: broken percent-encoding or invalid UTF-8"))),
-    }
+/// Returns whether a filter's `session` is written as a string rather than an array.
+fn has_session_string(filter: &str) -> bool {
+    let session = json::scan(filter.as_bytes()).ok().and_then(|document| document.root.member("session"));
+    session.is_some_and(|session| session.kind == Kind::String)
 }
 
 /// A filter, or why it is none.
@@ -81,12 +81,10 @@ pub fn filter(text: &[u8], bounds: AskBounds) -> Result<Filter, Refusal<Code>> {
     })
 }
 
-/// A capture level.
-///
-/// # Errors
-/// `invalid-capture`.
-pub fn capture(level: &str) -> Result<Capture, Refusal<Code>> {
-    level.parse().map_err(|_| Refusal::new(Code::InvalidCapture, "capture: none, metadata, redacted or full"))
+/// Parses a capture ceiling. An unknown level means `none`, so that a typing error reveals nothing.
+#[must_use]
+pub fn capture(level: &str) -> Capture {
+    level.parse().unwrap_or(Capture::None)
 }
 
 /// The `from` parameter: the word `all`, or positions.
@@ -121,20 +119,17 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
     let mut asked: Vec<Asked> = Vec::new();
     let mut places: HashMap<Arc<str>, usize> = HashMap::new();
     for element in value.elements() {
-        if element.kind != Kind::Object {
-            return Err(invalid("from: each position is an object"));
+        if element.kind == Kind::Null {
+            return Err(invalid("from: each position must be an object"));
         }
-        let session = element
-            .member("session")
-            .and_then(Value::string)
-            .filter(|session| !session.is_empty())
-            .ok_or_else(|| invalid("from: session is a non-empty string"))?;
-        let seq = element.member("seq").and_then(ordinal).ok_or_else(|| invalid(SEQ_RULE))?;
-        let epoch = match element.member("epoch") {
-            Some(epoch) => ordinal(epoch).ok_or_else(|| invalid(EPOCH_RULE))?,
-            None => 0,
+        let Some(session) = element.member("session").and_then(loose::text) else { continue };
+        let seq = element.present("seq").map_or(Some(-1), loose::floor).ok_or_else(|| invalid(SEQ_RULE))?;
+        let epoch = element.present("epoch").map_or(Some(0), loose::floor).ok_or_else(|| invalid(EPOCH_RULE))?;
+        let position = match (u64::try_from(epoch), u64::try_from(seq)) {
+            (Ok(epoch), Ok(seq)) => Some(Position { epoch, seq }),
+            (Ok(epoch), Err(_)) => Asked::before_epoch(epoch),
+            (Err(_), _) => None,
         };
-        let position = Position { epoch, seq };
         match places.get(&*session).and_then(|at| asked.get_mut(*at)) {
             Some(earlier) => earlier.position = earlier.position.min(position),
             None => {
@@ -148,18 +143,15 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
 }
 
 /// What `from` may be.
-pub const FROM_RULE: &str = "from: an array of positions, or the word all";
-const SEQ_RULE: &str = "from: seq is an integer from 0 to 9223372036854775807";
-const EPOCH_RULE: &str = "from: epoch is an integer from 0 to 9223372036854775807";
-
-fn ordinal(value: Value<'_>) -> Option<u64> {
-    (value.kind == Kind::Number).then_some(())?;
-    u64::try_from(json::integer(value.text)?).ok()
-}
+pub const FROM_RULE: &str = "from: must be a JSON array of positions, or the word all";
+const SEQ_RULE: &str = "from: seq must be a number; use -1 to replay from the start";
+const EPOCH_RULE: &str = "from: epoch must be a number";
 
 /// `Last-Event-ID`: `{session}:{epoch}:{seq}`, split from the right; a malformed one is nothing.
 fn position_of(field: &[u8]) -> Option<Asked> {
-    let text = std::str::from_utf8(field).ok()?;
+    // Browsers send UTF-8. The HTTP clients of Python and Node send Latin-1.
+    let latin1 = |_| field.iter().copied().map(char::from).collect();
+    let text = std::str::from_utf8(field).map_or_else(latin1, Cow::Borrowed);
     let mut parts = text.rsplitn(3, ':');
     let (seq, epoch, session) = (parts.next()?, parts.next()?, parts.next()?);
     let ordinal = |digits: &str| {
@@ -167,7 +159,7 @@ fn position_of(field: &[u8]) -> Option<Asked> {
         digits.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok())
     };
     let position = Position { epoch: ordinal(epoch)?, seq: ordinal(seq)? };
-    (!session.is_empty()).then(|| Asked { session: session.into(), position })
+    Some(Asked { session: session.into(), position: Some(position) })
 }
 
 #[cfg(test)]
@@ -181,7 +173,7 @@ mod tests {
     }
 
     fn asked(session: &str, epoch: u64, seq: u64) -> Asked {
-        Asked { session: session.into(), position: Position { epoch, seq } }
+        Asked { session: session.into(), position: Some(Position { epoch, seq }) }
     }
 
     #[test]
@@ -190,13 +182,13 @@ mod tests {
             (&b"s:0:5"[..], Some(asked("s", 0, 5))),
             ("a:b:é:1:2".as_bytes(), Some(asked("a:b:é", 1, 2))),
             (b"::1:2", Some(asked(":", 1, 2))),
-            (b":1:2", None),
+            (b":1:2", Some(asked("", 1, 2))),
             (b"s:1", None),
             (b"s:x:1", None),
             (b"s:+1:1", None),
             (b"s:1:", None),
             (b"s:1:9223372036854775808", None),
-            (b"s\xff:1:1", None),
+            (b"s\xff:1:1", Some(asked("sÿ", 1, 1))),
         ] {
             assert_eq!(position_of(field), expected, "{field:?}");
         }
@@ -226,7 +218,7 @@ mod tests {
             ("from={}", FROM_RULE),
             ("from=7", FROM_RULE),
             (r#"from=[{"session":"s","seq":1}"#, "from: unexpected end of text at byte 24"),
-            (r#"from=[{"session":"s"}]"#, SEQ_RULE),
+            (r#"from=[{"session":"s","seq":"x"}]"#, SEQ_RULE),
         ] {
             assert_eq!(ask(query, None).unwrap_err().detail, detail, "{query}");
         }
@@ -238,17 +230,11 @@ mod tests {
             ("filter=%7", Code::InvalidFilter),
             ("filter=[]", Code::InvalidFilter),
             (r#"filter={"agent":["1","2","3","4","5"]}"#, Code::LimitExceeded),
-            ("capture=none%ff", Code::InvalidCapture),
-            ("capture=Full", Code::InvalidCapture),
             ("from=%", Code::InvalidFrom),
             ("from=ALL", Code::InvalidFrom),
             ("from={}", Code::InvalidFrom),
-            (r#"from=[{"session":"","seq":1}]"#, Code::InvalidFrom),
-            (r#"from=[{"session":"s"}]"#, Code::InvalidFrom),
-            (r#"from=[{"session":"s","seq":1.0}]"#, Code::InvalidFrom),
-            (r#"from=[{"session":"s","seq":"1"}]"#, Code::InvalidFrom),
-            (r#"from=[{"session":"s","seq":1,"epoch":-1}]"#, Code::InvalidFrom),
-            (r#"from=[{"session":"s","seq":1,"epoch":null}]"#, Code::InvalidFrom),
+            ("from=[null]", Code::InvalidFrom),
+            (r#"from=[{"session":"s","seq":1,"epoch":{}}]"#, Code::InvalidFrom),
             ("from=[1,2,3]", Code::LimitExceeded),
         ] {
             assert_eq!(ask(query, None).map(|_| ()).map_err(|refusal| refusal.code), Err(code), "{query}");

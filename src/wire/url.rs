@@ -41,6 +41,12 @@ impl<'a> Target<'a> {
     pub fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryFault>> {
         self.pairs().find(|pair| pair.name.as_deref() == Ok(name)).map(|pair| pair.value)
     }
+
+    /// Returns the first value of a parameter, decoded as browsers do: a stray `%` stays, and invalid UTF-8 is
+    /// replaced.
+    pub(crate) fn first_lossy(&self, name: &str) -> Option<Cow<'a, str>> {
+        form_urlencoded::parse(self.query.as_bytes()).find(|(found, _)| found == name).map(|(_, value)| value)
+    }
 }
 
 /// One pair of a query. A name that does not decode is the name of no parameter.

@@ -22,6 +22,7 @@ mod promtool;
 #[cfg(feature = "client")]
 mod proxies;
 mod python;
+mod reference;
 mod schemas;
 mod tool;
 mod watch;

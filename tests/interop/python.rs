@@ -10,7 +10,7 @@ use crate::tool::{self, Program};
 
 /// The interpreter that has the SDK.
 #[track_caller]
-fn interpreter() -> Option<PathBuf> {
+pub fn interpreter() -> Option<PathBuf> {
     let named = std::env::var_os("AEP_PYTHON").filter(|value| !value.is_empty()).map(PathBuf::from);
     let interpreter = named.or_else(|| tool::find(&["python3"]));
     let has_sdk = |interpreter: &PathBuf| {

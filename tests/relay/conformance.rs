@@ -32,6 +32,7 @@ fn is_command(event: &str) -> bool {
 
 fn guarded() -> Relay {
     Relay::start(|options| {
+        options.env("AEP_VALIDATE", "strict");
         options.token("sesame");
     })
 }
@@ -82,7 +83,7 @@ fn golden_events_pass_byte_for_byte() {
 #[test]
 fn golden_events_pass_as_one_batch() {
     let Some(golden) = data("golden.jsonl") else { return };
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     let lines: Vec<&str> = golden.lines().filter(|line| !line.is_empty() && !is_command(line)).collect();
     relay.publish(&lines);
     relay.post_lines(&golden).expect_refusal(403, "control-requires-duplex");
@@ -91,7 +92,7 @@ fn golden_events_pass_as_one_batch() {
 #[test]
 fn envelopes_that_break_a_rule_are_refused_and_payloads_are_not_read() {
     let Some(text) = data("invalid.json") else { return };
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     let mut socket = Ws::hello(&relay, "both", "conformance");
     for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
         let (Some(rule), false) = (case["rule"].as_str(), case["event"].is_null()) else { continue };
@@ -131,7 +132,7 @@ fn filters_match_as_listed() {
     let Some(text) = data("attr-match.json") else { return };
     let file: Value = serde_json::from_str(&text).unwrap();
     for case in cases(&file, "match") {
-        let relay = Relay::plain();
+        let relay = Relay::strict();
         let filter = case["filter"].to_string();
         let mut socket = Ws::hello(&relay, "consumer", "conformance");
         socket.subscribe("case", &format!(r#""filter":{filter}"#));
@@ -147,7 +148,7 @@ fn filters_match_as_listed() {
         relay.publish(&[&marker]);
         assert_eq!(socket.message(), marker, "{}", case["name"]);
     }
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     for case in cases(&file, "invalid") {
         let target = query("/stream", &[("filter", &case["filter"].to_string())]);
         relay.get(&target).expect_refusal(400, "invalid-filter");

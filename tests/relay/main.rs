@@ -25,11 +25,13 @@ mod control;
 mod cores;
 mod drain;
 mod filters;
+mod gzip;
 mod http;
 mod http_framing;
 mod ingest;
 #[cfg(feature = "client")]
 mod kit;
+mod lenient;
 mod limits;
 mod logging;
 mod memory;

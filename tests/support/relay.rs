@@ -147,6 +147,14 @@ impl Relay {
         Self::start(|_| {})
     }
 
+    /// Starts a relay that validates events against the full schema.
+    #[track_caller]
+    pub fn strict() -> Self {
+        Self::start(|options| {
+            options.env("AEP_VALIDATE", "strict");
+        })
+    }
+
     pub fn address(&self) -> SocketAddr {
         self.address
     }

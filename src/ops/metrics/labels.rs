@@ -220,12 +220,12 @@ labels! {
         Drain => "drain",
         /// To read the settings anew.
         Reload => "reload",
-        /// A change to an account or its credentials.
-        Account => "account",
         /// To send clients here, or no more.
         Ready => "ready",
         /// To log through another filter.
         Log => "log",
+        /// A change to an account or its credentials.
+        Account => "account",
     }
 }
 

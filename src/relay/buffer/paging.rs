@@ -88,6 +88,11 @@ impl ReplayCursor {
         Self { from: Some(from), ..Self::everything(marks) }
     }
 
+    /// Returns a copy for which [`ReplayCursor::is_overtaken`] works even if the replay began without a position.
+    pub(crate) fn with_gap_detection(self) -> Self {
+        Self { from: self.from.or(Some(LOWEST)), ..self }
+    }
+
     /// Whether eviction took something ahead of the cursor since its last page. A replay of everything is never told.
     #[must_use]
     pub fn is_overtaken(&self, marks: &Marks) -> bool {

@@ -11,7 +11,7 @@
 use super::annotations::{AnnotatedField, Below, fields};
 use super::payload::{FieldVerdict, name, prompt, scalar_text, verdict};
 use super::splice::{Container, PartSpan, SplicePart, copy};
-use crate::relay::event::{Capture, Event};
+use crate::relay::event::{Capture, Event, survives_lowering};
 use crate::wire::json::{self, Kind, ValueWalk};
 
 /// What looking at a part costs, whatever its size, in bytes of a budget.
@@ -125,7 +125,7 @@ impl Lowering {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
         let Some(part) = level.container.next_part(text) else { return self.close(event, out) };
-        match Self::found(self.level, self.fields, level, &part) {
+        match Self::found(event, self.level, self.fields, level, &part) {
             FoundMember::Walk(fate) => {
                 match fate {
                     Fate::Keep(_) => {
@@ -156,8 +156,9 @@ impl Lowering {
         }
     }
 
-    /// What a part is to the container that it stands in.
+    /// Decides whether a member or element is kept, removed, replaced or entered.
     fn found(
+        event: &Event<'_>,
         lowered: Capture,
         fields: Option<&'static [AnnotatedField]>,
         level: &mut DepthLevel,
@@ -168,6 +169,7 @@ impl Lowering {
         let is_value = matches!(part.kind, Kind::Number | Kind::True | Kind::False);
         match &mut level.rule {
             FieldRule::Envelope => match (&*name(part.name), fields) {
+                (name, _) if !survives_lowering(event, name) => leave_out,
                 ("data", None) => leave_out,
                 ("data", Some(_)) => FoundMember::Inside(FieldRule::Object("")),
                 ("capture", _) => {

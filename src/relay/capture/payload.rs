@@ -9,7 +9,7 @@
 use std::borrow::Cow;
 
 use super::annotations::{AnnotatedField, Below};
-use crate::relay::event::{Attribute, Capture, Event};
+use crate::relay::event::{Attribute, Capture, Event, survives_lowering};
 use crate::wire::json::{self, Kind, Value};
 
 /// What becomes of a member.
@@ -60,7 +60,8 @@ pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name:
 pub(super) fn prompt(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u8>) {
     let kind = kind.and_then(|kind| json::unescape(kind.raw_string()?).ok());
     let kind = kind.as_deref().unwrap_or("attention");
-    let subject = event.attribute(Attribute::Subject).map_or(String::new(), |subject| format!(": {subject}"));
+    let subject = event.attribute(Attribute::Subject).filter(|_| survives_lowering(event, "subject"));
+    let subject = subject.map_or(String::new(), |subject| format!(": {subject}"));
     json::write_string(out, &format!("{} requests {kind}{subject}", event.agent()));
 }
 

@@ -47,6 +47,11 @@ fn vendor_scope_of(rest: &str) -> Option<Scope> {
     Some(if category == "control" { Scope::Command } else { Scope::Session })
 }
 
+/// Returns whether a type consists of two or more dotted tokens, whatever its category.
+pub(super) fn is_dotted_name(kind: &str) -> bool {
+    kind.contains('.') && kind.split('.').all(is_token)
+}
+
 fn is_token(token: &str) -> bool {
     !token.is_empty() && token.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }

@@ -9,7 +9,7 @@
 //! Does not know: what becomes of an event, or what its `data` says.
 //!
 //! Invariants: `raw` is one JSON object without line breaks and without white space around it; every span of an
-//! event lies inside its own `raw` or `text`; an absent attribute is the empty span, since no attribute may be empty;
+//! event lies inside its own `raw` or `text`; an absent attribute is the empty span at offset 0;
 //! extension attributes are sorted by name and no name occurs twice.
 
 #[cfg(test)]
@@ -19,12 +19,14 @@ mod attribute;
 mod batch;
 mod fingerprint;
 mod grammar;
+pub(super) mod loose;
 mod parser;
 
 pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Severity, UnknownLevel};
 pub use batch::Batch;
 pub use fingerprint::Fingerprinter;
 pub use grammar::is_extension_name;
+pub(super) use parser::survives_lowering;
 pub use parser::{EventFault, Parser, SlicedParse};
 
 /// A piece of an event's `raw`, or of its unescaped `text`.
@@ -39,6 +41,9 @@ struct Span {
 }
 
 impl Span {
+    /// The span of an absent attribute. An empty string differs from it, because no value starts at offset 0.
+    const ABSENT: Self = Self { start: 0, len: 0, unescaped: false };
+
     fn of<'a>(self, raw: &'a str, text: &'a str) -> &'a str {
         let store = if self.unescaped { text } else { raw };
         let start = self.start as usize;
@@ -58,6 +63,10 @@ struct EventMeta {
     capture: Capture,
     scope: Scope,
     fingerprint: u128,
+    /// Whether the event passes strict validation.
+    conforms: bool,
+    /// The core attributes whose values the schema does not allow, one bit each.
+    disallowed: u32,
 }
 
 /// Where an event's `type` stands in its bytes, and how much it carries.
@@ -90,7 +99,7 @@ struct Extension {
     value: ExtensionValue,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 enum ExtensionValue {
     Text(Span),
     Integer(i64),
@@ -123,7 +132,7 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn attribute(&self, attribute: Attribute) -> Option<&'a str> {
         let span = self.meta.attributes[attribute as usize];
-        (span.len > 0).then(|| span.of(self.raw, self.text))
+        (span.len > 0 || span.start > 0).then(|| span.of(self.raw, self.text))
     }
 
     fn required(&self, attribute: Attribute) -> &'a str {
@@ -210,6 +219,11 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn fingerprint(&self) -> u128 {
         self.meta.fingerprint
+    }
+
+    /// Returns whether the event passes strict validation.
+    pub(crate) fn conforms(&self) -> bool {
+        self.meta.conforms
     }
 
     /// The extension attribute of this name.

@@ -5,11 +5,13 @@
 //! Order of judgement: the JSON itself, whether it is an object, whether its `type` makes it an event at all, then the
 //! members as they stand, then what is missing, then what the scope asks for. The first fault is the answer.
 
+mod lenient;
 mod sliced;
 
 use std::borrow::Cow;
 use std::fmt;
 
+pub(in crate::relay) use lenient::survives_lowering;
 pub use sliced::SlicedParse;
 
 use super::grammar::{is_extension_name, is_traceparent, scope_of};
@@ -50,7 +52,7 @@ impl fmt::Display for EventFault {
         match self {
             Self::Json(fault) => fault.fmt(f),
             Self::NotAnObject => f.write_str("an event must be a JSON object"),
-            Self::Undotted => f.write_str("type: required, a string of dotted tokens"),
+            Self::Undotted => f.write_str("type: required; use a dotted name such as run.started"),
             Self::Invalid { attribute, rule, .. } => write!(f, "{attribute}: {rule}"),
         }
     }
@@ -76,6 +78,8 @@ pub struct Parser {
 #[derive(Debug)]
 struct Judge {
     fingerprinter: Fingerprinter,
+    /// Whether events that break the schema are refused even if the reference relay accepts them.
+    strict: bool,
     /// Members of the event being read.
     members: Vec<MemberSpan>,
     /// Attributes that had escapes, unescaped.
@@ -85,11 +89,22 @@ struct Judge {
 }
 
 impl Parser {
-    /// A parser whose fingerprints agree with those of all parsers made from copies of `fingerprinter`.
+    /// Creates a parser that validates against the full schema. Parsers made from copies of one `fingerprinter`
+    /// produce equal fingerprints.
     #[must_use]
     pub fn new(fingerprinter: Fingerprinter) -> Self {
-        let judge =
-            Judge { fingerprinter, members: Vec::new(), text: String::new(), extensions: Vec::new(), meta: EMPTY };
+        Self::with_strictness(fingerprinter, true)
+    }
+
+    /// Creates a parser that also accepts the events that the reference relay accepts.
+    #[must_use]
+    pub fn lenient(fingerprinter: Fingerprinter) -> Self {
+        Self::with_strictness(fingerprinter, false)
+    }
+
+    pub(crate) fn with_strictness(fingerprinter: Fingerprinter, strict: bool) -> Self {
+        let (members, text, extensions) = Default::default();
+        let judge = Judge { fingerprinter, strict, members, text, extensions, meta: EMPTY };
         Self { compacted: Vec::new(), judge }
     }
 
@@ -146,7 +161,8 @@ impl Judge {
             meta: &mut self.meta,
         };
         if let Err(fault) = reader.read(&self.members) {
-            return Err(reader.refusal(&self.members, fault));
+            let second_pass = if self.strict { Err(fault) } else { lenient::read(&mut reader, &self.members) };
+            second_pass.map_err(|fault| reader.refusal(&self.members, fault))?;
         }
         let Self { fingerprinter, text, extensions, meta, .. } = self;
         let event = Event { raw: root.text, text, meta, extensions };
@@ -170,13 +186,15 @@ impl Parser {
 
 /// What an event without any attribute would be.
 const EMPTY: EventMeta = EventMeta {
-    attributes: [Span { start: 0, len: 0, unescaped: false }; ATTRIBUTES],
+    attributes: [Span::ABSENT; ATTRIBUTES],
     seq: None,
     epoch: 0,
     severity: Severity::Info,
     capture: Capture::Metadata,
     scope: Scope::Session,
     fingerprint: 0,
+    conforms: true,
+    disallowed: 0,
 };
 
 /// The envelope's own members.
@@ -194,6 +212,7 @@ enum CoreAttributes {
 }
 
 impl CoreAttributes {
+    #[inline(always)]
     fn named(name: &str) -> Option<Self> {
         // One match over all names: every member of every event comes here, and a second look costs admission 2 %.
         Some(match name {
@@ -265,7 +284,7 @@ type RuleFault = (Cow<'static, str>, &'static str);
 type EventRule = &'static str;
 
 const REPEATED: EventRule = "must not be repeated";
-const LONE_SURROGATE: EventRule = "must not hold a lone surrogate";
+const LONE_SURROGATE: EventRule = "must not contain a lone surrogate";
 const TEXT: EventRule = "must be a non-empty string";
 const POSITION: EventRule = "must be an integer from 0 to 2^63-1, without fraction or exponent";
 
@@ -302,6 +321,7 @@ impl AttributeReader<'_> {
     }
 
     /// A member the envelope defines.
+    #[inline(always)]
     fn core(&mut self, core: CoreAttributes, member: &MemberSpan) -> Result<(), EventRule> {
         match core {
             CoreAttributes::Text(attribute) => {
@@ -343,9 +363,9 @@ impl AttributeReader<'_> {
 
     /// A member the envelope does not define.
     fn extension(&mut self, name: Span, member: &MemberSpan) -> Result<(), EventRule> {
-        const SCALAR: EventRule = "an extension attribute must be a string, a boolean or an integer of 64 bits";
+        const SCALAR: EventRule = "an extension attribute must be a string, a boolean or a 64-bit integer";
         if !is_extension_name(self.resolve(name)) {
-            return Err("an extension attribute's name must be 1 to 20 of a-z and 0-9");
+            return Err("an extension attribute's name must be 1 to 20 characters from a-z and 0-9");
         }
         let value = match member.kind {
             Kind::String => ExtensionValue::Text(self.string(member, SCALAR)?),
@@ -359,6 +379,7 @@ impl AttributeReader<'_> {
     }
 
     /// Orders extension attributes by name, which shows repeated ones and lets them be looked up.
+    #[inline(always)]
     fn sort_extensions(&mut self) -> Result<(), RuleFault> {
         let (raw, text) = (self.raw, &*self.text);
         self.extensions.sort_unstable_by_key(|extension| extension.name.of(raw, text));
@@ -367,10 +388,11 @@ impl AttributeReader<'_> {
             [one, next] if one.name.of(raw, text) == next.name.of(raw, text) => Some(one.name.of(raw, text)),
             _ => None,
         });
-        repeated.map_or(Ok(()), |name| Err((name.to_owned().into(), REPEATED)))
+        repeated.map_or(Ok(()), |name| Err((name.chars().take(NAME_SHOWN_MAX).collect(), REPEATED)))
     }
 
     /// What the scope requires and forbids.
+    #[inline(always)]
     fn scope(&self, seen: u32) -> Result<(), (CoreAttributes, EventRule)> {
         const SESSION: CoreAttributes = CoreAttributes::Text(Attribute::Session);
         let has = |core: CoreAttributes| seen & core.bit() != 0;
@@ -423,6 +445,7 @@ impl AttributeReader<'_> {
         if member.value_escaped { self.unescape(span) } else { Ok(span) }
     }
 
+    #[inline(always)]
     fn name_span(&mut self, member: &MemberSpan) -> Result<Span, EventRule> {
         let span = self.raw_span(member.name_start, member.name_end);
         if member.name_escaped { self.unescape(span) } else { Ok(span) }

@@ -5,7 +5,7 @@
 //! match nothing is the same value. So `==` and `Hash` see through spelling, and equal filters can be interned.
 //!
 //! Decisions the contract leaves open:
-//! - An integer beyond 64 bits is a scalar that matches nothing; a fraction or an exponent makes the filter invalid.
+//! - Numbers are compared by value: whole numbers of up to 64 bits exactly, others as doubles.
 //! - Level operators count as scalars toward the limit, and so do repetitions: the bound is on what was sent.
 //! - An any-of list may mix scalar kinds; those the attribute can never have match nothing.
 //!

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{CAPTURES_ALL, Filter, FilterFault, Kinds, SEVERITIES_ALL, Scalars, Texts, ascending};
-use crate::relay::event::{ATTRIBUTES, Attribute, Capture, Severity, is_extension_name};
+use crate::relay::event::{ATTRIBUTES, Attribute, Capture, Severity, is_extension_name, loose};
 use crate::wire::json::{self, Kind, Value};
 
 /// Bytes of a peer's own text that a refusal repeats.
@@ -47,13 +47,25 @@ enum Literal<'a> {
     Text(Cow<'a, str>),
     Integer(i64),
     Boolean(bool),
+    /// A number with a fraction or beyond 64 bits, as written.
+    Number(&'a str),
 }
 
 impl Literal<'_> {
     fn text(self) -> Option<Arc<str>> {
         match self {
             Self::Text(text) => Some(text.into()),
-            Self::Integer(_) | Self::Boolean(_) => None,
+            Self::Integer(_) | Self::Boolean(_) | Self::Number(_) => None,
+        }
+    }
+
+    /// Returns the text that matches an attribute which lenient validation lets hold any scalar.
+    fn match_text(self) -> Arc<str> {
+        match self {
+            Self::Text(text) => text.into(),
+            Self::Integer(integer) => loose::match_key(&integer.to_string()).into(),
+            Self::Boolean(boolean) => loose::match_key(&boolean.to_string()).into(),
+            Self::Number(number) => loose::match_key(number).into(),
         }
     }
 }
@@ -91,7 +103,7 @@ pub(super) fn filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, Fil
     let mut budget = ScalarBudget { left: scalars_max, max: scalars_max };
     for member in value.members() {
         let name = json::unescape(member.name)
-            .map_err(|_| FilterFault::Invalid("filter: a key holds a lone surrogate".into()))?;
+            .map_err(|_| FilterFault::Invalid("filter: a key contains a lone surrogate".into()))?;
         draft.add(&name, member.value, &mut budget)?;
     }
     Ok(draft.finish())
@@ -103,7 +115,13 @@ impl Draft {
         let repeated = match key {
             FilterKey::Type => self.kinds.replace(kinds(name, value, budget)?).is_some(),
             FilterKey::Text(attribute) => {
-                let any = scalars(name, value, budget)?.into_iter().filter_map(Literal::text).collect();
+                let literals = scalars(name, value, budget)?.into_iter();
+                let any = match attribute {
+                    Attribute::Run | Attribute::Step | Attribute::Subject | Attribute::Cause => {
+                        literals.map(Literal::match_text).collect()
+                    }
+                    _ => literals.filter_map(Literal::text).collect(),
+                };
                 match self.texts.get_mut(attribute as usize) {
                     Some(slot) => slot.replace((attribute, ascending(any))).is_some(),
                     None => false,
@@ -142,45 +160,36 @@ impl Draft {
     }
 }
 
-/// A scalar, or a non-empty array of scalars; those that no attribute can equal are left out.
+/// Reads a scalar, or a non-empty array of scalars.
 fn scalars<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Vec<Literal<'a>>, FilterFault> {
     let mut any = Vec::new();
     if value.kind != Kind::Array {
-        any.extend(scalar(name, value, budget)?);
+        any.push(scalar(name, value, budget)?);
         return Ok(any);
     }
-    let mut empty = true;
     for element in value.elements() {
-        empty = false;
-        any.extend(scalar(name, element, budget)?);
+        any.push(scalar(name, element, budget)?);
     }
-    if empty { Err(invalid(name, "an any-of list must not be empty")) } else { Ok(any) }
+    if any.is_empty() { Err(invalid(name, "an array must not be empty")) } else { Ok(any) }
 }
 
-fn scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Option<Literal<'a>>, FilterFault> {
+fn scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Literal<'a>, FilterFault> {
     budget.take()?;
     Ok(match value.kind {
         Kind::String => {
-            let text = string(name, value)?;
+            let text = loose::text(value).unwrap_or_default();
             if text.contains('*') && name != "type" {
                 return Err(invalid(name, "only \"type\" takes a pattern with \"*\""));
             }
-            Some(Literal::Text(text))
+            Literal::Text(text)
         }
-        Kind::Number if value.text.contains(['.', 'e', 'E']) => {
-            return Err(invalid(name, "a number must be an integer without fraction or exponent"));
-        }
-        Kind::Number => json::integer(value.text).map(Literal::Integer),
-        Kind::True => Some(Literal::Boolean(true)),
-        Kind::False => Some(Literal::Boolean(false)),
-        Kind::Null => return Err(invalid(name, "null is never a legal value")),
-        Kind::Array => return Err(invalid(name, "an any-of list must not hold another array")),
-        Kind::Object => return Err(invalid(name, "must be a string, an integer, a boolean, or an array of them")),
+        Kind::Number => loose::whole_number(value.text).map_or(Literal::Number(value.text), Literal::Integer),
+        Kind::True => Literal::Boolean(true),
+        Kind::False => Literal::Boolean(false),
+        Kind::Null => return Err(invalid(name, "must not be null")),
+        Kind::Array => return Err(invalid(name, "an array must not contain another array")),
+        Kind::Object => return Err(invalid(name, "must be a string, a number, a boolean, or an array of them")),
     })
-}
-
-fn string<'a>(name: &str, value: Value<'a>) -> Result<Cow<'a, str>, FilterFault> {
-    json::unescape(value.raw_string().unwrap_or_default()).map_err(|_| invalid(name, "a string holds a lone surrogate"))
 }
 
 fn kinds(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Kinds, FilterFault> {
@@ -191,7 +200,7 @@ fn kinds(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Kind
         } else if let Some(prefix) = text.strip_suffix('*').filter(|prefix| is_prefix(prefix)) {
             prefixes.push(prefix.into());
         } else {
-            return Err(invalid(name, "a pattern is dotted tokens of [a-z0-9_-] followed by \".*\""));
+            return Err(invalid(name, "a pattern must be a dotted prefix followed by \".*\", such as tool.*"));
         }
     }
     Ok(Kinds::new(exact, prefixes))
@@ -208,7 +217,7 @@ fn is_prefix(text: &str) -> bool {
 fn epochs(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Box<[u64]>, FilterFault> {
     let values = scalars(name, value, budget)?.into_iter().filter_map(|literal| match literal {
         Literal::Integer(integer) => u64::try_from(integer).ok(),
-        Literal::Text(_) | Literal::Boolean(_) => None,
+        Literal::Text(_) | Literal::Boolean(_) | Literal::Number(_) => None,
     });
     Ok(ascending(values.collect()))
 }
@@ -217,7 +226,7 @@ fn any_scalars(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Resul
     let (mut texts, mut integers, mut booleans) = (Vec::new(), Vec::new(), Vec::new());
     for literal in scalars(name, value, budget)? {
         match literal {
-            Literal::Text(text) => texts.push(text.into()),
+            Literal::Text(_) | Literal::Number(_) => texts.push(literal.match_text()),
             Literal::Integer(integer) => integers.push(integer),
             Literal::Boolean(boolean) => booleans.push(boolean),
         }
@@ -244,7 +253,8 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
     let (mut gte, mut lte) = (None, None);
     for member in value.members() {
         budget.take()?;
-        let operator = json::unescape(member.name).map_err(|_| invalid(name, "an operator holds a lone surrogate"))?;
+        let operator =
+            json::unescape(member.name).map_err(|_| invalid(name, "an operator contains a lone surrogate"))?;
         let bound = match operator.as_ref() {
             "gte" => &mut gte,
             "lte" => &mut lte,
@@ -253,16 +263,13 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
         if member.value.kind != Kind::String {
             return Err(invalid(name, "an operator takes the name of a severity"));
         }
-        let bit = severity_bit(&string(name, member.value)?);
+        let bit = severity_bit(&loose::text(member.value).unwrap_or_default());
         if bit == 0 {
             return Err(invalid(name, "an operator takes debug, info, notice, warning, error or critical"));
         }
         if bound.replace(bit).is_some() {
             return Err(invalid(name, "repeated operator"));
         }
-    }
-    if gte.is_none() && lte.is_none() {
-        return Err(invalid(name, "needs \"gte\" or \"lte\""));
     }
     // Levels at or above a bit: the bit and all higher ones; at or below it: the bit and all lower ones.
     let at_least = gte.map_or(SEVERITIES_ALL, |bit: u8| SEVERITIES_ALL & !(bit - 1));

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use super::{CAPTURES_ALL, Filter, SEVERITIES_ALL, Scalars};
-use crate::relay::event::{Capture, Severity};
+use crate::relay::event::{Capture, Severity, loose};
 use crate::wire::json::{ObjectWriter, array, quoted};
 
 const SEVERITIES: [Severity; 6] =
@@ -31,7 +31,7 @@ impl fmt::Display for Filter {
             object.raw("epoch", &any_of(epochs.iter().map(|epoch| epoch.to_string().into_bytes())));
         }
         for (attribute, any) in &self.texts {
-            object.raw(attribute.as_str(), &any_of(any.iter().map(|text| quoted(text))));
+            object.raw(attribute.as_str(), &any_of(any.iter().map(|text| scalar_json(text))));
         }
         for (name, any) in &self.extensions {
             object.raw(name, &any.words());
@@ -44,8 +44,13 @@ impl Scalars {
     fn words(&self) -> Vec<u8> {
         let integers = self.integers.iter().map(|integer| integer.to_string().into_bytes());
         let booleans = self.booleans.iter().map(|boolean| boolean.to_string().into_bytes());
-        any_of(self.texts.iter().map(|text| quoted(text)).chain(integers).chain(booleans))
+        any_of(self.texts.iter().map(|text| scalar_json(text)).chain(integers).chain(booleans))
     }
+}
+
+/// Returns the JSON form of a filter's text, which may be the match key of a number or boolean.
+fn scalar_json(text: &str) -> Vec<u8> {
+    loose::scalar_of_key(text).map_or_else(|| quoted(text), Vec::from)
 }
 
 /// A list, or its one value alone.

@@ -11,7 +11,7 @@ use crate::wire::json::{self, ObjectWriter, Value};
 use crate::wire::{sse, websocket};
 
 use crate::relay::error::Code;
-use crate::relay::event::Position;
+use crate::relay::event::{Position, loose};
 
 /// A frame of a client. Values borrow the message.
 #[derive(Debug)]
@@ -69,6 +69,24 @@ fn of_type(kind: &str) -> ObjectWriter {
     frame
 }
 
+/// Returns the `id` of a client's frame as JSON text, or an empty string if it has none. Any JSON value is a valid id.
+/// The encoders below take request and subscription ids in this form.
+#[must_use]
+pub fn request_id(frame: Value<'_>) -> String {
+    let Some(id) = frame.member("id") else { return String::new() };
+    match (id.string(), loose::whole_number(id.text)) {
+        (Some(text), _) => String::from_utf8_lossy(&json::quoted(&text)).into_owned(),
+        (None, Some(number)) => number.to_string(),
+        (None, None) => id.text.to_owned(),
+    }
+}
+
+fn write_id(frame: &mut ObjectWriter, name: &str, id: &str) {
+    if !id.is_empty() {
+        frame.raw(name, id.as_bytes());
+    }
+}
+
 /// An answering `hello`, made by `discovery.rs`.
 #[must_use]
 pub fn hello(json: &str) -> Vec<u8> {
@@ -79,7 +97,7 @@ pub fn hello(json: &str) -> Vec<u8> {
 #[must_use]
 pub fn subscribed(id: &str) -> Vec<u8> {
     let mut frame = of_type("subscribed");
-    frame.string("id", id);
+    write_id(&mut frame, "id", id);
     message(&frame.finish())
 }
 
@@ -87,7 +105,7 @@ pub fn subscribed(id: &str) -> Vec<u8> {
 #[must_use]
 pub fn unsubscribed(id: &str) -> Vec<u8> {
     let mut frame = of_type("unsubscribed");
-    frame.string("id", id);
+    write_id(&mut frame, "id", id);
     message(&frame.finish())
 }
 
@@ -105,7 +123,7 @@ pub fn pong(t: Option<&str>) -> Vec<u8> {
 #[must_use]
 pub fn roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     let mut frame = of_type("roster");
-    frame.string("id", id);
+    write_id(&mut frame, "id", id);
     frame.raw("entries", b"[");
     let (head, tail) = (frame.unfinished(), list_end(truncated));
     let payload_bytes = head.len() + entries.len() + tail.len();
@@ -127,19 +145,22 @@ pub fn list_end(truncated: bool) -> &'static [u8] {
 /// An `error` that answers a frame: `id` names the request (§6).
 #[must_use]
 pub fn error(id: Option<&str>, code: Code, detail: &str) -> Vec<u8> {
-    error_about("id", id, code, detail)
+    error_about("id", id.unwrap_or_default(), code, detail)
 }
 
 /// An `error` about a message that is no event (§6.2), or about a command that was not routed (§7): `cause` is its id,
 /// if it had one.
 #[must_use]
 pub fn event_error(cause: Option<&str>, code: Code, detail: &str) -> Vec<u8> {
-    error_about("cause", cause, code, detail)
+    let cause = cause.map(json::quoted).unwrap_or_default();
+    error_about("cause", &String::from_utf8_lossy(&cause), code, detail)
 }
 
-fn error_about(member: &str, id: Option<&str>, code: Code, detail: &str) -> Vec<u8> {
+/// Encodes an `error` whose `member` holds a [`request_id`].
+#[must_use]
+pub fn error_about(member: &str, id: &str, code: Code, detail: &str) -> Vec<u8> {
     let mut frame = of_type("error");
-    frame.optional(member, id);
+    write_id(&mut frame, member, id);
     frame.string("code", code.as_str());
     frame.string("detail", detail);
     message(&frame.finish())
@@ -159,18 +180,14 @@ pub fn version_unsupported(detail: &str) -> Vec<u8> {
 /// that matters.
 #[must_use]
 pub fn closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
-    let mut list = b"[".to_vec();
-    for (sub, session, position) in delivered {
-        if list.len() > 1 {
-            list.push(b',');
-        }
-        list.extend_from_slice(b"{\"sub\":");
-        json::write_string(&mut list, sub);
-        list.extend_from_slice(b",\"session\":");
-        json::write_string(&mut list, session);
-        list.extend_from_slice(format!(",\"epoch\":{},\"seq\":{}}}", position.epoch, position.seq).as_bytes());
-    }
-    list.push(b']');
+    let list = json::array(delivered.iter().map(|(sub, session, position)| {
+        let mut entry = ObjectWriter::with_capacity(96 + sub.len() + session.len());
+        write_id(&mut entry, "sub", sub);
+        entry.string("session", session);
+        entry.number("epoch", position.epoch);
+        entry.number("seq", position.seq);
+        entry.finish()
+    }));
     let mut frame = of_type("closing");
     frame.string("reason", reason);
     frame.raw("delivered", &list);
@@ -194,7 +211,7 @@ pub fn dropped(binding: Binding, count: u64) -> Vec<u8> {
 pub fn replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earliest: Position) -> Vec<u8> {
     let Binding::Stream(framing) = binding else {
         let mut frame = of_type("replay-exhausted");
-        frame.optional("sub", sub);
+        write_id(&mut frame, "sub", sub.unwrap_or_default());
         frame.string("session", session);
         frame.raw("earliest", format!("{{\"epoch\":{},\"seq\":{}}}", earliest.epoch, earliest.seq).as_bytes());
         return message(&frame.finish());

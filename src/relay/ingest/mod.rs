@@ -52,7 +52,10 @@ pub type Offer<'a> = dyn FnMut(ConnId, CoreId, Box<OwnedBatch>) -> Option<Box<Ow
 struct Job {
     number: u64,
     conn: ConnId,
+    kind: BodyKind,
     lines: BodyLines,
+    /// The number of events in the body, if it exceeds `AEP_MAX_BATCH`.
+    excess_count: Option<usize>,
     /// The line being parsed, if that is a large one.
     large: Option<SlicedParse>,
     batches: Batches,
@@ -79,6 +82,8 @@ struct WaitingPost {
 pub struct Parsed {
     /// Answers to what is refused.
     pub refused: Vec<(ConnId, Code, Response)>,
+    /// Connections whose NDJSON body contained no event.
+    pub empty: Vec<ConnId>,
     /// Bytes of the largest line.
     pub largest: usize,
 }
@@ -146,7 +151,9 @@ impl Ingest {
         self.jobs.push_back(Job {
             number,
             conn,
+            kind,
             lines: BodyLines::new(kind, body),
+            excess_count: None,
             large: None,
             batches: Batches::new(shared.owners.cores()),
         });
@@ -155,7 +162,7 @@ impl Ingest {
     /// Parses a turn's worth of bodies.
     pub fn parse(&mut self, shared: &Shared, parser: &mut Parser) -> Parsed {
         let mut budget = PARSE_BYTES_PER_TURN;
-        let (mut refused, mut largest) = (Vec::new(), 0);
+        let (mut refused, mut empty, mut largest) = (Vec::new(), Vec::new(), 0);
         while budget > 0
             && let Some(mut job) = self.jobs.pop_front()
         {
@@ -168,16 +175,22 @@ impl Ingest {
             // The last line may be longer than what was left.
             budget = budget.saturating_sub((given - left).max(taken));
             match parsed {
+                Ok(Some(waiting)) if waiting.accepted == 0 => empty.push(job.conn),
                 Ok(Some(waiting)) => {
                     // Before anything is handed over: the first owner may acknowledge before the last one is reached.
                     self.waiting.insert(job.number, waiting);
                     self.ready.push_back(Ready { conn: job.conn, batches: job.batches });
                 }
                 Ok(None) => self.jobs.push_back(job),
-                Err(refusal) => refused.push((job.conn, refusal.code, refusal.response(Vec::new()))),
+                Err(refusal) => {
+                    let figures =
+                        job.excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
+                    let response = refusal.response_with(Vec::new(), figures.as_slice().as_flattened());
+                    refused.push((job.conn, refusal.code, response));
+                }
             }
         }
-        Parsed { refused, largest }
+        Parsed { refused, empty, largest }
     }
 
     /// Offers batches to their owners, round after round, until none is taken in a whole one. `offer` is handed the
@@ -212,8 +225,7 @@ impl Ingest {
             return None;
         }
         let WaitingPost { conn, accepted, owed, .. } = self.waiting.remove(&job)?;
-        let response = json_response(202, Vec::new(), format!("{{\"accepted\":{accepted}}}").into_bytes());
-        Some(Settlement { owed, answer: Some(Answer::Response(conn, response)) })
+        Some(Settlement { owed, answer: Some(Answer::Response(conn, accepted_response(accepted))) })
     }
 
     /// Evictions are owed, to be made when everything handed over so far is admitted. Beside one waiting connection
@@ -268,16 +280,17 @@ impl Ingest {
 }
 
 impl Job {
-    /// Counts on; whether the body holds as many events as it may.
+    /// Continues counting the body's events. Returns whether the count is complete.
     fn count(&mut self, events_max: usize, budget: &mut usize) -> Result<bool, Refusal<Code>> {
-        match self.lines.count(events_max, budget) {
+        match self.lines.count(usize::MAX, budget) {
             None => Ok(self.lines.is_counted()),
-            Some(0) => {
-                let empty = Refusal::new(Code::InvalidJson, "the body holds no event");
+            Some(0) if self.kind == BodyKind::Single => {
+                let empty = Refusal::new(Code::InvalidJson, "the body contains no event");
                 Err(Refusal { line: Some(1), ..empty })
             }
             Some(lines) if lines > events_max => {
-                let detail = format!("AEP_MAX_BATCH: more than {events_max} events in one batch");
+                self.excess_count = Some(lines);
+                let detail = format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch");
                 Err(Refusal::new(Code::TooManyEvents, detail))
             }
             Some(_) => Ok(true),
@@ -312,12 +325,13 @@ impl Job {
             took(line.len() + 1);
             match parsed {
                 Ok(event) if event.scope() == Scope::Command => {
-                    let detail = "commands need a duplex binding: send them over /socket";
+                    let detail = "commands cannot be sent by POST; send them over the WebSocket at /socket";
                     let refusal = Refusal::new(Code::ControlRequiresDuplex, detail);
                     return Err(Refusal { line: Some(number), ..refusal });
                 }
                 Ok(event) => self.batches.push(shared, event, None),
                 Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}
+                Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
                 Err(fault) => return Err(refusal_of(&fault, number)),
             }
             self.large = None;
@@ -332,6 +346,18 @@ impl Job {
         let missing = self.batches.seal(shared, Receipt::Post(self.number));
         WaitingPost { conn: self.conn, missing, accepted: self.batches.events(), owed: 0 }
     }
+}
+
+/// Returns the 202 response for a body of `count` events.
+pub(in crate::relay) fn accepted_response(count: u32) -> Response {
+    json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes())
+}
+
+/// Returns whether a line holds only Unicode white space or byte order marks, which the reference relay skips.
+#[cold]
+fn is_unicode_blank(line: &[u8]) -> bool {
+    line.len() <= PARSE_BYTES_PER_JOB
+        && std::str::from_utf8(line).is_ok_and(|line| line.chars().all(|c| c.is_whitespace() || c == '\u{feff}'))
 }
 
 /// What parsing a line of white space comes to.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId};
-use crate::wire::json::{self, Kind};
+use crate::relay::event::loose;
+use crate::wire::json::{self, Value};
 
 /// `capabilities.control` of a hello as written; one text, however many claims refer to it. Read when a command comes,
 /// which is seldom.
@@ -23,13 +24,20 @@ impl Control {
         self.0.as_deref()
     }
 
-    /// Whether commands of this type are declared in `accepts`. Nothing is, if that is no array of strings.
+    /// Returns the declared `accepts` member.
+    #[must_use]
+    pub fn declared_accepts(&self) -> Option<Value<'_>> {
+        json::value_at(self.as_str()?, 0)?.member("accepts")
+    }
+
+    /// Returns whether the claimant takes commands of this type. One that declares no `accepts` takes all of them.
     #[must_use]
     pub fn accepts(&self, kind: &str) -> bool {
-        let Some(document) = self.as_str().and_then(|text| json::scan(text.as_bytes()).ok()) else { return false };
-        let declared = document.root.member("accepts").filter(|accepts| accepts.kind == Kind::Array);
-        let kinds: Option<Vec<_>> = declared.and_then(|accepts| accepts.elements().map(|kind| kind.string()).collect());
-        kinds.is_some_and(|kinds| kinds.iter().any(|declared| **declared == *kind))
+        let Some(declared) = self.declared_accepts().filter(|accepts| loose::is_truthy(*accepts)) else { return true };
+        match declared.string() {
+            Some(list) => list.contains(kind),
+            None => declared.elements().any(|declared| declared.string().as_deref() == Some(kind)),
+        }
     }
 }
 

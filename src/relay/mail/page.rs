@@ -14,8 +14,23 @@ use crate::relay::mail::SubRef;
 pub struct Asked {
     /// The session; its name is shared by everything that keeps the position.
     pub session: Arc<str>,
-    /// Everything strictly after this is wanted.
-    pub position: Position,
+    /// The replay begins after this position, or at the session's first event if it is `None`.
+    pub position: Option<Position>,
+}
+
+impl Asked {
+    /// Returns the position just before an epoch's first event. No event has it, since `seq` is at most 2^63-1.
+    #[must_use]
+    pub fn before_epoch(epoch: u64) -> Option<Position> {
+        epoch.checked_sub(1).map(|epoch| Position { epoch, seq: u64::MAX })
+    }
+
+    /// Returns the position of the last event that the client saw. A client that starts at the beginning of a session
+    /// or an epoch has none, and gets no gap notice for events that were evicted before it subscribed.
+    #[must_use]
+    pub fn last_seen(&self) -> Option<Position> {
+        self.position.filter(|position| position.seq != u64::MAX)
+    }
 }
 
 /// How far a replay has come at one owner.

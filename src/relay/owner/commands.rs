@@ -18,10 +18,10 @@ use crate::relay::mail::claim::{ClaimNote, Claimant};
 use crate::relay::mail::{Command, OwnedBatch, RelayMail, Routed, Sent};
 use crate::relay::owner::claims::{Claimants, Claims};
 
-const NO_CLAIMANT: &str = "no live connection claims this session";
-const SEVERAL_CLAIMANTS: &str = "several live connections claim this session";
-const NOT_ACCEPTED: &str = "the claimant does not declare this command in control.accepts";
-const TARGET_GONE: &str = "the claimant's connection could not take the command";
+const NO_CLAIMANT: &str = "no connected agent claims this session; the agent must publish over a WebSocket";
+const SEVERAL_CLAIMANTS: &str = "several connected agents claim this session";
+const NOT_ACCEPTED: &str = "the agent does not list this command in control.accepts";
+const TARGET_GONE: &str = "the agent was disconnected before the command could be sent";
 
 /// A command whose target's core has been asked to take it.
 #[derive(Debug)]

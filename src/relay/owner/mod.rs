@@ -296,6 +296,9 @@ impl Owner {
                 None => self.arrival += 1,
             }
             self.metrics.events_in.increment();
+            if !event.conforms() {
+                self.metrics.events_nonconforming.increment();
+            }
             if judged {
                 // Judging may have begun after this batch did.
                 notes.resize(index, SessionNote::default());

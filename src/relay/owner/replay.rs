@@ -124,29 +124,32 @@ impl Reading<'_> {
         ahead.map_or(ReadOn::Through(behind), ReadOn::Ahead)
     }
 
-    /// Reads on in the first session asked for; `None` if none is left.
+    /// Continues reading the first requested session. Returns `None` if no session is left.
     fn positions(
         &mut self,
         mut asked: VecDeque<Asked>,
         at: Option<ReplayCursor>,
     ) -> Option<(VecDeque<Asked>, Option<ReplayCursor>)> {
-        let Asked { session: name, position } = asked.front()?;
-        let position = *position;
+        let first = asked.front()?;
+        let (name, last_seen) = (&first.session, first.last_seen());
         let Some(session) = self.directory.session(name) else {
-            self.absent(name, position, at);
+            self.absent(name, last_seen, at);
             asked.pop_front();
             return Some((asked, None));
         };
         let buffer = self.directory.buffer(session)?;
         let earliest = match &at {
-            None => buffer.exhausted(position),
-            Some(at) => buffer.overtaken(at),
+            None => last_seen.and_then(|position| buffer.exhausted(position)),
+            Some(at) => buffer.overtaken(&at.with_gap_detection()),
         };
-        let start = at.unwrap_or_else(|| ReplayCursor::after(buffer.marks(), position));
+        let start = at.unwrap_or_else(|| match first.position {
+            Some(position) => ReplayCursor::after(buffer.marks(), position),
+            None => ReplayCursor::everything(buffer.marks()),
+        });
         let note = SessionNote { lowest: buffer.marks().lowest_admitted(), earliest: buffer.earliest() };
         self.writer.session(name, note);
         self.exhausted(earliest);
-        if at.is_none() && note.lowest.is_none() {
+        if let Some(position) = last_seen.filter(|_| at.is_none() && note.lowest.is_none()) {
             self.writer.items.push(PageItem::Unknown { asked: position });
         }
         match self.page(session, start, self.snapshot) {
@@ -158,20 +161,20 @@ impl Reading<'_> {
         }
     }
 
-    /// A session asked for is not held: it may be remembered, or nobody knows it.
-    fn absent(&mut self, name: &str, position: Position, at: Option<ReplayCursor>) {
+    /// Handles a requested session that has no buffer, because it was evicted or has not begun.
+    fn absent(&mut self, name: &str, last_seen: Option<Position>, at: Option<ReplayCursor>) {
         let marks = self.directory.tombstone(name);
         let earliest = match (marks, &at) {
-            (Some(marks), None) => marks.exhausted(position),
-            (Some(marks), Some(at)) if at.is_overtaken(marks) => marks.earliest_to_come(),
+            (Some(marks), None) => last_seen.and_then(|position| marks.exhausted(position)),
+            (Some(marks), Some(at)) if at.with_gap_detection().is_overtaken(marks) => marks.earliest_to_come(),
             _ => None,
         };
-        let unknown = marks.and_then(Marks::lowest_admitted).is_none() && at.is_none();
-        if unknown || earliest.is_some() {
+        let unknown = last_seen.filter(|_| marks.and_then(Marks::lowest_admitted).is_none() && at.is_none());
+        if unknown.is_some() || earliest.is_some() {
             self.writer.session(name, SessionNote::default());
         }
         self.exhausted(earliest);
-        if unknown {
+        if let Some(position) = unknown {
             self.writer.items.push(PageItem::Unknown { asked: position });
         }
     }

@@ -93,13 +93,15 @@ fn write_head(out: &mut dyn Write, name: &str, marks: &Marks) -> io::Result<()> 
 pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner]) -> io::Result<SnapshotCounts> {
     let fault = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     let Some(shared) = owners.first().map(|owner| owner.shared.clone()) else { return Ok(SnapshotCounts::default()) };
-    let mut parser = Parser::new(shared.fingerprinter.clone());
+    let mut parser = Parser::lenient(shared.fingerprinter.clone());
     let mut counts = SnapshotCounts::default();
     let mut line = Vec::new();
     while next_line(source, &mut line)? {
-        let head = scan(&line).map_err(|_| fault("a line that begins no session"))?.root;
-        let session =
-            head.member("session").and_then(Value::string).ok_or_else(|| fault("a session without a name"))?;
+        let head = scan(&line).map_err(|_| fault("a session header is not valid JSON"))?.root;
+        let session = head
+            .member("session")
+            .and_then(Value::string)
+            .ok_or_else(|| fault("a session header has no session name"))?;
         let session = session.into_owned();
         let owner = usize::from(shared.owners.owner_of(session.as_bytes()).0);
         if let (Some(owner), Some(marks)) = (owners.get_mut(owner), head.member("marks")) {
@@ -107,7 +109,7 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner]) -> io::Result<S
         }
         let mut events = 0;
         while next_line(source, &mut line)? && !line.is_empty() {
-            let event = parser.parse(&line).map_err(|_| fault("a line that is no event"))?;
+            let event = parser.parse(&line).map_err(|_| fault("a line is not a valid event"))?;
             let tick = shared.take_ticks(1);
             while let Some(owner) = owners.get_mut(owner)
                 && let Err((core, oldest)) = restore(owner, &session, &event, tick)

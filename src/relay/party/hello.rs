@@ -36,7 +36,7 @@ impl Role {
         }
     }
 
-    /// Whether it may subscribe and ask for the roster.
+    /// Returns whether it may request the roster.
     #[must_use]
     pub fn consumes(self) -> bool {
         self != Self::Emitter
@@ -54,10 +54,8 @@ impl Role {
 pub struct Hello {
     /// Its role.
     pub role: Role,
-    /// `identity.agent`
-    agent: Option<Box<str>>,
-    /// `identity.instance`
-    instance: Option<Box<str>>,
+    /// `identity`
+    identity: Option<Box<str>>,
     /// `capabilities.control`
     pub control: Control,
     /// `capabilities.emits`
@@ -81,7 +79,7 @@ impl Hello {
     /// Reads a hello from the first message of a connection.
     ///
     /// # Errors
-    /// In the order of §6.1: no hello, no common version, a role or an agent that breaks its rule.
+    /// The message is not a hello, or it offers no supported version (§6.1).
     pub fn parse(message: &[u8]) -> Result<Self, HelloFault> {
         const REQUIRED: HelloFault = fault(Code::HelloRequired, "the first message must be a hello");
         let document = json::scan(message).map_err(|_| REQUIRED)?;
@@ -91,28 +89,20 @@ impl Hello {
         }
         let versions = object.member("versions").into_iter().flat_map(|versions| versions.elements());
         if !versions.into_iter().any(|version| version.string().as_deref() == Some("0.1")) {
-            return Err(fault(Code::VersionUnsupported, "versions: an array that holds \"0.1\""));
+            return Err(fault(Code::VersionUnsupported, "versions: must be an array that contains \"0.1\""));
         }
         let role = match object.member("role").and_then(Value::string).as_deref() {
             Some("emitter") => Role::Emitter,
             Some("consumer") => Role::Consumer,
-            Some("both") => Role::Both,
-            _ => return Err(fault(Code::InvalidHello, "role: emitter, consumer or both")),
+            _ => Role::Both,
         };
-        let identity = object.present("identity");
-        let agent = identity.and_then(|identity| identity.present("agent"));
-        if role.emits() && agent.and_then(Value::string).is_none_or(|agent| agent.is_empty()) {
-            return Err(fault(Code::InvalidHello, "identity.agent: required of emitters, a non-empty string"));
-        }
         let capabilities = object.present("capabilities");
         let control = capabilities.and_then(|capabilities| capabilities.present("control"));
         let emits = capabilities.and_then(|capabilities| capabilities.present("emits"));
-        let instance = identity.and_then(|identity| identity.present("instance"));
         let verbatim = |value: Option<Value<'_>>| value.map(|value| value.text.into());
         Ok(Self {
             role,
-            agent: verbatim(agent),
-            instance: verbatim(instance),
+            identity: verbatim(object.present("identity")),
             control: Control::new(control.map(|control| control.text)),
             emits: verbatim(emits),
         })
@@ -160,8 +150,10 @@ impl Party {
     pub fn describe(&self, members: &mut ObjectWriter) {
         let Some(hello) = &self.hello else { return };
         members.string("role", hello.role.as_str());
-        if let Some(instance) = hello.instance.as_ref().filter(|instance| instance.len() <= DESCRIBED_BYTES_MAX) {
-            members.raw("instance", instance.as_bytes());
+        if let Some(instance) =
+            hello.identity_member("instance").filter(|instance| instance.text.len() <= DESCRIBED_BYTES_MAX)
+        {
+            members.raw("instance", instance.text.as_bytes());
         }
         let claims = self.claims.iter_from(0).map(|(_, session)| session);
         let mut names =
@@ -190,6 +182,9 @@ impl Party {
             List::Connections => {
                 let mut head = format!("{{\"role\":\"{}\"", hello.role.as_str()).into_bytes();
                 hello.write_identity(&mut head);
+                let accepts = hello.control.declared_accepts().map(|accepts| accepts.text);
+                write_member(&mut head, "identity", hello.identity.as_deref().or(Some("null")));
+                write_member(&mut head, "accepts", accepts.or(Some("null")));
                 head.extend_from_slice(b",\"sessions\":[");
                 let tail = format!("],\"subscriptions\":{},\"since\":\"{}\"}}", subscriptions(), self.since);
                 Some(Portion { head, item: "", behind: Vec::new(), tail: tail.into_bytes() })
@@ -202,7 +197,7 @@ impl Hello {
     /// Bytes that it takes.
     #[must_use]
     pub fn footprint(&self) -> usize {
-        let verbatim = [&self.agent, &self.instance, &self.emits];
+        let verbatim = [&self.identity, &self.emits];
         footprint::allocation(size_of::<Self>())
             + verbatim.into_iter().flatten().map(|text| footprint::allocation(text.len())).sum::<usize>()
             + self.control.as_str().map_or(0, |text| footprint::text(text.len()))
@@ -211,14 +206,17 @@ impl Hello {
     /// The agent that it names, for the log.
     #[must_use]
     pub fn agent(&self) -> Option<String> {
-        let text = self.agent.as_deref()?;
-        let document = json::scan(text.as_bytes()).ok()?;
-        Some(excerpt(&document.root.string()?))
+        Some(excerpt(&self.identity_member("agent")?.string()?))
+    }
+
+    fn identity_member(&self, name: &str) -> Option<Value<'_>> {
+        json::value_at(self.identity.as_deref()?, 0)?.present(name)
     }
 
     fn write_identity(&self, out: &mut Vec<u8>) {
-        write_member(out, "agent", self.agent.as_deref());
-        write_member(out, "instance", self.instance.as_deref());
+        for name in ["agent", "instance"] {
+            write_member(out, name, self.identity_member(name).map(|value| value.text));
+        }
     }
 }
 
@@ -247,9 +245,9 @@ mod tests {
             (r#"{"type":"hello"}"#, Some(Code::VersionUnsupported)),
             (r#"{"type":"hello","versions":"0.1","role":"x"}"#, Some(Code::VersionUnsupported)),
             (r#"{"type":"hello","versions":["0.2"],"role":"consumer"}"#, Some(Code::VersionUnsupported)),
-            (r#"{"type":"hello","versions":["0.2","0.1"],"role":"x"}"#, Some(Code::InvalidHello)),
-            (r#"{"type":"hello","versions":["0.1"],"role":"emitter"}"#, Some(Code::InvalidHello)),
-            (r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":""}}"#, Some(Code::InvalidHello)),
+            (r#"{"type":"hello","versions":["0.2","0.1"],"role":"x"}"#, None),
+            (r#"{"type":"hello","versions":["0.1"],"role":"emitter"}"#, None),
+            (r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":""}}"#, None),
             (r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"}}"#, None),
             (r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":null,"capabilities":null}"#, None),
             (r#"{"type":"hello","versions":["0.1"],"role":"consumer","capabilities":[{"control":7}]}"#, None),
@@ -275,13 +273,15 @@ mod tests {
     }
 
     #[test]
-    fn accepts_that_is_no_array_of_strings_counts_as_empty() {
+    fn accepts_limits_commands_only_if_it_is_declared() {
         for (accepts, expected) in [
             (r#"["control.cancel","x.a.control.b"]"#, true),
             (r#"["x.a.control.b","control.\u0063ancel"]"#, true),
-            (r#"["control.cancel",7]"#, false),
+            (r#"["control.cancel",7]"#, true),
+            ("null", true),
+            ("[]", false),
             (r#"["control.cance"]"#, false),
-            (r#""control.cancel""#, false),
+            (r#""control.cancel""#, true),
             (r#"{"0":"control.cancel"}"#, false),
         ] {
             let message = format!(
@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(told(List::Roster), r#"{"session":"s\"1","agent":"\u0061","control":{"accepts":[ "x" ]}}"#);
         assert_eq!(
             told(List::Connections),
-            r#"{"role":"both","agent":"\u0061","sessions":["s\"1"],"subscriptions":3,"since":"2026-01-01T00:00:00Z"}"#
+            r#"{"role":"both","agent":"\u0061","identity":{"agent":"\u0061","card":{}},"accepts":[ "x" ],"sessions":["s\"1"],"subscriptions":3,"since":"2026-01-01T00:00:00Z"}"#
         );
     }
 }

@@ -133,7 +133,8 @@ impl Listing {
             self.slot += 1;
             let Some((conn, party)) = found else { continue };
             let Some(portion) = party.portion(self.list, || subscriptions(conn)) else { continue };
-            looks.spend(portion.bytes());
+            // Building the portion walks the whole hello, however little of it is listed.
+            looks.spend(portion.bytes().max(party.hello.as_ref().map_or(0, |hello| hello.footprint())));
             self.telling = self.begin(conn, portion);
         }
         false

@@ -1,14 +1,12 @@
 //! What a client frame asks for (contract §6.3, §6.5, §6.7): read and checked here, done by `socket.rs`.
 
-use std::borrow::Cow;
-
 use crate::base::time::Now;
 use crate::engine::service::ConnId;
 use crate::wire::json::{self, Kind, Value};
 
 use crate::protocol::refusal::Refusal;
 use crate::relay::error::Code;
-use crate::relay::event::Capture;
+use crate::relay::event::{Capture, loose};
 use crate::relay::filter::Filter;
 use crate::relay::frames::message::{self, ClientFrame};
 use crate::relay::mail::SubRef;
@@ -30,8 +28,8 @@ pub enum FrameRequest {
     Pong(Vec<u8>),
     /// A subscription.
     Subscribe(Wanted),
-    /// The end of one, if there is such a one, and this answer.
-    Unsubscribe(Option<SubRef>, Vec<u8>),
+    /// The subscriptions to end, and the response.
+    Unsubscribe(Vec<SubRef>, Vec<u8>),
     /// The roster, answered with this id.
     Roster(Box<str>),
 }
@@ -71,48 +69,35 @@ impl Requester<'_> {
     }
 
     fn subscribe(&self, object: Value<'_>) -> FrameRequest {
-        let id = object.member("id").and_then(Value::string);
-        match self.wanted(object, id.as_deref()) {
+        let id = message::request_id(object);
+        match self.wanted(object, &id) {
             Ok(wanted) => FrameRequest::Subscribe(wanted),
-            Err(refusal) => refused(id.as_deref(), refusal.code, &refusal.detail),
+            Err(refusal) => refused(&id, refusal.code, &refusal.detail),
         }
     }
 
-    fn wanted(&self, object: Value<'_>, id: Option<&str>) -> Result<Wanted, Refusal<Code>> {
-        if !self.consumes() {
-            return Err(Refusal::new(Code::Unauthorized, "an emitter may not subscribe"));
-        }
-        let invalid = |detail: &'static str| Refusal::new(Code::InvalidFilter, detail);
-        let id = id.filter(|id| !id.is_empty()).ok_or_else(|| invalid("id: required, a non-empty string"))?;
-        if self.subscriptions.by_id(self.conn, id).is_some() {
-            return Err(invalid("id: already used by a subscription of this connection"));
-        }
+    fn wanted(&self, object: Value<'_>, id: &str) -> Result<Wanted, Refusal<Code>> {
         let max = self.shared.limits.subscriptions_per_connection_max;
         if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.subs().len() >= max) {
             let detail = format!("AEP_MAX_SUBSCRIPTIONS: more than {max} subscriptions on one connection");
             return Err(Refusal::new(Code::LimitExceeded, detail));
         }
         let bounds = AskBounds::of(&self.shared.limits);
-        let filter = match object.member("filter") {
+        let filter = match object.present("filter") {
             Some(filter) => stream::filter(filter.text.as_bytes(), bounds)?,
             None => Filter::everything(),
         };
-        let from = match object.member("from") {
+        let from = match object.present("from") {
             None => From::Now,
             Some(word) if word.kind == Kind::String => match word.string().as_deref() {
                 Some("all") => From::All,
-                _ => return Err(invalid(stream::FROM_RULE)),
+                _ => return Err(Refusal::new(Code::InvalidFilter, stream::FROM_RULE)),
             },
             // On a WebSocket every fault of a subscribe but an exceeded limit is `invalid-filter` (§6.3).
             Some(positions) => stream::positions(positions, bounds).map_err(as_invalid_filter)?,
         };
-        let ceiling = match object.member("capture") {
-            None => Capture::Full,
-            Some(level) => {
-                let level = level.string().ok_or_else(|| invalid("capture: a string"))?;
-                stream::capture(&level).map_err(as_invalid_filter)?
-            }
-        };
+        let level = object.member("capture").filter(|level| loose::is_truthy(*level));
+        let ceiling = level.map_or(Capture::Full, |level| stream::capture(&level.string().unwrap_or_default()));
         let wanted = Wanted { filter, ceiling, from, live: true, id: Some(id.into()) };
         self.check_weight(&wanted)?;
         Ok(wanted)
@@ -123,7 +108,7 @@ impl Requester<'_> {
         let weight = wanted.footprint(self.shared.owners.cores()).whole;
         let bytes_max = self.shared.limits.connection_remembered_bytes_max();
         if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.weight() + weight > bytes_max) {
-            let detail = format!("{bytes_max} bytes: what the subscriptions of one connection may hold together");
+            let detail = format!("this connection's subscriptions would exceed {bytes_max} bytes; use smaller filters");
             return Err(Refusal::new(Code::LimitExceeded, detail));
         }
         if self.shared.refuses_to_remember(weight, self.now) {
@@ -133,19 +118,16 @@ impl Requester<'_> {
     }
 
     fn unsubscribe(&self, object: Value<'_>) -> FrameRequest {
-        match object.member("id").and_then(Value::string) {
-            Some(id) => FrameRequest::Unsubscribe(self.subscriptions.by_id(self.conn, &id), message::unsubscribed(&id)),
-            None => refused(None, Code::InvalidFrame, "id: required, a string"),
-        }
+        let id = message::request_id(object);
+        FrameRequest::Unsubscribe(self.subscriptions.by_id(self.conn, &id), message::unsubscribed(&id))
     }
 
     fn roster(&self, object: Value<'_>) -> FrameRequest {
-        let id = object.member("id").and_then(Value::string).map(Cow::into_owned);
-        let refused = |code, detail| refused(id.as_deref(), code, detail);
-        match &id {
-            None => refused(Code::InvalidFrame, "id: required, a string"),
-            Some(_) if !self.consumes() => refused(Code::Unauthorized, "an emitter may not ask for the roster"),
-            Some(id) => FrameRequest::Roster(id.as_str().into()),
+        let id = message::request_id(object);
+        if self.consumes() {
+            FrameRequest::Roster(id.into())
+        } else {
+            refused(&id, Code::Unauthorized, "an emitter cannot request the roster; use the role consumer or both")
         }
     }
 }
@@ -158,6 +140,6 @@ fn as_invalid_filter(refusal: Refusal<Code>) -> Refusal<Code> {
 }
 
 /// An `error` that answers a frame.
-fn refused(id: Option<&str>, code: Code, detail: &str) -> FrameRequest {
-    FrameRequest::Refused(code, message::error(id, code, detail))
+fn refused(id: &str, code: Code, detail: &str) -> FrameRequest {
+    FrameRequest::Refused(code, message::error(Some(id), code, detail))
 }

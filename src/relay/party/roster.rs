@@ -6,10 +6,13 @@
 //! and memory never holds more than an answer and its parts.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use crate::base::time::Now;
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::gather::{Gathering, Gatherings, NextAsk};
 use crate::wire::http1::answer::json_response;
+use crate::wire::json::ObjectWriter;
 
 use crate::relay::frames::message;
 use crate::relay::ingest::session_cap::Answer;
@@ -55,14 +58,14 @@ impl ConnectionLists {
         self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
     }
 
-    /// A core has told its part. With the last one returns the answer.
-    pub fn on_part(&mut self, sent: &mut Sent, part: Part) -> Option<Answer> {
+    /// Adds one core's part of a list. Returns the response once the list is complete.
+    pub fn on_part(&mut self, sent: &mut Sent, part: Part, now: Now) -> Option<Answer> {
         match self.gatherings.take(part, self.shared.owners.cores())? {
             NextAsk::Ask(ask) => {
                 self.ask_all(sent, ask);
                 None
             }
-            NextAsk::Answer(conn, listed) => Some(listed.into_answer(conn)),
+            NextAsk::Answer(conn, listed) => Some(listed.into_answer(conn, &self.shared, now)),
         }
     }
 
@@ -132,12 +135,12 @@ impl Listed {
         Self { asker, entries: Vec::new(), truncated: false, bytes_max, sizes: None }
     }
 
-    fn into_answer(self, conn: ConnId) -> Answer {
+    fn into_answer(self, conn: ConnId, shared: &Shared, now: Now) -> Answer {
         let Self { asker, entries, truncated, .. } = self;
         match asker {
             Asker::Roster(id) => Answer::Frame(conn, message::roster(&id, &entries, truncated)),
             Asker::Connections => {
-                let list = [&b"{\"connections\":["[..], &entries, message::list_end(truncated)].concat();
+                let list = [&connections_head(shared, now)[..], &entries, message::list_end(truncated)].concat();
                 Answer::Response(conn, json_response(200, Vec::new(), list))
             }
         }
@@ -155,6 +158,20 @@ impl Listed {
             self.entries.extend_from_slice(&more);
         }
     }
+}
+
+/// Returns the body of `GET /connections` up to the first entry of its list.
+fn connections_head(shared: &Shared, now: Now) -> Vec<u8> {
+    let mut relay = ObjectWriter::default();
+    shared.write_counts(&mut relay);
+    relay.number("uptime_s", now.0 / 1000);
+    relay.raw("control", if shared.control { b"true" } else { b"false" });
+    let mut head = ObjectWriter::default();
+    head.raw("ok", b"true");
+    head.raw("relay", &relay.finish());
+    head.number("sse_subscribers", shared.counts.streams.load(Ordering::Relaxed) as u64);
+    head.raw("connections", b"[");
+    head.unfinished()
 }
 
 impl Gathering for Listed {

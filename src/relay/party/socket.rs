@@ -10,6 +10,7 @@ use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebS
 use crate::limits::CONNECTION_BYTES;
 use crate::ops::metrics::CommandOutcome;
 use crate::protocol::binding::Binding;
+use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
@@ -27,7 +28,7 @@ use crate::relay::shared::REMEMBERS_TOO_MUCH;
 
 /// No hello within the hello time.
 pub(in crate::relay) const TOO_LATE: HelloFault =
-    HelloFault { code: Code::HelloRequired, detail: "no hello within the hello time" };
+    HelloFault { code: Code::HelloRequired, detail: "AEP_HELLO_TIME: no hello arrived before the timeout" };
 
 /// A message that takes several turns to be read.
 #[derive(Debug)]
@@ -112,7 +113,14 @@ impl Relay {
                     EventFault::Invalid { id, .. } => (id.as_deref(), Code::InvalidEvent),
                 };
                 self.metrics.rejected.increment(code.into());
-                refuse(&mut self.reader, out.outbox(), conn, code, &message::event_error(id, code, &fault.to_string()));
+                // An id that is itself invalid is repeated as it was sent.
+                let error = match (id.is_none() && sliced.is_none()).then(|| json::scan(text)) {
+                    Some(Ok(event)) => {
+                        message::error_about("cause", &message::request_id(event.root), code, &fault.to_string())
+                    }
+                    _ => message::event_error(id, code, &fault.to_string()),
+                };
+                refuse(&mut self.reader, out.outbox(), conn, code, &error);
             }
         }
         match self.parties.get(conn) {
@@ -141,7 +149,7 @@ impl Relay {
         let event = batch.event(0);
         if !self.shared.control {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
-            let detail = "control needs a token: this relay is watch-only";
+            let detail = "this relay is watch-only; set AEP_TOKEN on the relay to enable commands";
             let error = message::event_error(Some(event.id()), Code::Unauthorized, detail);
             refuse(&mut self.reader, out, conn, Code::Unauthorized, &error);
             return;
@@ -187,8 +195,8 @@ impl Relay {
                 self.parties.await_answer(conn);
                 self.reader.subscribe(out.outbox(), &mut self.sent, conn, wanted);
             }
-            FrameRequest::Unsubscribe(sub, answer) => {
-                if let Some(sub) = sub {
+            FrameRequest::Unsubscribe(subs, answer) => {
+                for sub in subs {
                     self.reader.unsubscribe(out.outbox(), &mut self.sent, sub);
                 }
                 self.reader.push_frame(out.outbox(), conn, &answer);

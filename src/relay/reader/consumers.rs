@@ -145,6 +145,7 @@ impl Consumers {
         let subscription = self.subscriptions.remove(sub)?;
         self.shared.remember(&self.metrics, subscription.weight().own, 0);
         if subscription.is_registered() {
+            self.shared.counts.streams.fetch_sub(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
             self.metrics.subscriptions.lower(1);
         }

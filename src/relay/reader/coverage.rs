@@ -54,7 +54,7 @@ struct FilterGroup {
     /// Those that replayed from positions.
     resumed: Vec<SubRef>,
     /// The lowest position that these asked for in the session of that number.
-    lowest: (u64, Option<Position>),
+    lowest: (u64, Option<Option<Position>>),
 }
 
 impl Coverage {
@@ -121,13 +121,13 @@ impl FilterGroup {
         if self.lowest.0 != session {
             let name = event.session().unwrap_or_default();
             let asked = self.resumed.iter().filter_map(|sub| all.get(*sub)?.covered()?.past.asked(name));
-            self.lowest = (session, asked.min());
+            self.lowest = (session, asked.map(|asked| asked.position).min());
         }
         match (self.lowest.1, event.position()) {
             (None, _) => false,
-            (Some(asked), Some(own)) => own > asked,
+            (Some(asked), Some(own)) => Some(own) > asked,
             // One without a position is served if it was placed at the asked one or behind it.
-            (asked, None) => stored.placement >= asked,
+            (Some(asked), None) => stored.placement >= asked,
         }
     }
 }

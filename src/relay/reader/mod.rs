@@ -126,8 +126,9 @@ impl Reader {
     /// An owner has registered a subscription.
     pub fn on_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
         self.note_arrival(owner, arrival);
-        let subscription = self.consumers.subscriptions_mut().get_mut(sub);
-        if subscription.is_some_and(|subscription| subscription.on_registered(owner, arrival)) {
+        let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
+        if subscription.on_registered(owner, arrival) {
+            self.shared.counts.streams.fetch_add(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             // Counted from here on: whoever sees it in the count may rely on it to get what is published next.
             self.shared.counts.subscribers.fetch_add(1, Ordering::Relaxed);
             self.metrics.subscriptions.raise(1);

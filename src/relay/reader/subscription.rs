@@ -100,10 +100,10 @@ impl Past {
 
     /// The position asked for in that session.
     #[must_use]
-    pub fn asked(&self, session: &str) -> Option<Position> {
+    pub fn asked(&self, session: &str) -> Option<&Asked> {
         match self {
             Self::Nothing | Self::Everything => None,
-            Self::After(asked) => find(asked, session).map(|asked| asked.position),
+            Self::After(asked) => find(asked, session),
         }
     }
 }
@@ -189,7 +189,7 @@ impl Subscription {
         self.class
     }
 
-    /// The client's name for it, on a WebSocket.
+    /// Returns the JSON text of a WebSocket subscription's `id`, which is empty if the client sent none.
     #[must_use]
     pub fn id(&self) -> Option<&Arc<str>> {
         self.id.as_ref()
@@ -367,7 +367,9 @@ pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) ->
         footprint::item::<Asked>() + size_of::<Asked>() + footprint::table_entry::<(Arc<str>, Position)>();
     let named = id.map_or(0, |id| {
         let covered = footprint::allocation(size_of::<Covered>()) + footprint::allocation(cores * size_of::<u64>());
-        footprint::text(id.len()) + footprint::table_entry::<(Arc<str>, SubRef)>() + covered
+        let indexed =
+            footprint::table_entry::<(Arc<str>, Vec<SubRef>)>() + footprint::allocation(4 * size_of::<SubRef>());
+        footprint::text(id.len()) + indexed + covered
     });
     let positions = match from {
         // Where nothing is covered, the name to be judged is a copy of the one in the cursor.

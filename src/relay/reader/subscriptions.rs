@@ -26,7 +26,7 @@ const SUBSCRIPTIONS_SEARCHED: usize = 8;
 pub struct Subscriptions {
     consumers: ByConn<Consumer>,
     slab: Slab<SubRef, Subscription>,
-    named: HashMap<ConnId, HashMap<Arc<str>, SubRef>>,
+    named: HashMap<ConnId, HashMap<Arc<str>, Vec<SubRef>>>,
 }
 
 impl Subscriptions {
@@ -70,16 +70,19 @@ impl Subscriptions {
 
     /// Takes a subscription of a consumer in.
     pub fn insert(&mut self, subscription: Subscription) -> SubRef {
-        let (conn, weight, id) = (subscription.conn(), subscription.weight(), subscription.id().cloned());
+        let (conn, weight) = (subscription.conn(), subscription.weight());
         let sub = self.slab.insert(subscription);
         let Some(consumer) = self.consumers.get_mut(conn) else { return sub };
         consumer.enter(sub, weight.whole);
-        if let Some(named) = self.named.get_mut(&conn) {
-            named.extend(id.map(|id| (id, sub)));
-        } else if consumer.subs().len() > SUBSCRIPTIONS_SEARCHED {
-            let slab = &self.slab;
-            let id_of = |sub: &SubRef| Some((slab.get(*sub)?.id()?.clone(), *sub));
-            self.named.insert(conn, consumer.subs().iter().filter_map(id_of).collect());
+        let unindexed = match consumer.subs() {
+            _ if self.named.contains_key(&conn) => std::slice::from_ref(&sub),
+            all if all.len() > SUBSCRIPTIONS_SEARCHED => all,
+            _ => &[],
+        };
+        for &sub in unindexed {
+            if let Some(id) = self.slab.get(sub).and_then(Subscription::id) {
+                self.named.entry(conn).or_default().entry(Arc::clone(id)).or_default().push(sub);
+            }
         }
         sub
     }
@@ -90,22 +93,27 @@ impl Subscriptions {
         let conn = subscription.conn();
         if let Some(consumer) = self.consumers.get_mut(conn) {
             consumer.leave(sub, subscription.weight().whole);
-            if let (Some(named), Some(id)) = (self.named.get_mut(&conn), subscription.id()) {
-                named.remove(id);
+            if let (Some(named), Some(id)) = (self.named.get_mut(&conn), subscription.id())
+                && let Some(subs) = named.get_mut(id)
+            {
+                subs.retain(|other| *other != sub);
+                if subs.is_empty() {
+                    named.remove(id);
+                }
             }
         }
         Some(subscription)
     }
 
-    /// The consumer's subscription of that name.
+    /// Returns the connection's subscriptions with that id. A client may use one id several times.
     #[must_use]
-    pub fn by_id(&self, conn: ConnId, id: &str) -> Option<SubRef> {
+    pub fn by_id(&self, conn: ConnId, id: &str) -> Vec<SubRef> {
         if let Some(named) = self.named.get(&conn) {
-            return named.get(id).copied();
+            return named.get(id).cloned().unwrap_or_default();
         }
         let is_named =
             |sub: &SubRef| self.get(*sub).is_some_and(|known| known.id().is_some_and(|known| **known == *id));
-        self.of(conn).iter().copied().find(is_named)
+        self.of(conn).iter().copied().filter(is_named).collect()
     }
 
     /// The subscriptions of a connection, in the order they were made.

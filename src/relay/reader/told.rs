@@ -2,7 +2,7 @@
 
 use crate::base::excerpt::excerpt;
 use crate::engine::service::ConnId;
-use crate::wire::json::{ObjectWriter, array};
+use crate::wire::json::{ObjectWriter, array, value_at};
 
 use crate::relay::mail::SubRef;
 use crate::relay::reader::consumers::Consumers;
@@ -27,13 +27,18 @@ pub fn subscriptions(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
     let told = subs.iter().take(SUBSCRIPTIONS_SHOWN).filter_map(|&sub| {
         let subscription = all.get(sub)?;
         let mut members = ObjectWriter::with_capacity(128);
-        members.optional("id", subscription.id().map(|id| excerpt(id)).as_deref());
+        members.optional("id", subscription.id().map(|id| shown_id(id)).as_deref());
         members.optional("filter", filter(consumers, sub).as_deref());
         members.string("capture", consumers.classes().class(subscription.class())?.key().ceiling.as_str());
         members.string("state", state(subscription));
         Some(members.finish())
     });
     array(told)
+}
+
+/// Returns a subscription's id for display: a string without its quotes, any other value as JSON.
+fn shown_id(id: &str) -> String {
+    excerpt(value_at(id, 0).and_then(|value| value.string()).as_deref().unwrap_or(id))
 }
 
 fn filter(consumers: &Consumers, sub: SubRef) -> Option<String> {

@@ -3,7 +3,8 @@
 
 #![no_main]
 
-use aep_relay::relay::event::{Attribute, Batch, Event, Fingerprinter, Parser};
+use aep_relay::relay::capture::{Lowered, lower};
+use aep_relay::relay::event::{Attribute, Batch, Capture, Event, Fingerprinter, Parser};
 use libfuzzer_sys::fuzz_target;
 use serde::de::IgnoredAny;
 
@@ -33,13 +34,18 @@ fn assert_same(one: &Event<'_>, other: &Event<'_>) {
 
 fuzz_target!(|bytes: &[u8]| {
     let fingerprinter = Fingerprinter::new();
-    let mut parser = Parser::new(fingerprinter.clone());
+    let mut parser = Parser::lenient(fingerprinter.clone());
     let Ok(event) = parser.parse(bytes) else { return };
     assert!(serde_json::from_slice::<IgnoredAny>(bytes).is_ok());
     assert!(!event.raw().iter().any(|byte| matches!(byte, b'\r' | b'\n')));
 
-    let mut again = Parser::new(fingerprinter);
+    let mut again = Parser::lenient(fingerprinter);
     assert_same(&again.parse(event.raw()).expect("delivered bytes are an event"), &event);
+
+    let mut lowered = Vec::new();
+    if lower(&event, Capture::Metadata, &mut lowered) != Lowered::Unchanged {
+        assert_eq!(again.parse(&lowered).expect("a lowered event is an event").position(), event.position());
+    }
 
     let mut batch = Batch::default();
     batch.push(event);
