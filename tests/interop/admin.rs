@@ -8,7 +8,7 @@ use crate::support::*;
 
 /// A relay with an admin listener at that port, or a free one; and where that is.
 #[track_caller]
-fn start(port: u16) -> (Relay, SocketAddr) {
+pub fn start(port: u16) -> (Relay, SocketAddr) {
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", port).env("AEP_ADMIN_TOKEN", "operator").env("AEP_QUEUE_BYTES", "17MiB");
     });
@@ -25,8 +25,10 @@ fn an_operator_sees_who_is_behind_and_sends_them_away() {
     page.wait("the token is asked for", "document.activeElement.id === 'token'");
     page.inspect("admin-token");
     page.enter("nobody");
-    page.wait_for("#denied", "not the token");
+    page.wait_for("#denied", "rejected this admin token");
     page.enter("operator");
+    page.wait_for("#link", "live");
+    page.reload();
     page.wait_for("#link", "live");
 
     // What is published is seen on the tiles, and in the events that match.
@@ -53,17 +55,17 @@ fn an_operator_sees_who_is_behind_and_sends_them_away() {
     page.inspect("admin-slow");
     page.press("#slow button", "Disconnect");
     page.wait("it is gone", "document.querySelectorAll('#slow tbody tr').length === 0");
-    page.press("#ready", "Send no more clients here");
-    page.wait_for("#ready", "Send clients here again");
+    page.press("#ready", "Mark as not ready");
+    page.wait_for("#ready", "Mark as ready");
     page.evaluate("document.querySelector('#word').focus()");
     page.enter("reload");
-    page.wait_for("#done", "Settings were read; changed: none.");
+    page.wait_for("#done", "Settings reloaded. Changed: none.");
     page.inspect("admin-acted");
     assert_eq!(page.complaints(), Vec::<String>::new());
 
     // The relay goes, and comes back.
     relay.kill();
-    page.wait_for("#alarm", "does not answer");
+    page.wait_for("#alarm", "is unreachable");
     let (_relay, _) = start(admin.port());
     page.wait(
         "it is live again",

@@ -25,6 +25,8 @@ pub struct Page {
     socket: WebSocket<TcpStream>,
     session: Value,
     calls: u64,
+    /// The number of documents that have finished loading.
+    loads: u64,
     complaints: Vec<String>,
     _browser: Chromium,
 }
@@ -42,7 +44,8 @@ impl Page {
         let stream = TcpStream::connect(("127.0.0.1", port)).expect("DevTools listen");
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let (socket, _) = tungstenite::client(format!("ws://127.0.0.1:{port}{path}"), stream).expect("DevTools answer");
-        let mut page = Self { socket, session: Value::Null, calls: 0, complaints: Vec::new(), _browser: browser };
+        let mut page =
+            Self { socket, session: Value::Null, calls: 0, loads: 0, complaints: Vec::new(), _browser: browser };
         let target = page.call("Target.createTarget", json!({"url": "about:blank"}))["targetId"].clone();
         page.session =
             page.call("Target.attachToTarget", json!({"targetId": target, "flatten": true}))["sessionId"].clone();
@@ -69,12 +72,65 @@ impl Page {
                 assert!(said["error"].is_null(), "{method}: {said}");
                 return said["result"].take();
             }
+            self.loads += u64::from(said["method"] == "Page.loadEventFired");
             let complaints =
                 ["Runtime.consoleAPICalled", "Runtime.exceptionThrown", "Log.entryAdded", "Audits.issueAdded"];
             if complaints.iter().any(|event| said["method"] == *event) {
                 self.complaints.push(said["params"].to_string());
             }
         }
+    }
+
+    /// Loads another address in this tab. Accepts the self-signed certificates of the tests' proxies.
+    #[track_caller]
+    pub fn visit(&mut self, url: &str) {
+        self.call("Security.setIgnoreCertificateErrors", json!({"ignore": true}));
+        self.replace_document("Page.navigate", json!({"url": url}));
+    }
+
+    #[track_caller]
+    pub fn reload(&mut self) {
+        self.replace_document("Page.reload", json!({}));
+    }
+
+    /// Calls a method that navigates, and waits until the new document has loaded.
+    #[track_caller]
+    fn replace_document(&mut self, method: &str, parameters: Value) {
+        let before = self.loads;
+        self.call(method, parameters);
+        patiently("the new document loads", || {
+            self.call("Browser.getVersion", json!({}));
+            self.loads > before
+        });
+    }
+
+    /// Presses a button that loads the page again, and waits for the new document.
+    #[track_caller]
+    pub fn press_to_reload(&mut self, selector: &str) {
+        let expression = format!("document.querySelector({}).click()", json!(selector));
+        self.replace_document("Runtime.evaluate", json!({"expression": expression}));
+    }
+
+    #[track_caller]
+    pub fn resize(&mut self, width: u32, height: u32) {
+        let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
+        self.call("Emulation.setDeviceMetricsOverride", metrics);
+    }
+
+    /// Clicks with the mouse on whatever is at the point `[x, y]`.
+    #[track_caller]
+    pub fn click_at(&mut self, point: &Value) {
+        for kind in ["mousePressed", "mouseReleased"] {
+            let click = json!({"type": kind, "x": point[0], "y": point[1], "button": "left", "clickCount": 1});
+            self.call("Input.dispatchMouseEvent", click);
+        }
+    }
+
+    /// Replaces the text of the first matching input.
+    #[track_caller]
+    pub fn fill(&mut self, selector: &str, text: &str) {
+        self.evaluate(&format!("document.querySelector({}).focus(); document.activeElement.select()", json!(selector)));
+        self.call("Input.insertText", json!({"text": text}));
     }
 
     /// Another tab of the same browser, behind this one.
@@ -158,8 +214,7 @@ impl Page {
         // The widest comes last, and stays.
         for (width, height) in [(390, 844), (1280, 800)] {
             for scheme in ["light", "dark"] {
-                let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
-                self.call("Emulation.setDeviceMetricsOverride", metrics);
+                self.resize(width, height);
                 let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
                 self.call("Emulation.setEmulatedMedia", media);
                 let picture = self.call("Page.captureScreenshot", json!({"format": "png"}));

@@ -1,5 +1,10 @@
 //! The watch page, from an empty relay to a command, as a person uses it.
 
+#[cfg(feature = "client")]
+mod demo;
+mod odd_events;
+mod questions;
+
 use serde_json::Value;
 
 use crate::chromium::Chromium;
@@ -55,7 +60,7 @@ fn a_person_watches_from_the_first_event_to_a_command() {
     page.wait("the token is asked for", "document.activeElement.id === 'token'");
     page.inspect("watch-token");
     page.enter("open sesame");
-    page.wait_for("#denied", "not the relay's token");
+    page.wait_for("#denied", "rejected this token");
     page.enter("sesame");
 
     // The line that an empty relay shows is one that works.
@@ -93,19 +98,17 @@ fn a_person_watches_from_the_first_event_to_a_command() {
     page.inspect("watch-session");
     page.press("#log summary", "exit 101");
 
-    // A filter, which the relay applies, and which a reload keeps, as it keeps the session.
+    // A filter, which the relay applies, and which a reload keeps, as it keeps the session and the token.
     page.evaluate("document.querySelector('#query').focus()");
     page.enter("type=tool.* severity>=warning");
     page.wait("the filter", "document.querySelectorAll('#log summary').length === 1");
     assert_eq!(listed(&mut page), ["tool.failed"]);
-    page.evaluate("location.reload()");
-    page.wait("the token is asked for anew", "document.activeElement.id === 'token'");
-    page.enter("sesame");
+    page.reload();
     page.wait("the filter", "document.querySelectorAll('#log summary').length === 1");
     page.wait_for("#spans .open .label", "Edit");
     page.evaluate("document.querySelector('#query').focus()");
     page.enter("severity>warning");
-    page.wait_for("#wrong", "no condition");
+    page.wait_for("#wrong", "not a valid condition");
     page.enter("");
     page.wait("all events", "document.querySelectorAll('#log summary').length === 6");
     assert_eq!(page.complaints(), Vec::<String>::new());
@@ -120,8 +123,8 @@ fn a_person_watches_from_the_first_event_to_a_command() {
         run.event("progress.status", 9, r#"{"message":"goes on"}"#).build(),
         run.event("run.started", 1, "{}").text("session", "s2").build(),
     ]);
-    page.wait_for("#log .note", "Back after");
-    page.wait_for("#log .note", "Gap in s1: events behind 6 and before 9 are gone");
+    page.wait_for("#log .note", "Reconnected after");
+    page.wait_for("#log .note", "Gap in s1: events after 6 and before 9 are no longer buffered");
     page.wait_for("#log .says", "goes on");
     page.wait_for("#log .of", "s2");
     assert_eq!(listed(&mut page).len(), 8, "each event once");
@@ -132,16 +135,15 @@ fn a_person_watches_from_the_first_event_to_a_command() {
     let mut agent = Ws::hello_with(&relay, "emitter", "coder", CAPABILITIES);
     let asks = r#"{"kind":"permission","prompt":"May I push?","options":[{"id":"yes","label":"Allow"},{"id":"no"}]}"#;
     agent.text(run.event("attention.requested", 10, asks).id("asks").severity("notice").build());
-    page.press("#steer", "Answer");
-    page.wait_for("#commands", "coder asks: May I push?");
+    page.wait_for(".question pre", "May I push?");
     page.press("#commands button", "Pause agent");
     assert_eq!(obey(&mut agent, &run, 11)["type"], "control.pause");
     page.wait_for("#told", "Pause agent: accepted by coder");
     page.inspect("watch-commands");
-    page.press("#commands button", "Allow");
+    page.press(".question button:enabled", "Allow");
     let answer = obey(&mut agent, &run, 12);
     assert_eq!((&answer["subject"], &answer["data"]["answer"]["option"]), (&"asks".into(), &"yes".into()));
-    page.wait_for("#told", "Allow: accepted by coder");
+    page.wait_for(".question .status", "Allow: accepted by coder");
     let offered = page.evaluate("document.querySelector('#commands').textContent.includes('Cancel')");
     assert_eq!(offered, false, "the agent takes no cancel");
 

@@ -1,5 +1,5 @@
 //! The page of the admin listener: three files that hold no data and need no token. The page asks for the token, keeps
-//! it in memory, and reads everything else with it.
+//! it in `sessionStorage`, and reads everything else with it.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -16,6 +16,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 const STYLE: &str = concat!(include_str!("../../gateway/page/look.css"), include_str!("page.css"));
 /// Likewise.
 const SCRIPT: &str = concat!(
+    include_str!("../../gateway/page/script/text.js"),
+    include_str!("../../gateway/page/script/event.js"),
+    include_str!("../../gateway/page/script/token.js"),
     include_str!("../../gateway/page/script/elements.js"),
     include_str!("../../gateway/page/script/words.js"),
     include_str!("page.js"),
@@ -54,7 +57,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_asks_nobody_else_for_anything() {
         let (html, css, js) = (MARKUP, STYLE, SCRIPT);
-        assert!(html.len() + css.len() + js.len() <= 40 << 10);
+        assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {
             // The line for a terminal has the relay's own.
             assert!(!text.replace("http://${", "").contains("://"), "an address of somebody else");

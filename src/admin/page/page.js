@@ -1,8 +1,8 @@
 
-// The admin page; before it stands what it shares with the watch page. Everything is read with `Authorization`; nothing
-// is kept but in memory. Redrawn once a second, and not at all while nobody sees it.
+// The admin page. The files shared with the watch page precede this one. Requests carry the token in `Authorization`.
+// The page redraws once a second while it is visible.
 const SECONDS = 300, ROWS = 500;
-let token = "", seconds = [], next = null, after = "", told = 0;
+let token = savedToken(), seconds = [], next = null, after = "", told = 0;
 /** What the relay says of itself, and when it began by this page's clock. */
 let about = null, began = 0;
 
@@ -38,14 +38,16 @@ async function stream(path, take, signal) {
 }
 
 function login() {
-  $("panel").hidden = true;
+  $("panel").hidden = $("logout").hidden = true;
   $("login").hidden = false;
-  $("denied").textContent = token && "That is not the token.";
+  $("denied").textContent = token && "The relay rejected this admin token. Check it and try again.";
   $("token").focus();
 }
+$("logout").onclick = signOut;
 $("login").onsubmit = (event) => {
   event.preventDefault();
-  token = $("token").value;
+  token = $("token").value.trim();
+  $("token").value = "";
   $("login").hidden = true;
   open();
 };
@@ -71,7 +73,7 @@ function fill(id, items, key, cells) {
     const now = cells(item, row);
     now.forEach((cell, at) => {
       const td = row.cells[at] ?? row.insertCell();
-      if (cell instanceof Node) { if (!td.firstChild) td.append(cell); } else if (td.textContent !== String(cell)) td.textContent = cell;
+      if (cell instanceof Node) { if (!td.firstChild) td.append(cell); } else setText(td, asText(cell) ?? "");
     });
     return row;
   }));
@@ -85,7 +87,7 @@ const TILES = [
   ["deliveries per event", "", (s) => [s.events_in ? s.deliveries / s.events_in : 0], short],
   ["sent", "/s", (s) => [s.bytes_out], bytes],
   ["connections", "", (s) => [s.connections.sse, s.connections.websocket, s.connections.http], short],
-  ["consumers behind by 64 KiB", "", (s) => [s.lagging], short],
+  ["consumers lagging over 64 KiB", "", (s) => [s.lagging], short],
 ];
 for (const [name] of TILES) {
   const canvas = el("canvas");
@@ -155,11 +157,11 @@ function draw() {
   $("about").textContent = `version ${about.version} · ${now.phase} · up ${time((Date.now() - began) / 1000)} · ${about.address}`;
   const full = now.budget.filter((row) => row.used > 0.9 * row.max && row.what !== "buffer-bytes" && row.what !== "max-sessions");
   say([
-    ...now.hanging.map((core) => `Core ${core} hangs.`),
-    ...full.map((row) => `Over 90 % of the bound of ${words(row.what)}.`),
-    ...(now.phase === "draining" ? ["The process drains."] : []),
+    ...now.hanging.map((core) => `Core ${core} is not responding.`),
+    ...full.map((row) => `Over 90 % of the ${row.what} limit is in use.`),
+    ...(now.phase === "draining" ? ["The relay is draining and will then exit."] : []),
   ]);
-  $("ready").textContent = now.ready ? "Send no more clients here" : "Send clients here again";
+  $("ready").textContent = now.ready ? "Mark as not ready" : "Mark as ready";
 }
 // Logarithmic buckets: each bar says up to how long, each percentile in which bucket it lies.
 let ends = [];
@@ -176,12 +178,12 @@ function latency() {
     const at = rank(sums, part);
     return ends[at] === undefined ? `over ${upto(ends.at(-1))}` : `≤ ${upto(ends[at])}`;
   };
-  $("percentiles").textContent = all ? `half ${percentile(0.5)} · 99 % ${percentile(0.99)} · 99.9 % ${percentile(0.999)}` : "Nothing was delivered.";
+  $("percentiles").textContent = all ? `p50 ${percentile(0.5)} · p99 ${percentile(0.99)} · p99.9 ${percentile(0.999)}` : "No deliveries in the last 5 minutes.";
   while ($("delivery").childElementCount < sums.length) $("delivery").append(el("li", {}, el("i"), el("span")));
   sums.forEach((sum, at) => {
     const [bar, label] = $("delivery").children[at].children;
     bar.style.height = `${Math.ceil((70 * sum) / most)}px`;
-    bar.title = `${short(sum)} took up to ${upto(ends[at])}`;
+    bar.title = `${short(sum)} deliveries took ${at < ends.length ? `up to ${upto(ends[at])}` : "longer"}`;
     label.textContent = at % 3 ? "\u00a0" : upto(ends[at]);
   });
   // A line for each percentile of every second, on the scale of the bars; they never cross.
@@ -201,7 +203,7 @@ const say = (alarms) => { $("alarm").hidden = !alarms.length; $("alarm").textCon
 
 // ── lists ──
 
-const ending = (id) => el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, {}, "It was disconnected.").then(lists) });
+const ending = (id) => el("button", { textContent: "Disconnect", onclick: () => act(`connections/${id}/disconnect`, {}, "The client was disconnected.").then(lists) });
 let listing = false;
 async function lists() {
   // A core that hangs is waited for; what comes meanwhile would only queue up behind that.
@@ -261,18 +263,18 @@ async function follow() {
     const filter = compile($("filter").value), sample = $("sample").value || 1;
     const query = filter && `filter=${encodeURIComponent(filter)}`;
     await stream(`tail?sample=${sample}&${query}`, (kind, data) => {
-      if (data.startsWith(": dropped")) return line(el("p", { textContent: `${data.slice(10)} events were dropped: this page was too slow for them.` }));
+      if (data.startsWith(": dropped")) return line(el("p", { textContent: `${data.slice(10)} events were dropped because this page read too slowly.` }));
       if (!kind || !data.startsWith("{")) return;
-      const event = JSON.parse(data), severity = event.severity ?? "info";
+      const event = parseEvent(data), { severity } = event;
       const texts = [cell("type", event.type), cell("says", says(event)), cell("of", event.session ?? event.agent)];
-      const row = el("details", { className: severity }, el("summary", {}, clock(timeOf(event), event.time), severitySign(severity), ...texts));
-      row.ontoggle = () => row.lastChild.tagName === "PRE" || row.append(el("pre", { tabIndex: 0 }, `${curl(query)}\n\n${JSON.stringify(event, null, 2)}`));
+      const row = el("details", { className: severity }, el("summary", {}, clock(event.ms, event.time), severitySign(severity), ...texts));
+      row.ontoggle = () => row.lastChild.tagName === "PRE" || row.append(el("pre", { tabIndex: 0 }, `${curl(query)}\n\n${pretty(data)}`));
       line(row);
     }, own.signal);
-    $("told").textContent = "The stream has ended. Is the filter one?";
+    $("told").textContent = "The stream ended. Check the filter, then press Follow.";
   } catch (error) {
     if (own.signal.aborted) return;
-    $("told").textContent = `No events: ${error.message}`;
+    $("told").textContent = `Cannot follow events: ${error.message}`;
   }
   if (tail === own) { tail = null; $("follow").textContent = "Follow"; }
 }
@@ -282,15 +284,15 @@ $("clear").onclick = () => $("tail").replaceChildren();
 // ── acting ──
 
 async function act(path, body, done) {
-  try { const answer = await ask(path, body); $("done").textContent = done.call ? done(answer) : done; } catch (error) { $("done").textContent = `Not done: ${error.message === "unauthorized" ? "this listener has no token, so it changes nothing" : error.message}.`; }
+  try { const answer = await ask(path, body); $("done").textContent = done.call ? done(answer) : done; } catch (error) { $("done").textContent = `The action failed: ${error.message === "unauthorized" ? "the admin listener is read-only without AEP_ADMIN_TOKEN" : error.message}.`; }
 }
-$("ready").onclick = () => { const ready = !seconds.at(-1)?.ready; act("ready", { ready }, ready ? "Clients are sent here again." : "No more clients are sent here."); };
+$("ready").onclick = () => { const ready = !seconds.at(-1)?.ready; act("ready", { ready }, ready ? "/readyz now reports ready." : "/readyz now returns 503, so load balancers stop sending clients here."); };
 $("act").onsubmit = (event) => {
   event.preventDefault();
   const word = $("word").value;
-  if (word === "drain") act("drain", {}, "The process drains.");
-  else if (word === "reload") act("reload", {}, ({ changed }) => `Settings were read; changed: ${changed.join(", ") || "none"}.`).then(settings).catch(quiet);
-  else $("done").textContent = "Nothing was done: the word is drain or reload.";
+  if (word === "drain") act("drain", {}, "The relay is draining and will then exit.");
+  else if (word === "reload") act("reload", {}, ({ changed }) => `Settings reloaded. Changed: ${changed.join(", ") || "none"}.`).then(settings).catch(quiet);
+  else $("done").textContent = "Unknown action. Type drain or reload.";
   $("word").value = "";
 };
 
@@ -306,16 +308,17 @@ const state = (name, text) => { $("link").dataset.state = name; $("link").textCo
 async function open() {
   for (let wait = 500; ; wait = Math.min(2 * wait, 5000)) {
     try {
-      // It refuses nobody, and tells more to who bears the token.
-      const health = await (await fetch("healthz", { headers: headers() })).json();
-      if (!("uptime_s" in health)) return login();
+      const accepted = await signIn(token);
+      if (accepted === null) return login();
+      token = accepted;
+      $("logout").hidden = !token;
       await settings();
       ends = about.delivery_ends_us;
       $("panel").hidden = false;
       // Without a token nobody may change anything.
       const bare = about.settings.some((s) => s.name === "admin-token" && s.value === "unset");
       for (const control of $("act").elements) control.disabled = bare;
-      if (bare) $("done").textContent = "To act from here, start the relay with AEP_ADMIN_TOKEN.";
+      if (bare) $("done").textContent = "This page is read-only. To enable these actions, start the relay with AEP_ADMIN_TOKEN.";
       lists().catch(quiet);
       state("live", "live");
       await stream("live", (kind, data) => {
@@ -326,8 +329,8 @@ async function open() {
         if (told++ % 2) lists().catch(quiet);
       });
     } catch (error) { if (error.message === "token") return; }
-    state("away", "no answer, trying again");
-    say(["The relay does not answer. What is shown is old."]);
+    state("away", "reconnecting");
+    say(["The relay is unreachable. The figures below are out of date."]);
     await new Promise((done) => setTimeout(done, wait));
   }
 }

@@ -14,15 +14,22 @@ use sha2::{Digest as _, Sha256};
 use crate::engine::service::Response;
 use crate::wire::http1::RequestHead;
 
-/// The script: one module, whose parts stand one behind the other.
+/// The script files, concatenated into one JavaScript module.
 const SCRIPT: &str = concat!(
+    include_str!("script/text.js"),
+    include_str!("script/event.js"),
+    include_str!("script/token.js"),
     include_str!("script/elements.js"),
     include_str!("script/words.js"),
     include_str!("script/basics.js"),
     include_str!("script/follow.js"),
+    include_str!("script/questions.js"),
     include_str!("script/sessions.js"),
     include_str!("script/list.js"),
     include_str!("script/timeline.js"),
+    include_str!("script/channel.js"),
+    include_str!("script/fields.js"),
+    include_str!("script/card.js"),
     include_str!("script/commands.js"),
     include_str!("script/controls.js"),
 );

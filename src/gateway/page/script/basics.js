@@ -3,23 +3,26 @@
 // of `page/mod.rs`; this one has what the next ones use.
 //
 // Invariants: what arrives is read at once, and drawn at most once a frame; whatever is kept has a bound; what others
-// wrote becomes text, never markup; the token is in this module's memory only.
+// wrote becomes text, never markup.
 
 const ROWS = 500; // events in the list, and events that wait to be drawn
 const SHOWN_CHARS = 32 << 20; // their text
 const BACK_CHARS = 8 << 20; // read back of what the relay holds
 const SESSIONS = 500; // remembered
 const FROM_CHARS = 16 << 10; // positions in one request: a head has 64 KiB
+const SAFE_FROM_CHARS = 2000; // a list of positions this short passes any proxy
 const SPANS = 300; // bars of a timeline
 const SILENCE = 60_000; // ms: the relay says something every 25 s
 
 const base = location.href.replace(/[?#].*/, "");
 
+/** Empty if the relay has no token. */
 let token = "";
-/** Whether the relay has a token. */
-let guarded = false;
 /** As attr-match JSON; nothing for all events. */
 let filter = "";
+
+/** Returns whether a filter can name this session. The relay allows `*` only in types. */
+const isFilterable = (session) => !session.includes("*");
 
 /** A request, with the token if there is one. */
 function ask(path, query = {}, signal) {

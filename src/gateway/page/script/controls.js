@@ -5,7 +5,7 @@ function apply() {
   try {
     filter = compile($("query").value);
   } catch (error) {
-    $("wrong").textContent = error instanceof SyntaxError ? `This is no JSON: ${error.message}` : error.message;
+    $("wrong").textContent = error instanceof SyntaxError ? `The filter is not valid JSON: ${error.message}` : error.message;
     return;
   }
   keep();
@@ -20,7 +20,7 @@ function keep() {
   history.replaceState(null, "", `#${state}`);
 }
 
-const bearer = () => (guarded ? ' -H "Authorization: Bearer $AEP_TOKEN"' : "");
+const bearer = () => (token ? ' -H "Authorization: Bearer $AEP_TOKEN"' : "");
 
 function copy(text, button, name) {
   // Not by navigator.clipboard, which is there on secure origins only.
@@ -54,29 +54,29 @@ function tick() {
   drawn = now;
   drawSessions();
   $("pulse").textContent = `${rate < 10 ? rate.toFixed(1) : count(Math.round(rate))} events/s`;
+  line?.channel.poll();
   if (line && !line.busy) {
-    if (line.stale || filter || (token && Date.now() - line.claimed > 10_000)) readLine(line);
+    if (line.stale || filter) readLine(line);
     else if (line.spans.some((one) => one.state === "open")) drawLine();
   }
 }
 
-/** Begins, or asks for the token. `/healthz` tells more to who may know, and refuses nobody. */
-async function enter() {
-  life++;
-  let health;
-  try {
-    health = await (await ask("healthz")).json();
-  } catch {
-    say("away", "the relay does not answer");
-    return void setTimeout(enter, 2000);
+/** Starts watching with this token, or asks for another one. */
+async function enter(candidate) {
+  const mine = ++life;
+  const accepted = await signIn(candidate).catch(() => undefined);
+  if (mine !== life) return;
+  if (accepted === undefined) {
+    say("away", "relay unreachable");
+    return void setTimeout(() => mine === life && enter(candidate), 2000);
   }
-  const known = "uptime_s" in health;
-  guarded = !!token || !known;
-  $("login").hidden = known;
-  $("watch").hidden = !known;
-  if (!known) {
-    say("connecting", "waiting for the token");
-    if (token) $("denied").textContent = "This is not the relay's token.";
+  token = accepted ?? "";
+  $("login").hidden = accepted !== null;
+  $("watch").hidden = accepted === null;
+  $("logout").hidden = !token;
+  if (accepted === null) {
+    say("connecting", "token required");
+    if (candidate) $("denied").textContent = "The relay rejected this token. Check it and try again.";
     $("token").focus();
     return;
   }
@@ -91,9 +91,8 @@ async function enter() {
 
 $("login").onsubmit = (event) => {
   event.preventDefault();
-  token = $("token").value.trim();
+  enter($("token").value.trim());
   $("token").value = $("denied").textContent = "";
-  enter();
 };
 $("filter").onsubmit = (event) => {
   event.preventDefault();
@@ -113,10 +112,15 @@ $("curl").onclick = ({ target }) => {
   const asked = filter && ` --data-urlencode ${quoted(`filter=${filter}`)}`;
   copy(`curl -NG ${quoted(`${base}stream`)}${bearer()}${asked}`, target, "Copy as curl");
 };
-$("steer").onclick = steer;
+$("steer").onclick = () => {
+  line.channel.want();
+  drawControls();
+};
+$("tidy").onclick = hideClosedQuestions;
+$("logout").onclick = signOut;
 $("shut").onclick = () => open();
 $("only").onclick = () => {
-  $("query").value = /[\s",]/.test(line.name) ? JSON.stringify({ session: line.name }) : `session=${line.name}`;
+  $("query").value = /^$|[\s",]/.test(line.name) ? JSON.stringify({ session: line.name }) : `session=${line.name}`;
   apply();
 };
 document.addEventListener("visibilitychange", tick);
@@ -124,5 +128,8 @@ setInterval(tick, 1000);
 
 const state = new URLSearchParams(location.hash.slice(1));
 $("query").value = state.get("filter") ?? "";
-if (state.get("session")) open(state.get("session"));
-enter();
+// `open` rewrites the address, which removes a token from the address bar.
+open(state.get("session") ?? undefined);
+enter(state.get("token") ?? savedToken());
+// Pasting a link that differs only after the # does not load the page by itself.
+window.onhashchange = () => location.reload();

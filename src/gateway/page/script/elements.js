@@ -10,8 +10,14 @@ function el(tag, properties, ...content) {
   return made;
 }
 
-/** A text in a span of that class. */
-const cell = (className, text = "") => el("span", { className }, text);
+/** Wraps a node, or text on one line, in a span of that class. */
+const cell = (className, content = "") => el("span", { className }, content instanceof Node ? content : oneLine(content));
+
+/** Sets an element's text if it differs, so that a screen reader does not announce it again. */
+function setText(element, text) {
+  const shown = oneLine(text);
+  if (element.textContent !== shown) element.textContent = shown;
+}
 
 /** A sign, with its meaning for who does not see it. */
 const sign = (text, meaning) => Object.assign(cell("sign", text), { role: "img", ariaLabel: meaning, title: meaning });
@@ -26,7 +32,7 @@ function compile(text) {
   const made = {};
   for (const [condition] of text.matchAll(/(?:"[^"]*"|[^\s"])+/g)) {
     const [, name, sign, value] = /^([a-z0-9]+)(>=|<=|=)(.+)$/.exec(condition) ?? [];
-    if (!name) throw new Error(`“${condition}” is no condition: write name=value, or severity>=warning`);
+    if (!name) throw new Error(`“${condition}” is not a valid condition. Write name=value or severity>=warning.`);
     if (sign !== "=") {
       made[name] = { ...made[name], [sign === ">=" ? "gte" : "lte"]: value };
       continue;

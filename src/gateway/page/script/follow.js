@@ -9,15 +9,18 @@ class Arrived {
     const epoch = id.lastIndexOf(":", seq - 1);
     // Numbers stay text: a position may have more digits than a double.
     if (id) this.at = { session: id.slice(0, epoch), epoch: id.slice(epoch + 1, seq), seq: id.slice(seq + 1) };
+    // The relay omits the id if the session's name cannot appear in a header.
+    else if (this.event.session !== undefined && this.event.seq !== undefined)
+      this.at = { session: this.event.session, epoch: `${this.event.epoch}`, seq: `${this.event.seq}` };
   }
   get event() {
-    return (this.parsed ??= JSON.parse(this.raw));
+    return (this.parsed ??= parseEvent(this.raw));
   }
   get session() {
     return this.at ? this.at.session : this.event.session;
   }
   get time() {
-    return timeOf(this.event);
+    return this.event.ms;
   }
 }
 
@@ -67,14 +70,13 @@ let link;
 let heard = 0;
 /** After how many ms the relay wants to see its readers again. */
 let retry = 0;
-/** Positions in one request, as far as is known. */
-let fromMost = SESSIONS;
 
 /** Begins anew: another filter, or another token. */
 function watch() {
   const mine = ++life;
   link?.abort();
   sessions.clear();
+  drawTitle();
   settled = false;
   wipe();
   follow(mine);
@@ -84,48 +86,63 @@ async function follow(mine) {
   for (let tries = 0, away = 0; mine === life;) {
     link = new AbortController();
     heard = Date.now();
-    let why = "the link broke";
+    let why = "the connection was lost";
     try {
       why = await connect(mine, link.signal, () => {
-        if (away) note(`Back after ${span(Date.now() - away)}. What was missed follows.`);
+        if (away) note(`Reconnected after ${span(Date.now() - away)}. Missed events appear above.`);
         tries = away = 0;
         say("live", "live");
       });
-    } catch (error) {
-      if (error.said) why = error.said;
+    } catch {
+      // A network error, which `why` already describes.
     }
     if (mine !== life) return;
     link.abort();
     if (!why) return;
     if (!away) {
       away = Date.now();
-      note(`Disconnected: ${why}. Trying again.`, "gap");
+      note(`Disconnected: ${why}. Reconnecting.`, "gap");
     }
-    say("away", "disconnected, trying again");
+    say("away", "reconnecting");
     const wait = Math.max(retry, 300 * Math.min(2 ** tries++, 32)) * (1 + Math.random() / 2);
     await new Promise((after) => setTimeout(after, wait));
   }
 }
 
-/** One connection. Answers why it ended, or nothing if there is no use in trying again. */
+/** Requests the live stream. Halves the list of resume positions for as long as the relay or a proxy refuses it. */
+async function requestStream(signal) {
+  for (let from = positions(); ; from = from.slice(0, from.length >> 1)) {
+    const list = from.length ? `[${from.map(asJson)}]` : "";
+    const answer = await ask("stream", { filter, from: list }, signal).catch(() => Response.error());
+    if (!list || answer.ok || [401, 503].includes(answer.status)) return { from, answer };
+    // Over HTTP/2, a proxy may reset a long request without a status. A short request tells that from an outage.
+    const isRefused =
+      [400, 413, 414, 431].includes(answer.status) ||
+      (encodeURIComponent(list).length > SAFE_FROM_CHARS && (await ask("healthz", {}, signal)).ok);
+    if (!isRefused) return { from, answer };
+    answer.body?.cancel().catch(() => {});
+  }
+}
+
+/** Reads one connection to its end. Returns why it ended, or nothing if reconnecting would not help. */
 async function connect(mine, signal, opened) {
-  const from = positions();
-  const answer = await ask("stream", { filter, from: from.length ? `[${from.map(asJson)}]` : "" }, signal);
-  if (answer.status === 401) return void enter();
+  const { from, answer } = await requestStream(signal);
+  if (!answer.status) return "the relay is unreachable";
+  if (answer.status === 401) return void enter(token);
   if (!answer.ok) {
-    const { error, detail } = await answer.json().catch(() => ({ error: `status ${answer.status}` }));
-    if (error === "limit-exceeded" && from.length) fromMost = from.length >> 1;
-    else if (answer.status === 400) {
-      $("wrong").textContent = `The relay refuses this filter: ${detail || error}`;
-      return void say("away", "not watching");
-    }
-    throw { said: `the relay answers ${error}` };
+    const { error, detail } = await answer.json().catch(() => ({ error: `HTTP ${answer.status}` }));
+    if (!filter || ![400, 414, 431].includes(answer.status)) return `the request failed (${error})`;
+    $("wrong").textContent = `This filter was rejected: ${detail || error}`;
+    return void say("away", "not watching");
   }
   opened();
+  const omitted = [...sessions.values()].filter(({ at }) => at).length - from.length;
+  if (omitted > 0)
+    note(`${count(omitted, "session")} did not fit in the resume request and will be reloaded without a check for gaps.`, "gap");
   // Live events wait for what was there before them, so that the list is in order.
   let waiting = [];
   let lost = 0;
-  let why = "the relay ended the stream, as it does when a page reads too slowly";
+  let why = "the relay closed the stream, possibly because this page read too slowly";
   const known = new Set(from.map((position) => position.session));
   lookBack(known, signal)
     .catch(() => [])
@@ -133,7 +150,7 @@ async function connect(mine, signal, opened) {
       if (signal.aborted || mine !== life) return;
       const seen = new Set(back.map((arrived) => arrived.raw));
       for (const one of back) take(one);
-      if (back.isPart) note("The relay holds more events than this page reads back.");
+      if (back.isPart) note("Some buffered events were not loaded: this page reads at most 8 MiB of history.");
       passed += lost;
       waiting.forEach((one) => seen.has(one.raw) || take(one));
       waiting = null;
@@ -162,7 +179,13 @@ async function lookBack(known, signal) {
     if (!known.has(one.session) && !(last && one.at && !isBehind(one.at, last))) found.push(one);
     return (chars += one.raw.length) < BACK_CHARS;
   });
-  found.sort((a, b) => a.time - b.time);
+  // Interleave the sessions by time, but keep each session's order even if its clock jumps back.
+  const latest = new Map();
+  for (const one of found) {
+    one.order = Math.max(one.time, latest.get(one.session) ?? -Infinity);
+    latest.set(one.session, one.order);
+  }
+  found.sort((a, b) => a.order - b.order);
   return Object.assign(found, { isPart: chars >= BACK_CHARS });
 }
 
@@ -171,7 +194,7 @@ function positions() {
   const from = [];
   let chars = 0;
   for (const { at } of [...sessions.values()].reverse()) {
-    if (at && from.length < fromMost && (chars += encodeURIComponent(asJson(at)).length + 3) < FROM_CHARS)
+    if (at && (chars += encodeURIComponent(asJson(at)).length + 3) < FROM_CHARS)
       from.push(at);
   }
   return from;
@@ -186,13 +209,13 @@ function take(one, live) {
   }
   const [word, ...rest] = one.split(" ");
   if (word === "dropped")
-    note(`${count(+rest[0], "event")} of severity debug or info left out here: this page read too slowly.`, "gap");
+    note(`The relay dropped ${count(+rest[0], "debug or info event")} here because this page read too slowly.`, "gap");
   if (word === "replay-exhausted") {
     const [epoch, seq] = rest.pop().split(":");
     const name = rest.join(" ");
     const last = sessions.get(name)?.at;
-    const behind = last ? ` behind ${place(last)}` : "";
-    note(`Gap in ${name}: events${behind} and before ${place({ epoch, seq })} are gone.`, "gap");
+    const after = last ? ` after ${place(last)} and` : "";
+    note(`Gap in ${name}: events${after} before ${place({ epoch, seq })} are no longer buffered.`, "gap");
   }
 }
 

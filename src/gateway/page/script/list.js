@@ -51,7 +51,7 @@ function draw() {
     if (pending.length > room) leaveOut(pending.length - room);
     const rows = pending.map((one) => (one.raw ? row(one) : remark(one)));
     if (passed && log.firstChild)
-      rows.unshift(remark({ text: `${count(passed, "event")} not shown: they came faster than this page draws.` }));
+      rows.unshift(remark({ text: `${count(passed, "event")} not shown: more arrived than this page can list.` }));
     pending = [];
     passed = 0;
     log.prepend(...rows.reverse());
@@ -68,7 +68,7 @@ function draw() {
 
 function row(one) {
   const { event } = one;
-  const severity = event.severity ?? "info";
+  const { severity } = event;
   const texts = [
     cell("agent", event.agent),
     cell("type", event.type),
@@ -107,18 +107,3 @@ $("log").addEventListener(
   },
   true,
 );
-
-/** An event's own text with line breaks and indents: numbers stay as they were written. */
-function pretty(raw) {
-  let out = "";
-  let depth = 0;
-  for (const [token] of raw
-    .slice(0, 1 << 18)
-    .matchAll(/"(?:\\.|[^"\\])*"?|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g)) {
-    if (token === "}" || token === "]") out += `\n${"  ".repeat(--depth)}`;
-    out += token === ":" ? ": " : token;
-    if (token === "{" || token === "[") depth++;
-    if (/^[{[,]$/.test(token)) out += `\n${"  ".repeat(depth)}`;
-  }
-  return raw.length > 1 << 18 ? `${out}\n… (${count(raw.length)} characters)` : out;
-}

@@ -1,8 +1,5 @@
 // What an event says in one line, and numbers and times as people read them.
 
-/** In ms. RFC 3339 allows leap seconds and small letters, which `Date` does not know. */
-const timeOf = ({ time }) => Date.parse(time.toUpperCase().replace(/:60(?=[.Z+-])/, ":59")) || 0;
-
 /** A time of the day. */
 function clock(ms, title = "") {
   const date = new Date(ms);
@@ -33,23 +30,26 @@ const TELLING = [
 /** A member by its path; names may hold dots themselves. */
 function member(of, path) {
   if (of === null || typeof of !== "object") return undefined;
-  if (path in of) return of[path];
+  if (Object.hasOwn(of, path)) return of[path];
   const dot = path.indexOf(".");
   return dot < 0 ? undefined : member(of[path.slice(0, dot)], path.slice(dot + 1));
 }
 
-/** One line. */
-function says({ type, subject, session, run, data = {} }) {
+const clipped = (text) => (text.length > 300 ? `${text.slice(0, 300)}…` : text);
+
+/** Summarizes a parsed event in one line. @param {AepEvent} event */
+function says({ type, subject, session, run, data, oddData }) {
+  if (oddData !== undefined) return clipped(JSON.stringify(oddData));
   const found = [];
   for (const [paths, worded = String] of TELLING) {
     const value = paths
       .split("|")
       .map((path) => member(data, path))
       .find((value) => /string|number/.test(typeof value));
-    if (value !== undefined && value !== "" && found.length < 4) found.push(worded(value).slice(0, 300));
+    if (value !== undefined && value !== "" && found.length < 4) found.push(clipped(worded(value)));
   }
   if (found.length) return found.join(" · ");
-  if (Object.keys(data).length) return JSON.stringify(data).slice(0, 300);
+  if (Object.keys(data).length) return clipped(JSON.stringify(data));
   return /^control\.(?!accepted|rejected)/.test(type) ? `to ${session}` : (subject ?? run ?? "");
 }
 
@@ -60,9 +60,25 @@ function count(n, what) {
 
 /** A time in ms as people say it. */
 function span(ms, coarse) {
+  if (!Number.isFinite(+ms)) return String(ms);
   if (ms < 1000 && !coarse) return `${Math.round(ms)} ms`;
   const s = ms / 1000;
   if (s < 60) return `${s < 10 && !coarse ? s.toFixed(1) : Math.floor(s)} s`;
   if (s < 3600) return `${Math.floor(s / 60)}${coarse ? "" : `:${`${Math.floor(s % 60)}`.padStart(2, "0")}`} min`;
   return s < 172_800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86_400)} d`;
+}
+
+/** An event's own text with line breaks and indents: numbers stay as they were written. */
+function pretty(raw) {
+  let out = "";
+  let depth = 0;
+  for (const [token] of raw
+    .slice(0, 1 << 18)
+    .matchAll(/"(?:\\.|[^"\\])*"?|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g)) {
+    if (token === "}" || token === "]") out += `\n${"  ".repeat(--depth)}`;
+    out += token === ":" ? ": " : token.replace(CONTROLS, symbolOf);
+    if (token === "{" || token === "[") depth++;
+    if (/^[{[,]$/.test(token)) out += `\n${"  ".repeat(depth)}`;
+  }
+  return raw.length > 1 << 18 ? `${out}\n… (${count(raw.length)} characters)` : out;
 }

@@ -1,0 +1,77 @@
+// @ts-check
+// The input controls for the fields of a question.
+/* global asText, el, fresh, isObject, revealed */
+/* exported renderField */
+
+/**
+ * @typedef {Record<string, unknown> & {id: string, label: string}} Item An option, a field or a choice.
+ *
+ * @typedef {object} Field
+ * @property {string} id
+ * @property {HTMLElement} element
+ * @property {() => unknown} value Returns `undefined` if the field was left empty.
+ * @property {() => boolean} hasText Returns whether the value includes text that the user typed.
+ */
+
+/** Returns the entries of a list that have an id. A bare string is its own id. @param {unknown} list @returns {Item[]} */
+function itemsOf(list) {
+  return (Array.isArray(list) ? list : []).flatMap((entry) => {
+    /** @type {Record<string, unknown>} */
+    const item = isObject(entry) ? entry : { id: entry };
+    const id = asText(item.id);
+    return id === undefined ? [] : [{ ...item, id, label: asText(item.label) || id }];
+  });
+}
+
+/** Renders a field. One of an unknown type takes text. @param {Item} spec @returns {Field} */
+function renderField(spec) {
+  const required = spec.required === true;
+  const caption = el("span", {}, revealed(spec.label), el("small", { className: "dim" }, required ? " (required)" : ""));
+  if (spec.type === "boolean" || spec.type === "select") return renderChoices(spec, caption);
+  const isNumber = spec.type === "number";
+  /** @type {HTMLInputElement} */
+  const input = isNumber
+    ? el("input", { type: "number", step: "any", min: asText(spec.min) ?? "", max: asText(spec.max) ?? "", required })
+    : el("textarea", { rows: 2, required });
+  input.name = fresh();
+  return {
+    id: spec.id,
+    element: el("label", { className: "field" }, caption, input),
+    value: () => (input.value === "" ? undefined : isNumber ? input.valueAsNumber : input.value),
+    hasText: () => !isNumber && input.value !== "",
+  };
+}
+
+/** Renders radio buttons or checkboxes. No answer is preselected. @param {Item} spec @param {Node} caption @returns {Field} */
+function renderChoices(spec, caption) {
+  const isSelect = spec.type === "select";
+  const isMulti = isSelect && spec.multi === true;
+  /** @type {{id?: string | boolean, label: string}[]} */
+  const choices = isSelect ? itemsOf(spec.choices) : [{ id: true, label: "Yes" }, { id: false, label: "No" }];
+  if (!isMulti && spec.required !== true) choices.push({ label: "No answer" });
+  const name = fresh();
+  /** @type {HTMLInputElement[]} */
+  const boxes = choices.map(() => el("input", { type: isMulti ? "checkbox" : "radio", name }));
+  /** @type {HTMLInputElement} */
+  const other = el("input", { name: fresh(), autocomplete: "off" });
+  /** @type {HTMLElement} */
+  const element = el("fieldset", { className: "choices" }, el("legend", {}, caption));
+  choices.forEach(({ label }, index) => element.append(el("label", {}, boxes[index], " ", revealed(label))));
+  if (isSelect && spec.other === true) element.append(el("label", {}, "Other: ", other));
+
+  const value = () => {
+    const chosen = choices.filter((_, index) => boxes[index].checked).map(({ id }) => id);
+    if (other.value) chosen.push(other.value);
+    return isMulti && chosen.length ? chosen : chosen[0];
+  };
+  const validate = () =>
+    (boxes[0] ?? other).setCustomValidity(spec.required === true && value() === undefined ? "Choose an answer." : "");
+  element.oninput = ({ target }) => {
+    // A single answer is either a choice or text.
+    if (!isMulti && target === other) for (const box of boxes) box.checked = false;
+    else if (!isMulti) other.value = "";
+    validate();
+  };
+  validate();
+  return { id: spec.id, element, value, hasText: () => other.value !== "" };
+}

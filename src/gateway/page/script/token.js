@@ -1,0 +1,49 @@
+// @ts-check
+// Checks the bearer token and keeps it in `sessionStorage`, so that it survives a reload. Both pages use this file.
+/* exported savedToken, signIn, signOut */
+
+/** Includes the path, because a proxy can serve several relays from one origin. */
+const TOKEN_KEY = `aep-relay token ${location.pathname}`;
+
+function savedToken() {
+  try {
+    return sessionStorage.getItem(TOKEN_KEY) ?? "";
+  } catch {
+    return "";
+  }
+}
+
+/** Saves the token, or removes the saved one if `token` is empty. @param {string} token */
+function saveToken(token) {
+  try {
+    if (token) sessionStorage.setItem(TOKEN_KEY, token);
+    else sessionStorage.removeItem(TOKEN_KEY);
+  } catch {
+    // The browser blocks storage. The page still works, and asks again after a reload.
+  }
+}
+
+/**
+ * Returns the token to use: "" if the server requires none, and `null` if it rejects `candidate`. Throws if the server
+ * is unreachable.
+ * @param {string} candidate
+ */
+async function signIn(candidate) {
+  // `/healthz` answers every client, but includes the uptime only for an authorized one.
+  const isAuthorized = async (/** @type {HeadersInit} */ headers) => {
+    const response = await fetch("healthz", { headers, cache: "no-store" });
+    if (!response.ok) throw new Error(`HTTP ${response.status}`);
+    return "uptime_s" in (await response.json());
+  };
+  const fitsHeader = /^[ -\xff]+$/.test(candidate);
+  let token = null;
+  if (await isAuthorized({})) token = "";
+  else if (fitsHeader && (await isAuthorized({ authorization: `Bearer ${candidate}` }))) token = candidate;
+  saveToken(token ?? "");
+  return token;
+}
+
+function signOut() {
+  saveToken("");
+  location.reload();
+}

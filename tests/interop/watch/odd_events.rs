@@ -1,0 +1,100 @@
+//! Events that the relay accepts although they violate the schemas must not break the watch page or the admin page.
+
+use serde_json::json;
+
+use crate::admin;
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::*;
+
+/// A value of each JSON type. JavaScript throws when it converts the object or the array to a string.
+const VALUES: &[&str] = &[
+    "null",
+    "true",
+    "-1e999",
+    r#""""#,
+    r#""__proto__""#,
+    r#""\ud800""#,
+    r#"{"toString":0}"#,
+    r#"[null,{"toString":0}]"#,
+];
+const SESSIONS: &[&str] = &["__proto__", "", " a:1:2", "a\ndata: {\n\n", "*", "<img src=x>\u{202e}\u{2028}"];
+const TIMES: &[&str] = &["yesterday", "2026-01-01T00:00:00.123456", "+275760-09-13T00:00:00Z", "0"];
+const TYPES: &[&str] = &[
+    "run.started",
+    "tool.requested",
+    "tool.failed",
+    "constructor.started",
+    "__proto__.completed",
+    "tool.constructor",
+    "attention.answered",
+    "attention.requested",
+];
+const PAYLOADS: &[&str] = &[
+    "@",
+    r#"{"kind":@,"prompt":@,"options":@,"fields":@,"respond_via":@,"answer":@,"status":@,"duration_ms":@,"call_id":@}"#,
+    r#"{"options":[@,{"id":"a","label":@}],"tool":{"name":@,"call_id":@},"fields":[{"id":@,"type":@},
+        {"id":"n","type":"number","min":@},{"id":"s","type":"select","label":@,"choices":@}]}"#,
+];
+
+/// Returns every combination of type, payload and value for the first session, then one question for each session.
+fn events() -> Vec<String> {
+    let mut events = Vec::new();
+    for value in VALUES {
+        for (kind, payload) in TYPES.iter().flat_map(|kind| PAYLOADS.iter().map(move |payload| (kind, payload))) {
+            let seq = events.len();
+            let mut odd = event(SESSIONS[0], seq as u64).kind(kind).text("time", TIMES[seq % TIMES.len()]);
+            for attribute in ["run", "step", "subject", "cause", "traceparent", "Unknown_name", "__proto__"] {
+                odd = odd.field(attribute, value);
+            }
+            events.push(odd.data(&payload.replace('@', value).replace('\n', "")).build());
+        }
+    }
+    for (index, session) in SESSIONS.iter().enumerate() {
+        let name = format!("{session}!");
+        let question = event(session, 1000).kind("attention.requested").id(&name).agent(&name).field("epoch", "null");
+        events.push(question.data(&json!({"prompt": format!("last of {index}")}).to_string()).build());
+    }
+    events
+}
+
+#[track_caller]
+fn assert_intact(page: &mut Page) {
+    let broken = r"document.body.innerText.match(/.*(NaN|undefined|Invalid|\[object|native code|\u202e).*/)?.[0] ?? ''";
+    assert_eq!(page.evaluate(broken), "");
+    assert_eq!(page.evaluate("document.images.length"), 0);
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+#[test]
+fn nonconforming_events_break_neither_page() {
+    let Some(program) = Chromium::find() else { return };
+    let (relay, admin) = admin::start(0);
+    let events = events();
+    let expand_all = |page: &mut Page, list: &str| {
+        page.wait("all events", &format!("document.querySelectorAll('{list} details').length === {}", events.len()));
+        page.evaluate(&format!("document.querySelectorAll('{list} details').forEach((row) => row.open = true)"));
+        page.wait("their JSON", &format!("document.querySelectorAll('{list} pre').length === {}", events.len()));
+    };
+
+    let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
+    page.wait("the token is asked for", "document.activeElement.id === 'token'");
+    page.enter("operator");
+    page.press("#follow", "Follow");
+    wait_until("the page subscribes", || relay.count("subscribers") == 1);
+    relay.publish(&events);
+    expand_all(&mut page, "#tail");
+    page.wait_for("#sessions td", "<img src=x>⟨U+202E⟩");
+    assert_intact(&mut page);
+
+    page.visit(&format!("http://{}/", relay.address()));
+    expand_all(&mut page, "#log");
+    assert_eq!(page.evaluate("document.title"), format!("({}) aep-relay", SESSIONS.len()));
+    page.wait("all sessions", &format!("document.querySelectorAll('#sessions li').length === {}", SESSIONS.len()));
+    for index in 0..SESSIONS.len() {
+        page.evaluate(&format!("document.querySelectorAll('#sessions button')[{index}].click()"));
+        page.wait_for(".question pre", "last of");
+        page.wait_for("#spans .label", "last of");
+        assert_intact(&mut page);
+    }
+}

@@ -1,0 +1,230 @@
+//! Answering an agent's questions and sending commands from the watch page.
+
+use serde_json::{Value, json};
+
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::schemas;
+use crate::support::*;
+
+const ACCEPTS_ALL: &str = r#"{"control":{"ack_window_ms":60000,
+    "accepts":["control.pause","control.resume","control.cancel","control.attention.respond"]}}"#;
+/// The centre of every button of every question.
+const BUTTONS: &str =
+    "[...document.querySelectorAll('.question button')].map((button) => button.getBoundingClientRect())
+    .map(({ x, y, width, height }) => [x + width / 2, y + height / 2])";
+
+/// The agent of the session `s1`.
+struct Agent {
+    ws: Ws,
+    seq: u64,
+    received: Vec<String>,
+}
+
+impl Agent {
+    fn connect(relay: &Relay, capabilities: &str, seq: u64) -> Self {
+        let mut agent = Self { ws: Ws::hello_with(relay, "emitter", "coder", capabilities), seq, received: Vec::new() };
+        agent.emit("progress.status", ("subject", "connected"), json!({}));
+        agent
+    }
+
+    /// Emits an event. Fails if the page has sent a command that the test did not expect.
+    #[track_caller]
+    fn emit(&mut self, kind: &str, (attribute, value): (&str, &str), data: Value) {
+        self.seq += 1;
+        self.ws.text(event("s1", self.seq).kind(kind).text(attribute, value).data(&data.to_string()).build());
+        self.ws.sync();
+    }
+
+    #[track_caller]
+    fn receive(&mut self) -> Value {
+        let command = self.ws.json();
+        self.received.push(command.to_string());
+        command
+    }
+
+    #[track_caller]
+    fn accept(&mut self, command: &Value) {
+        self.emit("control.accepted", ("cause", command["id"].as_str().unwrap()), json!({}));
+    }
+}
+
+fn permission(prompt: &str) -> Value {
+    let options = json!([{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]);
+    json!({"kind": "permission", "prompt": prompt, "options": options})
+}
+
+/// Starts a relay with a token, and opens the session `s1` in a browser.
+fn open() -> Option<(Relay, Page)> {
+    let program = Chromium::find()?;
+    let relay = Relay::start(|options| {
+        options.token("sesame");
+    });
+    let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame&session=s1", relay.address()));
+    page.wait_for("#link", "live");
+    Some((relay, page))
+}
+
+#[track_caller]
+fn wait_for_enabled(page: &mut Page, count: usize) {
+    page.wait("enabled buttons", &format!("document.querySelectorAll('.question button:enabled').length === {count}"));
+}
+
+#[test]
+fn prompts_are_shown_whole_and_answering_moves_no_button() {
+    let Some((relay, mut page)) = open() else { return };
+    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    relay.publish(&[event("newer", 1).text("time", "2026-04-01T12:00:00Z").build()]);
+    for width in [1280, 390] {
+        page.resize(width, 1200);
+        let (first, second) = (format!("first-{width}"), format!("second-{width}"));
+        let long = "x".repeat(400);
+        agent.emit("attention.requested", ("id", &first), permission("echo hi\nrm -rf build"));
+        let hidden = format!("<b>a\u{202e}b\u{200b}\r\t\u{a0}\u{e0041}  {long}!");
+        agent.emit("attention.requested", ("id", &second), permission(&hidden));
+        wait_for_enabled(&mut page, 4);
+        assert_eq!(
+            page.evaluate("[...document.querySelectorAll('.question pre')].map((prompt) => prompt.innerText)"),
+            json!(["echo hi↵\nrm -rf build", format!("<b>a⟨U+202E⟩b⟨U+200B⟩⟨U+000D⟩⇥⟨U+00A0⟩⟨U+E0041⟩  {long}!")])
+        );
+        page.wait_for("#sessions li:first-child", "2 questions waiting");
+
+        // The user clicks the same spot before and after each step of the agent's reaction.
+        let buttons = page.evaluate(BUTTONS);
+        page.click_at(&buttons[0]);
+        assert_eq!(page.evaluate("document.querySelectorAll('.question button:disabled').length"), 2);
+        page.click_at(&buttons[0]);
+        let command = agent.receive();
+        assert_eq!((&command["subject"], &command["data"]), (&json!(first), &json!({"answer": {"option": "allow"}})));
+        agent.accept(&command);
+        page.wait_for(".question .status", "Allow: accepted by coder");
+        assert_eq!(page.evaluate(BUTTONS), buttons);
+        agent.emit("attention.answered", ("subject", &first), command["data"].clone());
+        agent.emit("attention.resolved", ("subject", &first), json!({"resolution": "answered"}));
+        // Neither a redelivered request nor the end of an unrelated run changes which questions are open.
+        agent.emit("attention.requested", ("id", &first), permission("again"));
+        agent.emit("run.finished", ("run", &first), json!({}));
+        page.wait_for("#spans .run", &first);
+        page.wait_for(".question .status", "Answered: Allow.");
+        page.wait_for("#sessions li:first-child", "1 question waiting");
+        assert_eq!(page.evaluate("document.title"), "(1) aep-relay");
+        assert_eq!(page.evaluate(BUTTONS), buttons);
+        page.click_at(&buttons[0]);
+
+        agent.emit("attention.timeout", ("subject", &second), json!({}));
+        page.wait_for(".question .status", "timed out");
+        page.wait_for("#sessions li:first-child", "newer");
+        assert_eq!(page.evaluate("document.title"), "aep-relay");
+        page.press("#tidy", "Hide answered");
+        assert_eq!(page.evaluate(BUTTONS), json!([]));
+    }
+    schemas::assert_valid(&agent.received);
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+#[test]
+fn forms_text_answers_and_commands_match_the_schemas() {
+    let Some((relay, mut page)) = open() else { return };
+    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    let choices = |a: &str, b: &str| json!([{"id": "1", "label": a}, {"id": "2", "label": b}]);
+    let fields = json!([
+        {"id": "name", "type": "string", "label": "Name", "required": true},
+        {"id": "count", "type": "number", "label": "Replicas", "min": 0, "max": 5},
+        {"id": "staged", "type": "boolean", "label": "Stage first?", "required": true},
+        {"id": "regions", "type": "select", "label": "Regions", "multi": true, "choices": choices("east", "west")},
+        {"id": "db", "type": "select", "label": "Database", "other": true, "choices": choices("SQLite", "Redis")},
+        {"id": "note", "type": "string", "label": "Note"},
+    ]);
+    agent.emit(
+        "attention.requested",
+        ("id", "form"),
+        json!({"kind": "form", "prompt": "Deploy\nit?", "fields": fields}),
+    );
+    wait_for_enabled(&mut page, 1);
+    page.fill(".question textarea", "billing");
+    // Nothing is sent while a required field is empty or a number is out of range.
+    page.press(".question button", "Send answer");
+    page.fill(".question [type=number]", "6");
+    for label in ["No", "east", "west", "SQLite"] {
+        page.press(".question .choices label", label);
+    }
+    page.press(".question button", "Send answer");
+    page.fill(".question [type=number]", "0");
+    page.fill(".question input:not([type])", "MariaDB");
+    page.inspect("watch-form");
+    page.press(".question button", "Send answer");
+    let rejected = agent.receive();
+    let values = json!({"name": "billing", "count": 0, "staged": false, "regions": ["1", "2"], "db": "MariaDB"});
+    assert_eq!(rejected["data"], json!({"answer": {"values": values}}));
+
+    // A rejected form keeps its values and can be corrected.
+    let reason = json!({"reason": "invalid", "detail": "unknown database"});
+    agent.emit("control.rejected", ("cause", rejected["id"].as_str().unwrap()), reason);
+    page.wait_for(".question .status", "unknown database");
+    page.press(".question .choices label", "Redis");
+    page.press(".question button", "Send answer");
+    let corrected = agent.receive();
+    assert_eq!(corrected["data"]["answer"]["values"]["db"], "2");
+    agent.accept(&corrected);
+
+    agent.emit("attention.requested", ("id", "input"), json!({"kind": "input", "prompt": "Which branch?"}));
+    wait_for_enabled(&mut page, 1);
+    page.fill(".question textarea:enabled", "secret\nbranch");
+    page.press(".question button:enabled", "Send answer");
+    assert_eq!(agent.receive()["data"], json!({"answer": {"text": "secret\nbranch"}}));
+    let mut observer = Sse::open(&relay, "/stream?live=0&capture=metadata");
+    let seen = format!("{:?}", std::iter::from_fn(|| observer.next()).collect::<Vec<_>>());
+    assert!(seen.contains("staged") && !seen.contains("billing") && !seen.contains("secret"), "{seen}");
+
+    for (label, kind) in [("Pause agent", "control.pause"), ("Resume agent", "control.resume")] {
+        page.press("#commands button", label);
+        assert_eq!(agent.receive()["type"], kind);
+    }
+    for (scope, run) in [("session", Value::Null), ("run", json!("r1"))] {
+        page.press("#commands button", &format!("Cancel {scope}"));
+        page.press("#commands button", "Really cancel?");
+        let command = agent.receive();
+        assert_eq!((&command["data"], &command["run"]), (&json!({"scope": scope}), &run));
+        agent.emit("run.started", ("run", "r1"), json!({}));
+    }
+    schemas::assert_valid(&agent.received);
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+#[test]
+fn a_question_that_cannot_be_answered_says_why() {
+    let Some((relay, mut page)) = open() else { return };
+    let ask = |seq, data: Value| event("s1", seq).kind("attention.requested").data(&data.to_string()).build();
+    let expect = |page: &mut Page, reason: &str| {
+        page.wait_for(".question .status", reason);
+        wait_for_enabled(page, 0);
+    };
+    relay.publish(&[
+        ask(1, permission("May I?")),
+        ask(2, json!({"kind": "auth", "prompt": "Sign in", "respond_via": ["oob"]})),
+        ask(3, permission(&"x".repeat(100_001))),
+    ]);
+    for reason in ["No agent is connected", "the agent's own interface", "too large to show in full"] {
+        expect(&mut page, reason);
+    }
+    let deaf = Agent::connect(&relay, r#"{"control":{"accepts":[]}}"#, 10);
+    expect(&mut page, "coder does not accept control.attention.respond");
+    let mut agent = Agent::connect(&relay, &ACCEPTS_ALL.replace("60000", "100"), 20);
+    expect(&mut page, "Several agents claim this session");
+    deaf.ws.close();
+
+    // An answer that is not acknowledged can be repeated, with the same id.
+    page.press(".question button:enabled", "Deny");
+    page.wait_for(".question .status", "Deny: not confirmed");
+    page.press(".question button:enabled", "Deny");
+    assert_eq!(agent.receive()["id"], agent.receive()["id"]);
+
+    page.press_to_reload("#logout");
+    page.wait_for("#login", "requires a token");
+    assert_eq!(page.evaluate("sessionStorage.length + localStorage.length"), 0);
+
+    let without_token = Relay::plain();
+    without_token.publish(&[ask(1, permission("May I?"))]);
+    page.visit(&format!("http://{}/#token=stale&session=s1", without_token.address()));
+    expect(&mut page, "the relay has no token");
+}
