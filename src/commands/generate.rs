@@ -5,13 +5,14 @@
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::path::Path;
 
 use clap::Command;
 use clap_mangen::Man;
 
 use crate::ops::config::{GenerateCommand, KitKind, documented_command, example_file};
 
-/// Does what is asked, and writes what there is to tell.
+/// Prints the files, or writes them to the output directory and prints their paths.
 pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let files = files(command.kind)?;
     let Some(directory) = &command.output else {
@@ -20,11 +21,19 @@ pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), 
         }
         return Ok(out.flush()?);
     };
-    fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+    // Check first, so that a refusal does not leave a mix of old and new files.
+    if let Some(path) = files.iter().map(|(name, _)| directory.join(name)).find(|path| path.exists()) {
+        let path = path.display();
+        return Err(format!("{path} already exists; remove it or choose another --output directory").into());
+    }
+    let failure = |path: &Path, error: io::Error| {
+        format!("cannot create {}: {error}; choose a writable --output directory", path.display())
+    };
+    fs::create_dir_all(directory).map_err(|error| failure(directory, error))?;
     for (name, content) in files {
         let path = directory.join(name);
         let written = File::create_new(&path).and_then(|mut file| file.write_all(&content));
-        written.map_err(|error| format!("{}: {error}", path.display()))?;
+        written.map_err(|error| failure(&path, error))?;
         writeln!(out, "{}", path.display())?;
     }
     Ok(())

@@ -1,11 +1,11 @@
-# alerts.yaml: alerting rules for Prometheus. Name it under `rule_files`, and scrape the relay as the job `aep-relay`:
+# alerts.yaml: alerting rules for Prometheus. List this file under `rule_files`, and scrape the relay as the job `aep-relay`:
 #
 #   scrape_configs:
 #     - job_name: aep-relay
 #       authorization: { credentials_file: /etc/prometheus/aep-relay.token }
 #       static_configs: [{ targets: ["127.0.0.1:8787"] }]
 #
-# `critical` is for somebody to get up for, `warning` for the next working day.
+# A `critical` alert needs immediate action. A `warning` can wait until the next working day.
 
 groups:
   - name: aep-relay
@@ -15,59 +15,59 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "Prometheus cannot scrape {{ $labels.instance }}. Check that the relay is running and that the scrape token is correct."
       - alert: AepRelayNotReady
         expr: aep_relay_not_ready == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} wants no clients: it drains, a core hangs, or an operator said so"
+          summary: "{{ $labels.instance }} is not ready: it is draining, a core is stuck, or an operator ran aep-relay ready off."
       - alert: AepRelayCoreHangs
         expr: aep_relay_hanging_cores > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has a core that hangs, and with it whoever is connected to it"
+          summary: "An event loop on {{ $labels.instance }} is stuck, and its clients are not served. Check the log and restart the relay."
       - alert: AepRelayRefuses
         expr: increase(aep_relay_refused_total[5m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} turns connections away: --max-connections, or no descriptors"
-      # What evicts at its bound is full in good health.
+          summary: "{{ $labels.instance }} is refusing connections. Raise --max-connections or the file descriptor limit."
+      # max-sessions and buffer-bytes are excluded: they evict old data, so they are normally full.
       - alert: AepRelayLimitNear
         expr: aep_relay_limit_used{what!~"max-sessions|buffer-bytes"} / aep_relay_limit > 0.9
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has used nine tenths of {{ $labels.what }}"
+          summary: "{{ $labels.instance }} uses over 90% of its {{ $labels.what }} limit. Raise the limit or reduce the load."
       - alert: AepRelayDescriptorsShort
         expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) aep_relay_build_info
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has opened nine tenths of the files it may"
+          summary: "{{ $labels.instance }} uses over 90% of its file descriptors. Raise LimitNOFILE or ulimit -n."
       - alert: AepRelayCoreBusy
         expr: rate(aep_relay_core_busy_seconds_total[5m]) > 0.95
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Core {{ $labels.core }} of {{ $labels.instance }} has no time left"
+          summary: "Core {{ $labels.core }} of {{ $labels.instance }} is over 95% busy. Add cores or reduce the load."
       - alert: AepRelayCoreHeld
         expr: increase(aep_relay_turn_seconds_count[5m]) - ignoring (le) increase(aep_relay_turn_seconds_bucket{le="1.0"}[5m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "A core of {{ $labels.instance }} was held for more than a second, and its clients waited"
+          summary: "An event loop on {{ $labels.instance }} was blocked for over a second. Check for CPU throttling, swapping or very large events."
       - alert: AepRelayDeliverySlow
         expr: histogram_quantile(0.99, rate(aep_relay_delivery_seconds_bucket[5m])) > 0.25
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "One delivery of {{ $labels.instance }} in a hundred takes more than 250 ms"
+          summary: "The p99 delivery latency on {{ $labels.instance }} is over 250 ms. Check the load with aep-relay top."
       - alert: AepRelayPublishersWait
         expr: rate(aep_relay_congested_turns_total[5m]) / rate(aep_relay_turns_total[5m]) > 0.2
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Publishers to {{ $labels.instance }} wait for its consumers"
+          summary: "{{ $labels.instance }} is slowing publishers down because deliveries cannot keep up. Run aep-relay connections --behind."
       - alert: AepRelayConsumersCut
         expr: |
           60 * rate(aep_relay_slow_consumers_total[5m])
@@ -75,24 +75,51 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cuts one consumer in a hundred each minute for being slow"
+          summary: "{{ $labels.instance }} disconnects over 1% of its consumers per minute for reading too slowly. List them with aep-relay slow."
       - alert: AepRelayGaps
         expr: increase(aep_relay_replay_exhausted_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Consumers of {{ $labels.instance }} came back for events that are gone: --buffer, --buffer-bytes"
+          summary: "Consumers of {{ $labels.instance }} tried to resume from events that are no longer buffered. Raise --buffer or --buffer-bytes."
       - alert: AepRelayReloadRefused
         expr: increase(aep_relay_config_reloads_total{outcome="refused"}[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} goes on with its former settings; its log says why"
+          summary: "{{ $labels.instance }} rejected a configuration reload and kept its previous settings. The log gives the reason."
       - alert: AepRelayStoreFails
         expr: increase(aep_relay_store_failures_total[5m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot write its data directory"
+          summary: "{{ $labels.instance }} cannot write to its data directory. Check free disk space and file ownership."
       - alert: AepRelayDeadLetters
         expr: increase(aep_relay_session_dead_letters_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has given deliveries up: aep-relay dlq list"
+          summary: "{{ $labels.instance }} moved deliveries to the dead-letter queue. Inspect them with aep-relay dlq list."
+      # The counter keeps rising during an outage. A brief failover does not fire this alert.
+      - alert: AepRelayAccountDatabaseFails
+        expr: increase(aep_relay_account_failures_total[2m]) > 0
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its account database, so devices cannot sign in. The log has the database error."
+      # Some refusals are normal, because uninstalling the app invalidates its push token.
+      - alert: AepRelayPushesRefused
+        expr: |
+          sum without (outcome) (increase(aep_relay_pushes_total{outcome="refused"}[15m]))
+            > 0.2 * sum without (outcome) (increase(aep_relay_pushes_total[15m])) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Over 20% of the pushes from {{ $labels.instance }} are refused. Check --push-topic and the APNs and FCM credentials in Gorush."
+      - alert: AepRelayPushesLost
+        expr: sum without (outcome) (increase(aep_relay_pushes_total{outcome=~"given-up|dropped"}[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} discarded pushes because retries ran out or the queue was full. Check Gorush."
+      - alert: AepRelayPushQueueStalled
+        expr: aep_relay_push_queue > 0 unless ignoring (outcome) increase(aep_relay_pushes_total{outcome="sent"}[2m]) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has queued pushes but is sending none. Check that Gorush is reachable at --push-url."

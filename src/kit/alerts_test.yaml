@@ -1,4 +1,4 @@
-# alerts_test.yaml: each alert of alerts.yaml, once in good health and once when it has to fire:
+# alerts_test.yaml: checks that each alert is silent on a healthy relay and fires on a failing one. Run it with
 # `promtool test rules alerts_test.yaml`.
 
 rule_files: [alerts.yaml]
@@ -13,7 +13,7 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: { severity: critical, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r does not answer" }
+            exp_annotations: { summary: "Prometheus cannot scrape r. Check that the relay is running and that the scrape token is correct." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_not_ready{job="aep-relay", instance="r"}', values: 0x10 1x30 }
@@ -23,7 +23,7 @@ tests:
         eval_time: 25m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r wants no clients: it drains, a core hangs, or an operator said so" }
+            exp_annotations: { summary: "r is not ready: it is draining, a core is stuck, or an operator ran aep-relay ready off." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_hanging_cores{job="aep-relay", instance="r"}', values: 0x10 1x20 }
@@ -33,7 +33,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: critical, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r has a core that hangs, and with it whoever is connected to it" }
+            exp_annotations: { summary: "An event loop on r is stuck, and its clients are not served. Check the log and restart the relay." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_refused_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
@@ -43,7 +43,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: critical, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r turns connections away: --max-connections, or no descriptors" }
+            exp_annotations: { summary: "r is refusing connections. Raise --max-connections or the file descriptor limit." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_limit_used{job="aep-relay", instance="r", what="max-connections"}', values: 80x10 95x20 }
@@ -56,7 +56,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r, what: max-connections }
-            exp_annotations: { summary: "r has used nine tenths of max-connections" }
+            exp_annotations: { summary: "r uses over 90% of its max-connections limit. Raise the limit or reduce the load." }
   - interval: 1m
     input_series:
       - { series: 'process_open_fds{job="aep-relay", instance="r"}', values: 80x10 95x20 }
@@ -68,7 +68,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r has opened nine tenths of the files it may" }
+            exp_annotations: { summary: "r uses over 90% of its file descriptors. Raise LimitNOFILE or ulimit -n." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_core_busy_seconds_total{job="aep-relay", instance="r", core="0"}', values: 0+30x60 }
@@ -79,7 +79,7 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r, core: "1" }
-            exp_annotations: { summary: "Core 1 of r has no time left" }
+            exp_annotations: { summary: "Core 1 of r is over 95% busy. Add cores or reduce the load." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_turn_seconds_count{job="aep-relay", instance="r"}', values: 0+100x10 1101+100x20 }
@@ -90,7 +90,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "A core of r was held for more than a second, and its clients waited" }
+            exp_annotations: { summary: "An event loop on r was blocked for over a second. Check for CPU throttling, swapping or very large events." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_delivery_seconds_bucket{job="aep-relay", instance="r", le="0.1"}', values: 0+100x20 2000+90x20 }
@@ -102,7 +102,7 @@ tests:
         eval_time: 35m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "One delivery of r in a hundred takes more than 250 ms" }
+            exp_annotations: { summary: "The p99 delivery latency on r is over 250 ms. Check the load with aep-relay top." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_congested_turns_total{job="aep-relay", instance="r"}', values: 0+10x20 200+50x20 }
@@ -113,7 +113,7 @@ tests:
         eval_time: 35m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "Publishers to r wait for its consumers" }
+            exp_annotations: { summary: "r is slowing publishers down because deliveries cannot keep up. Run aep-relay connections --behind." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_slow_consumers_total{job="aep-relay", instance="r"}', values: 0+1x20 20+5x20 }
@@ -126,7 +126,7 @@ tests:
         eval_time: 35m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r cuts one consumer in a hundred each minute for being slow" }
+            exp_annotations: { summary: "r disconnects over 1% of its consumers per minute for reading too slowly. List them with aep-relay slow." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_replay_exhausted_total{job="aep-relay", instance="r"}', values: 3x10 4x20 }
@@ -136,7 +136,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "Consumers of r came back for events that are gone: --buffer, --buffer-bytes" }
+            exp_annotations: { summary: "Consumers of r tried to resume from events that are no longer buffered. Raise --buffer or --buffer-bytes." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_config_reloads_total{job="aep-relay", instance="r", outcome="applied"}', values: 0+1x30 }
@@ -147,7 +147,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r, outcome: refused }
-            exp_annotations: { summary: "r goes on with its former settings; its log says why" }
+            exp_annotations: { summary: "r rejected a configuration reload and kept its previous settings. The log gives the reason." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_store_failures_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
@@ -157,7 +157,7 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: critical, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r cannot write its data directory" }
+            exp_annotations: { summary: "r cannot write to its data directory. Check free disk space and file ownership." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_session_dead_letters_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }
@@ -167,4 +167,49 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r has given deliveries up: aep-relay dlq list" }
+            exp_annotations: { summary: "r moved deliveries to the dead-letter queue. Inspect them with aep-relay dlq list." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_account_failures_total{job="aep-relay", instance="r"}', values: 0x3 2x10 8+6x15 }
+    alert_rule_test:
+      - { alertname: AepRelayAccountDatabaseFails, eval_time: 5m }
+      - { alertname: AepRelayAccountDatabaseFails, eval_time: 8m }
+      - alertname: AepRelayAccountDatabaseFails
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r cannot use its account database, so devices cannot sign in. The log has the database error." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_pushes_total{job="aep-relay", instance="r", outcome="sent"}', values: 0+50x20 1000x30 }
+      - { series: 'aep_relay_pushes_total{job="aep-relay", instance="r", outcome="refused"}', values: 0+1x20 70+50x30 }
+    alert_rule_test:
+      - { alertname: AepRelayPushesRefused, eval_time: 20m }
+      - alertname: AepRelayPushesRefused
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "Over 20% of the pushes from r are refused. Check --push-topic and the APNs and FCM credentials in Gorush." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_pushes_total{job="aep-relay", instance="r", outcome="sent"}', values: 0+5x30 }
+      - { series: 'aep_relay_pushes_total{job="aep-relay", instance="r", outcome="given-up"}', values: 0x10 1x20 }
+      - { series: 'aep_relay_pushes_total{job="aep-relay", instance="r", outcome="dropped"}', values: 0x30 }
+    alert_rule_test:
+      - { alertname: AepRelayPushesLost, eval_time: 10m }
+      - alertname: AepRelayPushesLost
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r discarded pushes because retries ran out or the queue was full. Check Gorush." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_push_queue{job="aep-relay", instance="r"}', values: 3x30 }
+      - { series: 'aep_relay_pushes_total{job="aep-relay", instance="r", outcome="sent"}', values: 0+5x10 50x20 }
+    alert_rule_test:
+      - { alertname: AepRelayPushQueueStalled, eval_time: 10m }
+      - alertname: AepRelayPushQueueStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r has queued pushes but is sending none. Check that Gorush is reachable at --push-url." }

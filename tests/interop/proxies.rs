@@ -1,11 +1,13 @@
 //! nginx and HAProxy in front of the relay, each with the configuration that `aep-relay generate` prints. What a test
-//! changes of it are addresses, paths, TLS and times.
+//! changes of it are addresses, paths and times. Each proxy also gets a listener without TLS.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use crate::chromium::Chromium;
+use crate::devtools::Page;
 use crate::support::*;
 use crate::tool;
 
@@ -17,6 +19,7 @@ const SILENCE: &str = "5s";
 struct Proxy {
     child: Child,
     address: SocketAddr,
+    tls_address: SocketAddr,
     directory: PathBuf,
 }
 
@@ -26,21 +29,37 @@ impl Proxy {
     fn start(relay: &Relay, name: &str, lines: &[(&str, &str)], command: impl FnOnce(&Path, &str) -> Command) -> Self {
         let generated = Command::new(env!("CARGO_BIN_EXE_aep-relay")).args(["generate", name]).output().unwrap();
         let mut site = String::from_utf8(generated.stdout).unwrap();
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [address, tls_address] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", address.port()));
         fs::create_dir_all(&directory).unwrap();
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=relay.example \
+                         -addext subjectAltName=IP:127.0.0.1 -keyout tls.pem.key -out tls.pem";
+        let openssl = Command::new("openssl").args(arguments.split(' ')).current_dir(&directory).output().unwrap();
+        assert!(openssl.status.success(), "{openssl:?}");
         let relay = relay.address().to_string();
         for (line, instead) in [("127.0.0.1:8787", relay.as_str()), ("120s", SILENCE)].iter().chain(lines) {
             assert!(site.contains(line), "{line} is in\n{site}");
-            let instead = instead.replace("ADDRESS", &address.to_string());
+            let instead = instead.replace("ADDRESS", &address.to_string()).replace("TLS", &tls_address.to_string());
             site = site.replace(line, &instead.replace("DIRECTORY", directory.to_str().unwrap()));
         }
         let log = File::create(directory.join("output.log")).unwrap();
         let mut command = command(&directory, &site);
+        drop(listeners);
         let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        let proxy = Self { child, address, directory };
-        wait_until("the proxy listens", || TcpStream::connect(address).is_ok());
+        let proxy = Self { child, address, tls_address, directory };
+        wait_until("the proxy listens", || {
+            [address, tls_address].iter().all(|address| TcpStream::connect(address).is_ok())
+        });
         proxy
+    }
+
+    /// Sends a request over HTTP/2 with curl. Returns the response body, then the HTTP version and the status.
+    fn http2(&self, relay: &Relay, target: &str, arguments: &[&str]) -> String {
+        let mut curl = tool::command("curl", relay);
+        curl.args(["-s", "--http2", "--cacert", "tls.pem", "-m", "20", "-w", "HTTP/%{http_version} %{http_code}"]);
+        curl.args(arguments).arg(format!("https://{}{target}", self.tls_address)).current_dir(&self.directory);
+        String::from_utf8(curl.output().unwrap().stdout).unwrap()
     }
 
     /// Everything it has logged.
@@ -131,39 +150,130 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     assert!(!proxy.log().contains(TOKEN) && !proxy.log().contains("access_token"), "{}", proxy.log());
 }
 
-#[test]
-fn nginx_lets_everything_through_but_metrics_and_logs_no_token() {
-    let Some(nginx) = tool::find(&["nginx"]) else { return tool::skip("nginx") };
-    let relay = relay();
+/// Returns whether both proxies and the programs that test them are installed.
+fn has_tools() -> bool {
+    let missing = ["nginx", "haproxy", "openssl", "curl"].into_iter().find(|name| tool::find(&[name]).is_none());
+    missing.inspect(|name| tool::skip(name)).is_none()
+}
+
+fn nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
     let lines = [
-        ("listen 443 ssl http2;", "listen ADDRESS;"),
-        ("    listen [::]:443 ssl http2;\n", ""),
-        ("ssl_certificate ", "# "),
-        ("ssl_certificate_key ", "# "),
+        ("listen 443", "listen TLS"),
+        ("listen [::]:443 ssl http2;", "listen ADDRESS;"),
+        ("/etc/ssl/certs/relay.example.pem", "DIRECTORY/tls.pem"),
+        ("/etc/ssl/private/relay.example.key", "DIRECTORY/tls.pem.key"),
         ("/var/log/nginx", "DIRECTORY"),
     ];
-    let proxy = Proxy::start(&relay, "nginx", &lines, |directory, site| {
+    Proxy::start(relay, "nginx", &[&lines, changes].concat(), |directory, site| {
         let own = "daemon off; master_process off; pid nginx.pid; events {}";
         let bodies = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of}; "));
         fs::write(directory.join("nginx.conf"), format!("{own} http {{ {}{site} }}", bodies.concat())).unwrap();
-        let mut command = Command::new(nginx);
+        let mut command = Command::new("nginx");
         command.arg("-p").arg(directory).arg("-c").arg(directory.join("nginx.conf")).args(["-e", "stderr"]);
         command
-    });
-    check(relay, &proxy);
+    })
+}
+
+fn haproxy(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
+    let lines = [("bind :443", "bind ADDRESS\n    bind TLS"), ("/etc/haproxy/relay.example.pem", "DIRECTORY/tls.pem")];
+    Proxy::start(relay, "haproxy", &[&lines, changes].concat(), |directory, site| {
+        let path = directory.join("haproxy.cfg");
+        fs::write(&path, format!("global\n    log stdout format raw local0\n\n{site}")).unwrap();
+        let mut command = Command::new("haproxy");
+        command.arg("-db").arg("-f").arg(path);
+        command
+    })
+}
+
+#[test]
+fn nginx_lets_everything_through_but_metrics_and_logs_no_token() {
+    if has_tools() {
+        let relay = relay();
+        let proxy = nginx(&relay, &[]);
+        check(relay, &proxy);
+    }
 }
 
 #[test]
 fn haproxy_lets_everything_through_but_metrics_and_logs_no_token() {
-    let Some(haproxy) = tool::find(&["haproxy"]) else { return tool::skip("haproxy") };
-    let relay = relay();
-    let lines = [("bind :443 ssl crt /etc/haproxy/relay.example.pem alpn h2,http/1.1", "bind ADDRESS")];
-    let proxy = Proxy::start(&relay, "haproxy", &lines, |directory, site| {
-        let path = directory.join("haproxy.cfg");
-        fs::write(&path, format!("global\n    log stdout format raw local0\n\n{site}")).unwrap();
-        let mut command = Command::new(haproxy);
-        command.arg("-db").arg("-f").arg(path);
-        command
+    if has_tools() {
+        let relay = relay();
+        let proxy = haproxy(&relay, &[]);
+        check(relay, &proxy);
+    }
+}
+
+#[test]
+fn a_refused_http2_upload_does_not_affect_the_next_client() {
+    if !has_tools() {
+        return;
+    }
+    let relay = Relay::start(|options| {
+        options.token(TOKEN).env("AEP_MAX_BODY", "1MiB");
     });
-    check(relay, &proxy);
+    let json = "application/json";
+    let refusals = [("wrong", json, 900_000, 401), (TOKEN, json, 2_000_000, 413), (TOKEN, "image/png", 900_000, 415)];
+    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
+        let post = |token: &str, kind: &str, body: &str| {
+            let kind = format!("Content-Type: {kind}");
+            // A request that hangs can still succeed once the stuck connection times out, so give up before that.
+            proxy.http2(&relay, "/events", &["-m", "4", "--oauth2-bearer", token, "-H", &kind, "--data-binary", body])
+        };
+        for (token, kind, size, status) in refusals.repeat(3) {
+            fs::write(proxy.directory.join("upload"), " ".repeat(size)).unwrap();
+            let refusal = post(token, kind, "@upload");
+            assert!(refusal.ends_with(&format!("HTTP/2 {status}")), "{refusal}\n{}", proxy.log());
+            assert_eq!(post(TOKEN, json, &event("s", 1).build()), r#"{"accepted":1}HTTP/2 202"#, "{}", proxy.log());
+        }
+    }
+}
+
+fn uuid(number: u32) -> String {
+    format!("3f2b8c1e-7a4d-4e9b-b6c5-{number:012x}")
+}
+
+#[test]
+fn all_500_sessions_can_be_resumed_through_either_proxy() {
+    if !has_tools() {
+        return;
+    }
+    let relay = Relay::plain();
+    let events: Vec<String> = (0..500).map(|number| event(&uuid(number), 10_001).build()).collect();
+    relay.publish(&events);
+    let from: Vec<String> = (0..500).map(|n| format!(r#"{{"session":"{}","epoch":0,"seq":10000}}"#, uuid(n))).collect();
+    let target = query("/stream", &[("live", "0"), ("from", &format!("[{}]", from.join(",")))]);
+    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
+        assert_eq!(proxy.status(&request("GET", &target, &[], b"")), "200");
+        let replay = proxy.http2(&relay, &target, &[]);
+        assert!(replay.ends_with("HTTP/2 200") && replay.matches("data: ").count() == 500, "{replay:.300}");
+    }
+}
+
+#[test]
+fn the_watch_page_shrinks_a_resume_list_that_a_proxy_refuses() {
+    let Some(program) = Chromium::find().filter(|_| has_tools()) else { return };
+    let start = |port: u16| {
+        Relay::start(|options| {
+            options.env("AEP_PORT", port).env("AEP_HEARTBEAT", "1");
+        })
+    };
+    let publish = |relay: &Relay, seq: u64| {
+        relay.publish(&(0..200).map(|number| event(&uuid(number), seq).build()).collect::<Vec<_>>());
+    };
+    let mut relay = start(0);
+    // The proxies' default buffer sizes.
+    let proxies = [nginx(&relay, &[("large_client_header_buffers", "#")]), haproxy(&relay, &[("tune.bufsize", "#")])];
+    let urls =
+        proxies.iter().flat_map(|of| [format!("http://{}/", of.address), format!("https://{}/", of.tls_address)]);
+    let mut page = Page::open(&program, &relay, "about:blank");
+    publish(&relay, 1);
+    for (url, seq) in urls.zip(2..) {
+        page.visit(&url);
+        page.wait(&url, "document.querySelectorAll('#sessions li').length === 100");
+        relay.term();
+        relay = start(relay.address().port());
+        page.wait_for("#log .note", "did not fit in the resume request");
+        publish(&relay, seq);
+        page.wait(&url, &format!("document.querySelector('#log details').one.at.seq === '{seq}'"));
+    }
 }

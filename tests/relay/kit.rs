@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::support::Relay;
+use crate::support::{Http, Relay, request};
 
 const DASHBOARD: &str = include_str!("../../src/kit/grafana.json");
 const ALERTS: &str = include_str!("../../src/kit/alerts.yaml");
@@ -109,8 +110,66 @@ fn every_file_is_printed_or_written_and_none_is_overwritten() {
         fs::write(directory.join(files[0].0), "mine").unwrap();
         let again = generate(&[arguments, &output[..]].concat());
         assert_eq!(again.status.code(), Some(1), "{again:?}");
-        assert!(String::from_utf8_lossy(&again.stderr).contains("File exists"), "{again:?}");
+        assert!(String::from_utf8_lossy(&again.stderr).contains("already exists"), "{again:?}");
         assert_eq!(fs::read_to_string(directory.join(files[0].0)).unwrap(), "mine");
     }
     fs::remove_dir_all(directory).unwrap();
+}
+
+/// Runs the first shell example under a heading of the deployment guide, with its paths moved below `root`. The caller
+/// does what the `systemctl` lines would.
+#[track_caller]
+fn run_recipe(heading: &str, root: &Path) -> String {
+    let section = include_str!("../../docs/deployment.md").split_once(&format!("# {heading}\n")).unwrap().1;
+    let recipe = section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
+    let lines: Vec<&str> = recipe.lines().filter(|line| !line.starts_with("systemctl")).collect();
+    let script = lines.join("\n").replace("/var/", "var/").replace("/etc/", "etc/");
+    let script = format!("PATH=$(dirname \"$0\"):$PATH\n{script}");
+    let mut shell = Command::new("sh");
+    let output = shell.args(["-ec", &script, env!("CARGO_BIN_EXE_aep-relay")]).current_dir(root).output().unwrap();
+    assert!(output.status.success(), "{script}\n{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
+    const USER: u32 = 61_234;
+    // systemd's layout: a link to a directory whose owner has no passwd entry.
+    let root = std::env::temp_dir().join(format!("aep-relay-recipes-{}", std::process::id()));
+    for directory in ["var/lib/private/aep-relay", "var/backups", "etc/aep-relay"] {
+        fs::create_dir_all(root.join(directory)).unwrap();
+    }
+    let data = root.join("var/lib/aep-relay");
+    symlink("private/aep-relay", &data).unwrap();
+    fs::write(root.join("etc/aep-relay/token"), "sesame\n").unwrap();
+    if chown(&data, Some(USER), Some(USER)).is_err() {
+        assert_ne!(std::env::var("AEP_INTEROP").as_deref(), Ok("require"), "this test must run as root");
+        return fs::remove_dir_all(root).unwrap();
+    }
+    let start = |protocols: &str| {
+        for file in fs::read_dir(&data).unwrap().map(Result::unwrap) {
+            assert_eq!(file.metadata().unwrap().uid(), USER, "{file:?}");
+        }
+        Relay::start(|options| {
+            options.token("sesame").env("AEP_DATA_DIR", data.display()).before("cd \"$(dirname \"$0\")\"");
+            options
+                .before(&format!("exec setpriv --reuid {USER} --regid {USER} --clear-groups ./aep-relay {protocols}"));
+        })
+    };
+
+    // The service has no account database yet, so root creates it.
+    let mut service = start("--sessions");
+    let printed = run_recipe("Run commands on the service's data", &root);
+    let bearer = format!("Bearer {}", printed.lines().last().unwrap());
+    run_recipe("Back up", &root);
+    service.kill();
+    start("--sessions --devices").kill();
+    fs::remove_file(data.join("accounts.db")).unwrap();
+    run_recipe("Restore a backup", &root);
+    let mut service = start("--sessions --devices");
+    let response = Http::exchange(&service, request("GET", "/api/devices", &[("Authorization", &bearer)], b"")).1;
+    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(service.term().code(), Some(0));
+    assert!(!root.join("aep-relay-data").exists());
+    fs::remove_dir_all(root).unwrap();
 }

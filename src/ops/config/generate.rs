@@ -55,31 +55,36 @@ impl GenerateCommand {
     }
 }
 
-/// `generate`, without the settings.
+/// Builds the `generate` subcommand.
 pub(super) fn command() -> Command {
-    let verb = |name: &'static str, about: &'static str| {
+    let verb = |name: &'static str, about: &'static str, example: &str| {
         let output = Arg::new("output").long("output").value_name("DIR").value_parser(value_parser!(PathBuf));
-        let output = output.help("Write files to this directory, which is made if it does not exist");
-        Command::new(name).about(about).after_help(AFTER_HELP).arg(output)
+        let output = output.help("Write the files to this directory, creating it if necessary");
+        Command::new(name).about(about).after_help(after_help(&format!("{name} {example}"))).arg(output)
     };
     let shell = Arg::new("shell").value_name("SHELL").required(true).value_parser(value_parser!(Shell));
     Command::new("generate")
-        .about("Print what runs, guards and watches a relay: units, proxies, alerts, …")
-        .after_help(AFTER_HELP)
+        .about("Generate deployment files, man pages or shell completions")
+        .after_help(after_help("systemd --output /etc/systemd/system"))
         .subcommand_required(true)
         .disable_help_subcommand(true)
         .subcommands([
-            verb("systemd", "The service's unit, and those of its sockets"),
-            verb("grafana", "A dashboard for Grafana"),
-            verb("alerts", "Alerting rules for Prometheus"),
-            verb("nginx", "A site for nginx in front of the relay"),
-            verb("haproxy", "A frontend and a backend for HAProxy in front of the relay"),
-            verb("container", "A Containerfile, to build an image from the sources"),
-            verb("config", "A configuration file with every setting, commented out"),
-            verb("man", "The manual's pages, one for each command"),
-            verb("completions", "Completions for a shell").arg(shell.help("Whose")),
+            verb("systemd", "Generate the systemd service and socket units", "--output /etc/systemd/system"),
+            verb("grafana", "Generate a Grafana dashboard", "> aep-relay-dashboard.json"),
+            verb("alerts", "Generate Prometheus alerting rules", "> /etc/prometheus/aep-relay.yaml"),
+            verb("nginx", "Generate an nginx reverse proxy configuration", "> /etc/nginx/conf.d/aep-relay.conf"),
+            verb("haproxy", "Generate an HAProxy reverse proxy configuration", ">> /etc/haproxy/haproxy.cfg"),
+            verb("container", "Generate a Containerfile that builds an image from source", "--output ."),
+            verb("config", "Generate a configuration file with every setting commented out", "--output /etc/aep-relay"),
+            verb("man", "Generate a man page for each command", "--output /usr/local/share/man/man1"),
+            verb("completions", "Generate a shell completion script", "bash > /etc/bash_completion.d/aep-relay")
+                .arg(shell.help("The shell to generate completions for")),
         ])
 }
 
-const AFTER_HELP: &str = "Without --output everything is printed, one file behind the other. A file that exists is never \
-                          overwritten. Exit status 0, or 1 with one line that says why.";
+fn after_help(example: &str) -> String {
+    format!(
+        "Without --output, the files are printed to standard output. With it, an existing file is never overwritten.\n\
+         The exit status is 1 if a file cannot be written.\n\nExample:\n  aep-relay generate {example}"
+    )
+}
