@@ -1,7 +1,7 @@
 //! Where something listens: an address of the network, or a socket in the file system.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// See the module. Displayed as settings have it.
@@ -25,6 +25,17 @@ pub fn unix_path(text: &str) -> Option<&Path> {
 }
 
 impl ListenAddress {
+    /// Returns the address at which a local client reaches this listener: a wildcard becomes the loopback address.
+    #[must_use]
+    pub fn for_connecting(mut self) -> Self {
+        match &mut self {
+            Self::Inet(SocketAddr::V4(address)) if address.ip().is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST),
+            Self::Inet(SocketAddr::V6(address)) if address.ip().is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST),
+            _ => {}
+        }
+        self
+    }
+
     /// Whether only programs of this machine reach it.
     #[must_use]
     pub const fn is_local(&self) -> bool {

@@ -1,6 +1,6 @@
-//! The commands, one file or folder a group: what `aep-relay` does when it is told to do something else than serve.
+//! The subcommands of `aep-relay`, such as `tail`, `dlq` and `backup`.
 //!
-//! Their arguments are read in `ops/config/`.
+//! [`crate::ops::config`] parses their arguments, and [`run`] executes one.
 
 mod accounts;
 mod agent;
@@ -13,15 +13,17 @@ mod generate;
 #[cfg(feature = "client")]
 mod operator;
 mod table;
+mod terminal;
 
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
 use crate::ops::config::{CliCommand, Config};
 
-/// Does what is asked, and writes what there is to tell. What was in the way is one line on standard error, and status
-/// 1; that nobody reads on is status 0.
+/// Runs a subcommand and writes its output to `out`. An error is printed on standard error and gives exit status 1.
+/// A closed output pipe is not an error.
 pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCode {
+    let out = &mut terminal::TerminalOutput::new(out);
     let done = match command {
         CliCommand::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
         CliCommand::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
@@ -38,7 +40,7 @@ pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCo
         Ok(status) => ExitCode::from(status),
         Err(error) if error.downcast_ref().is_some_and(is_closed) => ExitCode::SUCCESS,
         Err(error) => {
-            let _unread = writeln!(io::stderr(), "aep-relay: {error}");
+            let _unread = writeln!(io::stderr(), "aep-relay: {}", terminal::printable(&error.to_string()));
             ExitCode::FAILURE
         }
     }

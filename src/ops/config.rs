@@ -1,13 +1,11 @@
-//! Settings: as written on the command line, in the environment and in a file → [`Config`] (contract §1).
+//! Resolves flags, environment variables and the configuration file into a [`Config`].
 //!
-//! `table.rs` says which settings there are, and all that is to be known of each; `setting.rs` reads one setting's
-//! value; `file.rs` reads the configuration file; `command.rs` has the commands that may be given instead of serving;
-//! `unknown.rs` finds variables that are named like settings and are none; here they become the configuration, made to
-//! fit the memory, and `listed.rs` tells what came of each; `reload.rs` compares it with what runs. A flag wins over a
-//! variable, a variable over the file, and an empty variable is unset.
+//! A flag overrides a variable, and a variable overrides the file. An empty variable counts as unset. `table.rs`
+//! defines the settings, `setting.rs` reads one of them, `command.rs` defines the subcommands, and `reload.rs` compares
+//! a new configuration with the running one.
 //!
-//! Invariants: a [`Config`] keeps every relation that `limits.rs` states; a value that breaks one is refused with one
-//! line and exit status 2, never bent into shape. No secret is ever part of an error.
+//! A [`Config`] satisfies every relation between limits that `limits.rs` states. A value that breaks one is refused
+//! with exit status 2, never adjusted. Errors never contain a secret.
 
 mod accounts;
 mod admin;
@@ -50,9 +48,9 @@ pub use listed::ListedSetting;
 pub use operator::{EntrySelection, OperatorAction, OperatorCommand};
 pub use reload::ReloadError;
 pub use setting::{ConfigError, Source};
-pub use table::CommandLine;
+pub use table::command_line::CommandLine;
 #[cfg(feature = "client")]
-pub use table::{documented_command, example_file};
+pub use table::{command_line::documented_command, example_file};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::{self, DeviceLimits, Limits, MemoryBudget};
@@ -62,9 +60,10 @@ use crate::ops::log::{self, LogFormat};
 use crate::ops::machine::Machine;
 use crate::ops::origins::{Origins, is_origin};
 use setting::{Setting, Settings};
-use table::{BYTES_MAX, resolve_bounds};
+use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_bounds, rows};
 use unknown::Unknown;
 
+const PORT_DEFAULT: u16 = 8787;
 /// Parts into which defaults are divided to make them fit the memory.
 const SHARES: usize = 1 << 10;
 /// Fewer connections than this are worth a warning.
@@ -76,7 +75,8 @@ const CONNECTIONS_DEFAULT: usize = 100_000;
 type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// What a push server's URL may be, for the line that refuses anything else.
-const PUSH_URL_ACCEPTED: &str = "http://host or http://host:port, lower case, without path or default port";
+const PUSH_URL_ACCEPTED: &str =
+    "http://HOST[:PORT] or https://HOST[:PORT], in lower case, without a path or the default port";
 
 /// Everything the process was told, resolved.
 #[derive(Debug, Clone)]
@@ -109,8 +109,10 @@ pub struct Config {
     pub device_policy: Option<PathBuf>,
     /// Whether the session transport takes events of any type.
     pub any_session_type: bool,
-    /// The server that pushes to phones go through: `http://host:port`.
+    /// The server that pushes to phones go through, as an `http` or `https` URL.
     pub push_url: Option<String>,
+    /// The APNs topic of push notifications: the iOS app's bundle id.
+    pub push_topic: Option<String>,
     /// Where the replay buffers are left to the next process, if they are.
     pub snapshot: Option<PathBuf>,
     /// The admin listener, if there is to be one.
@@ -142,6 +144,7 @@ pub enum Host {
 }
 
 impl Host {
+    const DEFAULT: Self = Self::Address(IpAddr::V4(Ipv4Addr::LOCALHOST));
     const ACCEPTED: &'static str = "an IPv4 or IPv6 address, or localhost";
 
     fn parse(text: &str) -> Option<Self> {
@@ -251,17 +254,23 @@ impl Config {
         running: HashMap<&'static str, Setting>,
     ) -> Result<Self, ConfigError> {
         let flag = |flag: &str| written.flag(flag).map(str::to_owned);
-        let settings = Settings::new(&flag, variable);
-        let file = settings.given("config").map(|path| file::read(&path)).transpose()?;
-        let settings = settings.before(running.into_iter().chain(file.unwrap_or_default()).collect());
+        let settings = Settings::new(&flag, variable).within(written.scope);
+        let file = file::read(&settings)?;
+        let settings = settings.before(running.into_iter().chain(file).collect());
+        let command = written.command().cloned();
+        #[cfg(feature = "client")]
+        let command = command
+            .map(|command| command::target::apply(command, written.url_source, &settings.without_environment()))
+            .transpose()?;
         let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
         let (socket, host) = place(&settings)?;
+        let host = if socket.is_some() { Host::DEFAULT } else { host };
         let log = settings.parsed("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
         let push_url = settings.parsed("push-url", PUSH_URL_ACCEPTED, |text| {
-            (text.starts_with("http://") && is_origin(text)).then(|| text.to_owned())
+            (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
         })?;
         let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
-        let port = settings.port("port", 8787)?;
+        let port = settings.port("port", PORT_DEFAULT)?;
         let (admin, admin_token, admin_source) =
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let (limits, memory, is_scaled) = resolve_limits(&settings, cores, machine)?;
@@ -273,7 +282,7 @@ impl Config {
         ];
         Ok(Self {
             listed: listed::list(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
-            command: written.command().cloned(),
+            command,
             host,
             port,
             socket,
@@ -284,13 +293,14 @@ impl Config {
             cores,
             origins: settings.parsed("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
             hosts: hosts(&settings, host)?,
-            metrics: settings.parsed("metrics", "on or off", on_off)?.unwrap_or(true),
-            page: settings.parsed("page", "on or off", on_off)?.unwrap_or(true),
+            metrics: settings.switch("metrics", true)?,
+            page: settings.switch("page", true)?,
             data_dir: settings.path("data-dir")?.unwrap_or_else(|| PathBuf::from("./aep-relay-data")),
             database_url,
             device_policy: settings.path("device-policy")?,
             any_session_type: settings.parsed("session-types", "standard or open", open_or_standard)?.unwrap_or(false),
             push_url,
+            push_topic: settings.parsed("push-topic", "the iOS app's bundle id, such as com.example.app", bundle_id)?,
             log: log.unwrap_or_else(|| "info".to_owned()),
             log_format: settings.parsed("log-format", LogFormat::ACCEPTED, LogFormat::parse)?.unwrap_or_default(),
             limits,
@@ -314,13 +324,17 @@ impl Config {
         self.socket.clone().map_or_else(port, ListenAddress::Unix)
     }
 
-    /// What the operator should hear at start, a sentence each.
+    /// Returns the warnings to log at startup.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<String> = self.unknown.warnings().collect();
+        let mut warnings: Vec<String> =
+            self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
+        if self.data_dir.starts_with("~") {
+            warnings.push(format!("AEP_DATA_DIR is the existing directory ./{}; to use the home directory, stop the relay and move it there", self.data_dir.display()));
+        }
         if !self.address().is_local() && self.token.is_none() {
             warnings.push(format!(
-                "listening on {} without AEP_TOKEN: whoever reaches this port may publish and read everything{}",
+                "listening on {} without AEP_TOKEN: anyone who can reach this port can publish and read all events{}",
                 self.host,
                 self.open_to_pages()
             ));
@@ -328,22 +342,41 @@ impl Config {
         let connections = self.machine.connections(self.cores);
         if self.limits.connections_max > connections {
             warnings.push(format!(
-                "AEP_MAX_CONNECTIONS is {}, but {} file descriptors leave room for {connections} connections",
+                "AEP_MAX_CONNECTIONS is {}, but {} file descriptors allow only {connections} connections; raise ulimit -n",
                 self.limits.connections_max, self.machine.descriptors
             ));
         }
         if connections < FEW_CONNECTIONS {
             warnings.push(format!(
-                "{} file descriptors leave room for {} only (ulimit -n)",
+                "{} file descriptors allow only {}; raise ulimit -n",
                 self.machine.descriptors,
                 if connections == 1 { "1 connection".to_owned() } else { format!("{connections} connections") }
             ));
         }
         let budget = self.budget();
         if budget.total_bytes() > self.memory {
-            warnings.push(format!("AEP_MEMORY is {} MiB, but the other bounds allow {budget}", self.memory >> 20));
+            warnings.push(format!(
+                "AEP_MEMORY is {} MiB, but the other limits allow {budget}; lower them or raise AEP_MEMORY",
+                self.memory >> 20
+            ));
         }
         warnings
+    }
+
+    /// Returns a warning if `setting` was given as a flag that other settings make ineffective.
+    fn unused_flag(&self, setting: &ListedSetting) -> Option<String> {
+        let row = rows().find(|row| row.flag == setting.name && setting.source == Source::Flag)?;
+        let (sessions, devices) = (self.limits.sessions, self.limits.devices.on);
+        let condition = match row.flag {
+            "host" | "port" if self.socket.is_some() => "with --listen",
+            "data-dir" if !sessions && !devices => "without --sessions or --devices",
+            "data-dir" | "sessions" | "devices" => return None,
+            flag if flag.starts_with("admin-") && self.admin.is_none() => "without --admin",
+            _ if row.chapter == SESSIONS && !sessions => "without --sessions",
+            _ if row.chapter == DEVICES && !devices => "without --devices",
+            _ => return None,
+        };
+        Some(format!("--{} has no effect {condition}", row.flag))
     }
 
     /// What the bounds allow the process to hold.
@@ -357,16 +390,12 @@ impl Config {
     pub fn notices(&self) -> Vec<String> {
         let open = (self.address().is_local() && self.token.is_none()).then(|| {
             format!(
-                "without AEP_TOKEN every program on this machine may publish and read everything{}",
+                "without AEP_TOKEN, every program on this machine can publish and read all events{}",
                 self.open_to_pages()
             )
         });
         let memory = (self.is_scaled && self.budget().total_bytes() <= self.memory).then(|| {
-            format!(
-                "bounds that are not set are smaller than by default, to fit AEP_MEMORY ({} MiB): {}",
-                self.memory >> 20,
-                self.budget()
-            )
+            format!("default limits were reduced to fit AEP_MEMORY ({} MiB): {}", self.memory >> 20, self.budget())
         });
         open.into_iter().chain(memory).chain(self.unknown.notice()).collect()
     }
@@ -377,10 +406,10 @@ impl Config {
             // No page reaches a socket in the file system.
             _ if self.socket.is_some() => "",
             (Origins::Any, _) => {
-                ", and so may every page in a browser there; AEP_ORIGINS and AEP_HOSTS keep foreign pages out"
+                ", as can every page in a browser; set AEP_ORIGINS and AEP_HOSTS to block other websites"
             }
             (Origins::Listed(_) | Origins::Own, None) => {
-                "; a page in a browser there may still read by DNS rebinding: AEP_HOSTS keeps it out"
+                "; a website can still read events through DNS rebinding: AEP_HOSTS prevents that"
             }
             (Origins::Listed(_) | Origins::Own, Some(_)) => "",
         }
@@ -393,8 +422,8 @@ fn resolve_limits(
     cores: usize,
     machine: Machine,
 ) -> Result<(Limits, usize, bool), ConfigError> {
-    let sessions = settings.parsed("sessions", "on or off, 1 or 0", switch)?.unwrap_or(false);
-    let devices = settings.parsed("devices", "on or off, 1 or 0", switch)?.unwrap_or(false);
+    let sessions = settings.switch("sessions", false)?;
+    let devices = settings.switch("devices", false)?;
     let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
     let memory = settings.bytes("memory", available, 1..=BYTES_MAX, "")?;
     let bounds = |share| bounds(settings, [sessions, devices], cores, machine, memory, share);
@@ -402,11 +431,11 @@ fn resolve_limits(
     Ok((limits, memory, is_scaled))
 }
 
-/// The socket to listen on, or the host, which without one is this machine.
+/// Reads the Unix socket, if one is set, and the host.
 fn place(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
     let socket = settings.parsed("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
-    let host = settings.parsed("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
-    Ok((socket, host.unwrap_or(Host::Address(IpAddr::V4(Ipv4Addr::LOCALHOST)))))
+    let host = settings.parsed("host", Host::ACCEPTED, Host::parse)?;
+    Ok((socket, host.unwrap_or(Host::DEFAULT)))
 }
 
 fn hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {
@@ -414,26 +443,15 @@ fn hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigErr
     Ok(hosts.map(|hosts| hosts.and(&host.to_string()).and(&host.ip().to_string())))
 }
 
-fn switch(text: &str) -> Option<bool> {
-    match text {
-        "1" => Some(true),
-        "0" => Some(false),
-        _ => on_off(text),
-    }
+fn bundle_id(text: &str) -> Option<String> {
+    let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    (is_valid && (1..=255).contains(&text.len())).then(|| text.to_owned())
 }
 
 fn open_or_standard(text: &str) -> Option<bool> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "open" => Some(true),
         "standard" => Some(false),
-        _ => None,
-    }
-}
-
-fn on_off(text: &str) -> Option<bool> {
-    match text {
-        "on" => Some(true),
-        "off" => Some(false),
         _ => None,
     }
 }

@@ -34,14 +34,22 @@ pub const FILTER_ACCEPTED: &str =
 /// Whether a filter can be understood.
 #[must_use]
 pub fn is_filter(text: &str) -> bool {
-    EnvFilter::try_new(text).is_ok() && text.split(',').all(is_level_or_directive)
+    parse_filter(text).is_some()
 }
 
-/// A bare word that is no level would be taken as a module's name, and so silence all others.
-fn is_level_or_directive(part: &str) -> bool {
-    let part = part.trim();
-    let is_level = !part.is_empty() && part.parse::<LevelFilter>().is_ok();
-    is_level || part.contains(['=', '[']) || part.starts_with("aep_relay")
+/// Parses a filter so that a mistake cannot silence the log: modules that it does not name stay at `info`, unless it
+/// has a default level. Operators' actions are logged whatever the default level.
+fn parse_filter(text: &str) -> Option<EnvFilter> {
+    // Module paths spell the program's name with an underscore.
+    let text = text.replace("aep-relay", "aep_relay");
+    let parts: Vec<&str> = text.split(',').map(str::trim).collect();
+    // Any other bare word is probably a misspelt level, but would be read as a module name.
+    let is_valid = |part: &&str| {
+        let is_level = !part.is_empty() && part.parse::<LevelFilter>().is_ok();
+        is_level || part.contains(['=', '[']) || part.starts_with("aep_relay")
+    };
+    let filter = EnvFilter::try_new(format!("info,aep_relay::admin=info,{}", parts.join(",")));
+    filter.ok().filter(|_| parts.iter().all(is_valid))
 }
 
 /// The lines of standard error, from [`start`] on.
@@ -67,7 +75,7 @@ macro_rules! begin {
 /// # Errors
 /// The process may have no further thread.
 pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
-    let Ok(filter) = EnvFilter::try_new(with_operators(filter)) else { return Ok(()) };
+    let Some(filter) = parse_filter(filter) else { return Ok(()) };
     let lines = Lines::to(io::stderr(), "log")?;
     if LINES.set(lines).is_err() {
         return Ok(());
@@ -89,7 +97,7 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
         let thread = std::thread::current();
-        say(format_args!("thread '{}' {panic}", thread.name().unwrap_or("without a name")));
+        say(format_args!("thread '{}' {panic}", thread.name().unwrap_or("unnamed")));
         if backtrace.status() == BacktraceStatus::Captured {
             say(backtrace);
         }
@@ -98,14 +106,9 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     Ok(())
 }
 
-/// What operators do is told whatever else is to be heard.
-fn with_operators(filter: &str) -> String {
-    format!("aep_relay::admin=info,{filter}")
-}
-
 /// From now on lines go through that filter, if it is one.
 pub fn refilter(filter: &str) {
-    if let (Some(refilter), Ok(filter)) = (REFILTER.get(), EnvFilter::try_new(with_operators(filter))) {
+    if let (Some(refilter), Some(filter)) = (REFILTER.get(), parse_filter(filter)) {
         refilter(filter);
     }
 }
@@ -154,7 +157,8 @@ impl io::Write for Line {
             && let Some(gap) = allowance::of(self.0).admit(line.len(), allowance::now())
         {
             if gap > 0 {
-                let notice = format!("{gap} lines of level {} were left out of the log: they were too many", self.0);
+                let notice =
+                    format!("{gap} lines of level {} were left out of the log: the rate limit was exceeded", self.0);
                 lines.push(format::line(Level::WARN, &notice).as_bytes());
             }
             lines.push(line);

@@ -72,15 +72,16 @@ fn group_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, Path::new(parts.next()?.trim_start_matches('/')));
-        let (mount, file) = match controllers {
-            "" => ("", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => ("memory", "memory.limit_in_bytes"),
+        let (mount, files): (_, &[&str]) = match controllers {
+            // Above `memory.high`, the kernel throttles the process severely.
+            "" => ("", &["memory.max", "memory.high"]),
+            _ if controllers.split(',').any(|name| name == "memory") => ("memory", &["memory.limit_in_bytes"]),
             _ => return None,
         };
         // Without a limit the file says `max`, or a number that no machine reaches.
-        let limits =
-            path.ancestors().filter_map(|group| read(&Path::new(mount).join(group).join(file))?.trim().parse().ok());
-        limits.min()
+        let files =
+            path.ancestors().flat_map(|group| files.iter().map(move |file| Path::new(mount).join(group).join(file)));
+        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
     });
     limits.min().unwrap_or(u64::MAX)
 }
@@ -123,6 +124,9 @@ mod tests {
         let unified = [("memory.max", "max"), ("a/memory.max", "300"), ("a/b/memory.max", "400")];
         assert_eq!(limit("0::/a/b\n", &unified), 300);
         assert_eq!(limit("0::/\n", &unified), u64::MAX);
+        for (high, expected) in [("200", 200), ("500", 400), ("max", 400)] {
+            assert_eq!(limit("0::/a/b\n", &[("a/memory.high", high), ("a/b/memory.max", "400")]), expected);
+        }
         let first =
             [("memory/memory.limit_in_bytes", "9223372036854771712"), ("memory/x/memory.limit_in_bytes", "500")];
         assert_eq!(limit("5:devices:/y\n4:cpu,memory:/x\n0::/\n", &first), 500);

@@ -1,5 +1,6 @@
-//! What the operator turns and sees: configuration, authentication, metrics, log lines, signals. Plain values that
-//! know nothing of the floors above; the engine and the protocols are handed them.
+//! Operational support: configuration, authentication, metrics, logging and signal handling.
+//!
+//! This layer does not depend on the engine or the protocols. The server passes its values to them.
 
 pub mod auth;
 pub mod config;

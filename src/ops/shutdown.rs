@@ -44,7 +44,7 @@ pub fn on_signals(drain: impl Fn() + Send + 'static, reload: impl Fn() + Send + 
                 tracing::info!("{name} received");
                 let _only_once = drain.try_send(());
             } else {
-                tracing::warn!("{name} received once more: the process ends without waiting any longer");
+                tracing::warn!("{name} received during shutdown: exiting immediately");
                 log::flush();
                 process::exit(1);
             }

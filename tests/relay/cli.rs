@@ -205,7 +205,8 @@ fn a_variable_that_is_no_unicode_is_refused_not_ignored() {
 #[test]
 fn a_wrong_file_ends_the_start_and_the_check_with_the_same_line() {
     let file = TokenFile::holding("wrong.toml", b"buffer = 5\nmax-conections = 10\n");
-    let expected = format!("aep-relay: {}:2: max-conections is no setting; is max-connections meant?", file.path());
+    let expected =
+        format!("aep-relay: {}:2: unknown setting max-conections; did you mean max-connections?", file.path());
     assert_eq!(refused(&["--config", file.path()], &[]), expected);
     assert_eq!(refused(&["check-config", file.path()], &[]), expected);
 }

@@ -21,7 +21,7 @@ pub struct AdminSettings {
     pub capture: &'static str,
 }
 
-const ADDRESS_ACCEPTED: &str = "a port of the loopback, ADDRESS:PORT or unix:/PATH";
+const ADDRESS_ACCEPTED: &str = "PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH";
 const CONNECTIONS_MAX: usize = 64;
 /// The most that may be set: the descriptors are the process's.
 const CONNECTIONS_MOST: usize = 256;
@@ -34,11 +34,11 @@ pub(super) fn resolve(
     relay_token: Option<&Token>,
     relay_port: Option<u16>,
 ) -> Result<(Option<AdminSettings>, Option<Token>, Source), ConfigError> {
-    let address = settings.parsed("admin", ADDRESS_ACCEPTED, parse_address)?;
+    let address = address(settings)?;
     let (token, source) = token::resolve(settings, "AEP_ADMIN_TOKEN", "admin-token-file")?;
     let hosts = settings.parsed("admin-hosts", Hosts::ACCEPTED, Hosts::parse)?;
     let capture = settings.parsed("admin-capture", "none, metadata, redacted or full", |text| {
-        CAPTURES.into_iter().find(|capture| *capture == text)
+        CAPTURES.into_iter().find(|capture| capture.eq_ignore_ascii_case(text))
     })?;
     let connections_max = settings.count("admin-connections", CONNECTIONS_MAX, 1..=CONNECTIONS_MOST)?;
     let Some(address) = address else { return Ok((None, token, source)) };
@@ -46,16 +46,19 @@ pub(super) fn resolve(
         && address.port() != 0
         && Some(address.port()) == relay_port
     {
-        return Err(ConfigError::secret("AEP_ADMIN", "has the port that clients are served at", "another port"));
+        return Err(ConfigError::new("AEP_ADMIN uses the same port as AEP_PORT; choose another port"));
     }
     if token.is_none() && !address.is_local() {
-        let accepted = "an address of the loopback, or a token (AEP_ADMIN_TOKEN) beside it";
-        return Err(ConfigError::secret("AEP_ADMIN", "would be open to whoever reaches it", accepted));
+        return Err(ConfigError::new(
+            "AEP_ADMIN would be open to the network without a token; set AEP_ADMIN_TOKEN or use a loopback address",
+        ));
     }
     if let (Some(own), Some(relay)) = (&token, relay_token)
         && own == relay
     {
-        return Err(ConfigError::secret("AEP_ADMIN_TOKEN", "is AEP_TOKEN, which every client has", "another one"));
+        return Err(ConfigError::new(
+            "AEP_ADMIN_TOKEN is the same as AEP_TOKEN, which every client has; choose a different admin token",
+        ));
     }
     let ip = match &address {
         ListenAddress::Inet(address) => address.ip(),
@@ -64,6 +67,11 @@ pub(super) fn resolve(
     let hosts = hosts.unwrap_or_default().and("localhost").and(&ip.to_string());
     let capture = capture.unwrap_or("metadata");
     Ok((Some(AdminSettings { address, connections_max, hosts, capture }), token, source))
+}
+
+/// Returns the admin listener's address, if one is set.
+pub(super) fn address(settings: &Settings<'_>) -> Result<Option<ListenAddress>, ConfigError> {
+    settings.parsed("admin", ADDRESS_ACCEPTED, parse_address)
 }
 
 fn parse_address(text: &str) -> Option<ListenAddress> {

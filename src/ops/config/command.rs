@@ -1,7 +1,8 @@
-//! What the process may be asked to do instead of serving: `aep-relay NOUN VERB …`, or a verb alone to speak with a
-//! relay.
-//!
-//! Settings may stand before and behind a command, and are the same ones (`table.rs`).
+//! The subcommands: what the program does instead of serving.
+
+pub(super) mod scope;
+#[cfg(feature = "client")]
+pub(super) mod target;
 
 use clap::{Arg, ArgMatches, Command};
 
@@ -13,8 +14,9 @@ use super::dead_letters::{self, DeadLetterCommand};
 use super::generate::{self, GenerateCommand};
 #[cfg(feature = "client")]
 use super::operator::{self, OperatorCommand};
+use scope::Scope;
 
-/// See the module.
+/// A subcommand with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CliCommand {
     /// To look after dead letters.
@@ -61,22 +63,29 @@ impl CliCommand {
     }
 }
 
-/// All of them, without the settings.
-pub(super) fn commands() -> impl Iterator<Item = Command> {
-    let all = [dead_letters::command(), check_config()].into_iter().chain(accounts::commands());
+/// Returns every subcommand with the settings that it reads, in the order of the help.
+pub(super) fn commands() -> impl Iterator<Item = (Command, Scope)> {
+    let mut all = Vec::new();
     #[cfg(feature = "client")]
-    let all = client::commands().into_iter().chain(operator::commands()).chain(all).chain([generate::command()]);
-    all
+    {
+        all.extend(client::commands().map(|command| (command, Scope::Client)));
+        all.extend(operator::commands().map(|command| (command, Scope::Operator)));
+        all.push((generate::command(), Scope::Generate));
+    }
+    all.extend([(check_config(), Scope::Server), (dead_letters::command(), Scope::DeadLetters)]);
+    all.extend(accounts::commands().map(|command| (command, Scope::Accounts)));
+    all.into_iter()
 }
 
 const CHECK_CONFIG: &str = "check-config";
 
 fn check_config() -> Command {
     Command::new(CHECK_CONFIG)
-        .about("Check all settings without a start, and print each with its value and source")
+        .about("Check the configuration and print every setting")
         .arg(Arg::new("file").value_name("FILE").help("Configuration file, as with --config"))
         .after_help(
-            "Exit status 0, or 2 with the line that would end the start. Settings may stand before or behind the \
-             command.",
+            "Checks the settings and the files that they name, without starting the server. Accepts every server \
+             flag. Run it as the user that runs the relay. Exit status: 0 if the configuration is usable, 2 if not.\n\n\
+             Example:\n  aep-relay check-config /etc/aep-relay/config.toml",
         )
 }

@@ -5,31 +5,23 @@
 //! be a secret at the wrong place.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::{self, Read};
 
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use super::setting::{ConfigError, Setting, Source};
+use super::setting::{ConfigError, Setting, Settings, Source, flag_of};
 use super::table::{SettingRow, rows};
 use super::unknown::nearest;
 
 /// Bytes of a file: thousands of times what all settings take.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What the file says that a setting names.
-pub(super) fn read(named: &Setting) -> Result<HashMap<&'static str, Setting>, ConfigError> {
-    let path = &named.value;
-    let fault = |fault: &dyn std::fmt::Display| {
-        let accepted = "the path of a TOML file, at most 1 MiB";
-        ConfigError::secret(&named.name, &format!("is {path:?}: {fault}"), accepted)
-    };
-    let text = text_of(path).map_err(|error| fault(&error))?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(fault(&"it is larger"));
-    }
-    parse(path, &text)
+const SYNTAX_HINT: &str = "write each setting once as name = value, with quotes around text and values with units";
+
+/// Reads the file that the `config` setting names. Returns no entries if it names none.
+pub(super) fn read(settings: &Settings<'_>) -> Result<HashMap<&'static str, Setting>, ConfigError> {
+    let Some(file) = settings.given("config") else { return Ok(HashMap::new()) };
+    parse(&file.value, &settings.read_file(&file, FILE_BYTES_MAX, "the path of a TOML file, at most 1 MiB")?)
 }
 
 /// `path` is what the operator calls it.
@@ -37,7 +29,12 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
     let line_at = |at: usize| text.as_bytes().iter().take(at).filter(|byte| **byte == b'\n').count() + 1;
     let refusal = |at, fault: &str| ConfigError::in_file(path, line_at(at), fault);
     let table = DeTable::parse(text)
-        .map_err(|error| refusal(error.span().map_or(0, |span| span.start), error.message()))?
+        .map_err(|error| {
+            refusal(
+                error.span().map_or(0, |span| span.start),
+                &format!("invalid TOML: {}; {SYNTAX_HINT}", error.message()),
+            )
+        })?
         .into_inner();
     let mut entries: Vec<_> = table.into_iter().collect();
     entries.sort_unstable_by_key(|(key, _)| key.span().start);
@@ -52,24 +49,18 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
     entries.into_iter().map(setting).collect()
 }
 
-/// A path may name something endless; no more is read than tells that it is too much.
-fn text_of(path: &str) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-    Ok(text)
-}
-
 /// Everything that a file may set: it does not name another one.
 fn settings() -> impl Iterator<Item = &'static SettingRow> {
     rows().filter(|row| row.flag != "config")
 }
 
 fn unknown(name: &str) -> String {
-    // Secrets are not written in files that people pass around, but may be in one of their own.
-    let secret = settings().find(|row| row.flag.strip_suffix("-file") == Some(name)).map(|row| row.flag);
-    match secret.or_else(|| nearest(name, settings().map(|row| row.flag))) {
-        Some(meant) => format!("{name} is no setting; is {meant} meant?"),
-        None => format!("{name} is no setting"),
+    let flag = flag_of(name);
+    // A secret belongs in a separate file, because configuration files get shared.
+    let secret = settings().find(|row| row.flag.strip_suffix("-file") == Some(&flag)).map(|row| row.flag);
+    match secret.or_else(|| nearest(&flag, settings().map(|row| row.flag))) {
+        Some(meant) => format!("unknown setting {name}; did you mean {meant}?"),
+        None => format!("unknown setting {name}; see aep-relay --help for the names"),
     }
 }
 
@@ -82,6 +73,10 @@ fn text_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String, &
         DeValue::Boolean(is_on) if row.placeholder() == "ON|OFF" => if is_on { "on" } else { "off" }.to_owned(),
         DeValue::Boolean(value) => value.to_string(),
         DeValue::Datetime(_) => return Err("a date or time"),
+        DeValue::Array(items) if matches!(row.placeholder(), "ORIGINS" | "HOSTS") => {
+            let items: Option<Vec<&str>> = items.iter().map(|item| item.get_ref().as_str()).collect();
+            items.ok_or("an array with an item that is not a string")?.join(",")
+        }
         DeValue::Array(_) => return Err("an array"),
         DeValue::Table(_) => return Err("a table"),
     })
@@ -111,17 +106,17 @@ mod tests {
     #[test]
     fn what_is_no_setting_is_told_with_its_line_and_never_its_value() {
         for (text, line) in [
-            ("\n\nmax-conections = 5", "relay.toml:3: max-conections is no setting; is max-connections meant?"),
-            ("token = \"hunter2\"", "relay.toml:1: token is no setting; is token-file meant?"),
-            ("colour = \"red\"\nprot = 1", "relay.toml:1: colour is no setting"),
-            ("config = \"other.toml\"", "relay.toml:1: config is no setting"),
+            ("\n\nmax-conections = 5", "relay.toml:3: unknown setting max-conections; did you mean max-connections?"),
+            ("token = \"hunter2\"", "relay.toml:1: unknown setting token; did you mean token-file?"),
+            ("colour = \"red\"\nprot = 1", "relay.toml:1: unknown setting colour; see aep-relay --help for the names"),
+            ("config = \"other.toml\"", "relay.toml:1: unknown setting config; see aep-relay --help for the names"),
             ("port = [1]", "relay.toml:1: port is an array; accepted: a string, a number, or true or false"),
             ("[port]\na = 1", "relay.toml:1: port is a table; accepted: a string, a number, or true or false"),
             (
                 "port = 1979-05-27",
                 "relay.toml:1: port is a date or time; accepted: a string, a number, or true or false",
             ),
-            ("port = 1\nbuffer = 1\nport = 2", "relay.toml:3: duplicate key"),
+            ("port = 1\nbuffer = 1\nport = 2", &format!("relay.toml:3: invalid TOML: duplicate key; {SYNTAX_HINT}")),
         ] {
             assert_eq!(refused(text), line);
         }

@@ -32,7 +32,7 @@ impl fmt::Display for ReloadError {
                     settings.iter().map(|name| format!("{name} was changed, which needs a restart")).collect();
                 f.write_str(&lines.join("\n"))
             }
-            Self::Draining => f.write_str("the process drains"),
+            Self::Draining => f.write_str("the relay is shutting down"),
         }
     }
 }
@@ -43,7 +43,7 @@ impl Config {
     /// Resolves what is written now, for the process that runs by `self`. Returns it with the names of what differs.
     ///
     /// # Errors
-    /// A setting is wrong, or needs a restart.
+    /// A setting is invalid or needs a restart, or the token was removed.
     pub(super) fn resolve_anew(
         &self,
         written: &CommandLine,
@@ -51,14 +51,23 @@ impl Config {
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let running = running(&self.listed, self.limits.clone());
         let new = Self::resolve_beside(written, variable, self.machine, running).map_err(ReloadError::Wrong)?;
+        if self.token.is_some() && new.token.is_none() {
+            return Err(ReloadError::Wrong(ConfigError::new(
+                "the new configuration has no token and would turn authentication off; restore token-file, or restart \
+                 the relay to run without a token",
+            )));
+        }
         let is_other = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
         let other: Vec<&ListedSetting> =
             self.listed.iter().zip(&new.listed).filter(is_other).map(|(_, new)| new).collect();
         let mut needs_restart: Vec<_> =
             other.iter().filter(|setting| !setting.reloadable).map(|setting| setting.name).collect();
-        // What is told of a token is only that it is set.
+        // The list shows only whether a secret is set, so compare the secrets themselves.
         if new.admin_token != self.admin_token && !needs_restart.contains(&"admin-token") {
             needs_restart.push("admin-token");
+        }
+        if new.database_url != self.database_url && !needs_restart.contains(&"database-url") {
+            needs_restart.push("database-url");
         }
         if !needs_restart.is_empty() {
             return Err(ReloadError::NeedsRestart(needs_restart));

@@ -1,16 +1,22 @@
-//! One setting: which of its sources counts, how its text is read, and the line that refuses it.
+//! Reads one setting: picks its source, parses its value and words the error.
 //!
-//! Knows no particular setting. Invariants: a value is read whole or refused (no sign, no blank, no rounding); a
-//! refusal is one line of printable text, whatever the value held.
+//! An error is always one line of printable text, whatever the value contains.
+
+pub(super) mod value;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fmt;
+use std::fs::File;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
+
+use super::command::scope::Scope;
+use crate::base::text;
+use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
 /// A setting that cannot be used. Displayed as one line: the setting as the operator wrote it, its value, and what
 /// is accepted.
@@ -18,15 +24,29 @@ use clap::error::{ContextKind, ContextValue};
 pub struct ConfigError(String);
 
 impl ConfigError {
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        Self(message.into())
+    }
+
     /// A command line that cannot be understood, in the words of the parser's first paragraph.
     pub(super) fn usage(error: &clap::Error) -> Self {
         let text = error.to_string();
         let words: Vec<&str> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();
         let line = words.join(" ");
-        match error.get(ContextKind::SuggestedArg) {
-            Some(ContextValue::String(meant)) => Self(format!("{line}; is '{meant}' meant? (see --help)")),
-            _ => Self(format!("{line} (see --help)")),
-        }
+        let kinds = [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand];
+        let suggestion = kinds.into_iter().find_map(|kind| match error.get(kind)? {
+            ContextValue::String(meant) => Some(meant),
+            // The closest match is the last.
+            ContextValue::Strings(meant) => meant.last(),
+            _ => None,
+        });
+        let suggestion = suggestion.map(|meant| format!("; did you mean '{meant}'?")).unwrap_or_default();
+        Self(format!("{line}{suggestion} (see --help)"))
+    }
+
+    /// Reports a problem with the file that a setting names.
+    pub(super) fn unusable(setting: &Setting, problem: &dyn fmt::Display, accepted: &str) -> Self {
+        Self(format!("{} is {:?}: {problem}; accepted: {accepted}", setting.name, setting.value))
     }
 
     fn value(setting: &Setting, accepted: &str) -> Self {
@@ -92,6 +112,7 @@ pub(super) struct Settings<'a> {
     flag: &'a dyn Fn(&str) -> Option<String>,
     variable: &'a dyn Fn(&str) -> Option<OsString>,
     behind: HashMap<&'static str, Setting>,
+    scope: Scope,
 }
 
 impl<'a> Settings<'a> {
@@ -99,7 +120,18 @@ impl<'a> Settings<'a> {
         flag: &'a dyn Fn(&str) -> Option<String>,
         variable: &'a dyn Fn(&str) -> Option<OsString>,
     ) -> Self {
-        Self { flag, variable, behind: HashMap::new() }
+        Self { flag, variable, behind: HashMap::new(), scope: Scope::Server }
+    }
+
+    /// Treats every setting outside `scope` as unset.
+    pub(super) fn within(self, scope: Scope) -> Self {
+        Self { scope, ..self }
+    }
+
+    /// Returns every flag and file entry, whatever the scope, and no variable.
+    #[cfg(feature = "client")]
+    pub(super) fn without_environment(&self) -> Self {
+        Self::new(self.flag, &|_| None).before(self.behind.clone())
     }
 
     /// The same with values that count where neither flag nor variable is given.
@@ -107,26 +139,31 @@ impl<'a> Settings<'a> {
         Self { behind, ..self }
     }
 
-    /// The flag if given, else the variable unless empty, else what stands behind.
+    /// Returns the flag, or else the variable unless it is empty, or else the file entry.
     pub(super) fn given(&self, flag: &str) -> Option<Setting> {
+        if !self.scope.includes(flag) {
+            return None;
+        }
         if let Some(value) = (self.flag)(flag) {
             return Some(Setting { name: format!("--{flag}"), source: Source::Flag, value });
         }
         let name = variable_of(flag);
         match self.variable(&name) {
             Some(value) => {
-                Some(Setting { name, source: Source::Environment, value: value.to_string_lossy().into_owned() })
+                // Environment files and Kubernetes secrets often leave a line ending in the value.
+                let value = value.to_string_lossy().trim_end_matches(['\r', '\n']).to_owned();
+                Some(Setting { name, source: Source::Environment, value })
             }
             None => self.behind.get(flag).cloned(),
         }
     }
 
-    /// A variable as it is, unless empty.
+    /// Returns the raw value of an `AEP_` variable, unless it is empty or out of scope.
     pub(super) fn variable(&self, name: &str) -> Option<OsString> {
-        (self.variable)(name).filter(|value| !value.is_empty())
+        (self.variable)(name).filter(|value| !value.is_empty() && self.scope.includes(&flag_of(name)))
     }
 
-    /// Whatever `parse` makes of it.
+    /// Parses a setting, ignoring surrounding whitespace. `accepted` describes the valid values for the error.
     pub(super) fn parsed<T>(
         &self,
         flag: &str,
@@ -134,14 +171,40 @@ impl<'a> Settings<'a> {
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>, ConfigError> {
         let Some(setting) = self.given(flag) else { return Ok(None) };
-        parse(&setting.value).map(Some).ok_or_else(|| ConfigError::value(&setting, accepted))
+        parse(text::trim(&setting.value)).map(Some).ok_or_else(|| ConfigError::value(&setting, accepted))
+    }
+
+    pub(super) fn switch(&self, flag: &str, default: bool) -> Result<bool, ConfigError> {
+        Ok(self.parsed(flag, "on or off, true or false, yes or no, 1 or 0", parse_switch)?.unwrap_or(default))
     }
 
     pub(super) fn path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
-        self.parsed(flag, "a path without control characters", |text| {
-            let is_path = !text.is_empty() && !text.contains(char::is_control);
-            is_path.then(|| PathBuf::from(text))
-        })
+        self.given(flag).map(|setting| self.path_of(&setting)).transpose()
+    }
+
+    /// Parses a path and expands a leading `~`, which a shell leaves alone in files, in quotes and after `--flag=`.
+    fn path_of(&self, setting: &Setting) -> Result<PathBuf, ConfigError> {
+        let text = &setting.value;
+        if text.is_empty() || text.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER) {
+            return Err(ConfigError::value(setting, "a UTF-8 path without control characters"));
+        }
+        let path = PathBuf::from(text);
+        // Earlier versions created a directory named `~`. Data stored there stays in use.
+        if !text.starts_with('~') || path.exists() {
+            return Ok(path);
+        }
+        let problem = match (path.strip_prefix("~"), (self.variable)("HOME").filter(|home| !home.is_empty())) {
+            (Ok(rest), Some(home)) => return Ok(PathBuf::from(home).join(rest)),
+            (Ok(_), None) => "~ cannot be expanded because HOME is not set",
+            (Err(_), _) => "~USER is not expanded",
+        };
+        Err(ConfigError::unusable(setting, &problem, "an absolute path"))
+    }
+
+    /// Reads and decodes the text file that a setting names.
+    pub(super) fn read_file(&self, setting: &Setting, bytes_max: u64, accepted: &str) -> Result<String, ConfigError> {
+        let text = File::open(self.path_of(setting)?).and_then(|file| text::read(file, bytes_max));
+        text.map_err(|error| ConfigError::unusable(setting, &error, accepted))
     }
 
     pub(super) fn port(&self, flag: &str, default: u16) -> Result<u16, ConfigError> {
@@ -149,8 +212,8 @@ impl<'a> Settings<'a> {
         // `aep`.
         let linked = |setting: Setting| setting.name == variable_of(flag) && setting.value.starts_with("tcp://");
         let accepted = if self.given(flag).is_some_and(linked) {
-            "0 to 65535 (0 takes any free port); Kubernetes sets such a value for a service of that name: set it in the \
-             container's env, or set enableServiceLinks: false, or rename the service"
+            "0 to 65535 (0 takes any free port); Kubernetes sets such a value for a Service named aep: set AEP_PORT in the \
+             container's env, or set enableServiceLinks: false, or rename the Service"
         } else {
             "0 to 65535 (0 takes any free port)"
         };
@@ -173,7 +236,8 @@ impl<'a> Settings<'a> {
         why: &str,
     ) -> Result<usize, ConfigError> {
         let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
-        let accepted = format!("bytes, from {}{why} to {}, plain or with KiB, MiB or GiB", range.start(), range.end());
+        let accepted =
+            format!("bytes, from {}{why} to {}, optionally with a unit such as MiB or GB", range.start(), range.end());
         let bytes = self.parsed(flag, &accepted, |text| parse_bytes(text).filter(|n| range.contains(n)))?;
         Ok(bytes.unwrap_or(default))
     }
@@ -184,9 +248,13 @@ impl<'a> Settings<'a> {
         default: Duration,
         [least, most]: [Duration; 2],
     ) -> Result<Duration, ConfigError> {
-        let accepted = format!("seconds, from {} to {}, fractions allowed", least.as_secs_f64(), most.as_secs_f64());
+        let accepted = format!(
+            "seconds, from {} to {}, optionally with a unit such as ms, s, m or h",
+            least.as_secs_f64(),
+            most.as_secs_f64()
+        );
         let time =
-            self.parsed(flag, &accepted, |text| parse_seconds(text).filter(|time| (least..=most).contains(time)))?;
+            self.parsed(flag, &accepted, |text| parse_duration(text).filter(|time| (least..=most).contains(time)))?;
         Ok(time.unwrap_or(default))
     }
 }
@@ -196,31 +264,9 @@ pub(super) fn variable_of(flag: &str) -> String {
     format!("AEP_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Decimal digits and nothing else.
-fn parse_integer(text: &str) -> Option<usize> {
-    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    digits.then(|| text.parse().ok()).flatten()
-}
-
-/// An integer, or one with a binary suffix.
-fn parse_bytes(text: &str) -> Option<usize> {
-    let units = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
-    let suffixed = units.iter().find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, *unit)));
-    let (number, unit) = suffixed.unwrap_or((text, 1));
-    parse_integer(number)?.checked_mul(unit)
-}
-
-/// Seconds, whole or with a fraction of at most nine digits. Not a float: `1e3`, `inf` and rounding have no place in
-/// a setting.
-fn parse_seconds(text: &str) -> Option<Duration> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    if fraction.len() > 9 {
-        return None;
-    }
-    let seconds = u64::try_from(parse_integer(whole)?).ok()?;
-    let nanoseconds =
-        u32::try_from(parse_integer(&format!("{fraction:0<9}")).filter(|_| !fraction.is_empty())?).ok()?;
-    Some(Duration::new(seconds, nanoseconds))
+/// `AEP_MAX_BODY` → `max-body`.
+pub(super) fn flag_of(variable: &str) -> String {
+    variable.trim_start_matches("AEP_").to_ascii_lowercase().replace('_', "-")
 }
 
 #[cfg(test)]
@@ -228,42 +274,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    #[test]
-    fn integers_are_digits_only() {
-        assert_eq!(parse_integer("0"), Some(0));
-        assert_eq!(parse_integer("08787"), Some(8787));
-        for text in ["", "+5", "-5", " 5", "5 ", "0x10", "1_000", "1.0", "1e3", "٣", "99999999999999999999999"] {
-            assert_eq!(parse_integer(text), None, "{text}");
-        }
-    }
-
-    #[test]
-    fn bytes_take_binary_suffixes() {
-        assert_eq!(parse_bytes("16777216"), Some(16 << 20));
-        assert_eq!(parse_bytes("64KiB"), Some(64 << 10));
-        assert_eq!(parse_bytes("16MiB"), Some(16 << 20));
-        assert_eq!(parse_bytes("2GiB"), Some(2 << 30));
-        for text in ["", "KiB", "1KB", "1K", "1 MiB", "1.5GiB", "1kib", "-1KiB", "99999999999999999GiB"] {
-            assert_eq!(parse_bytes(text), None, "{text}");
-        }
-    }
-
-    #[test]
-    fn seconds_may_have_a_fraction() {
-        assert_eq!(parse_seconds("15"), Some(Duration::from_secs(15)));
-        assert_eq!(parse_seconds("0.25"), Some(Duration::from_millis(250)));
-        assert_eq!(parse_seconds("1.000000001"), Some(Duration::new(1, 1)));
-        for text in ["", ".", ".5", "5.", "1.-5", "-1", "1e3", "inf", "nan", "1,5", "1.0000000001", "1s"] {
-            assert_eq!(parse_seconds(text), None, "{text}");
-        }
-    }
-
     proptest! {
-        #[test]
-        fn no_text_can_panic(text in any::<String>()) {
-            let _ = (parse_bytes(&text), parse_seconds(&text));
-        }
-
         #[test]
         fn a_refusal_is_one_printable_line(value in any::<String>()) {
             let given = |_: &str| Some(value.clone());

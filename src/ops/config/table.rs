@@ -7,18 +7,14 @@
 //! Invariant: a row of [`SettingKind::Memory`] stands behind those its least value is made of, or these are no such
 //! rows.
 
+pub(super) mod command_line;
 mod devices;
 #[cfg(feature = "client")]
 mod example;
 mod sessions;
 
-use std::collections::HashMap;
-use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Arg, Command};
-
-use super::command::{CliCommand, commands};
 use super::setting::{ConfigError, Settings, variable_of};
 use crate::base::listen_address::UNIX;
 use crate::limits::{self, FRAMING_BYTES, Limits};
@@ -42,19 +38,19 @@ const SESSION_HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::fro
 /// Bounds of a time that may be no time at all, which stands for never.
 const TIMES_OR_NEVER: [Duration; 2] = [Duration::ZERO, Duration::from_secs(86_400)];
 /// A chapter of the help.
-const SESSIONS: &str = "Session transport";
+pub(super) const SESSIONS: &str = "Session transport";
 /// Another.
-const DEVICES: &str = "Device relay";
+pub(super) const DEVICES: &str = "Device relay";
 /// What has to hold one message of the largest accepted size.
 const LARGEST: fn(&Limits, usize) -> usize = |limits, _| limits.largest_message_bytes() + FRAMING_BYTES;
-const LARGEST_WHY: &str = "AEP_MAX_BODY and 65536 of framing";
+const LARGEST_WHY: &str = "AEP_MAX_BODY plus 65536 bytes of framing";
 
 /// A setting.
 pub(super) struct SettingRow {
     /// Without its dashes.
     pub(super) flag: &'static str,
     /// The chapter of the help.
-    chapter: &'static str,
+    pub(super) chapter: &'static str,
     /// What it is, with its unit and what a peer sees at it.
     help: &'static str,
     /// The default in words; none where it is that of [`Limits`].
@@ -94,7 +90,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "host",
         chapter: "Listening",
-        help: "Address to bind: IPv4, IPv6 or localhost",
+        help: "IP address to listen on: IPv4, IPv6 or localhost",
         default: Some("default 127.0.0.1"),
         reloadable: false,
         kind: SettingKind::Own("ADDRESS"),
@@ -102,7 +98,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "port",
         chapter: "Listening",
-        help: "Port to bind, 0 for any free one",
+        help: "Port to listen on; 0 picks a free port",
         default: Some("default 8787"),
         reloadable: false,
         kind: SettingKind::Own("PORT"),
@@ -110,7 +106,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "listen",
         chapter: "Listening",
-        help: "Socket in the file system to listen on instead, for a proxy on the same machine",
+        help: "Listen on this Unix socket instead of a host and port",
         default: Some("default: none"),
         reloadable: false,
         kind: SettingKind::Own(UNIX),
@@ -118,33 +114,31 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "cores",
         chapter: "Listening",
-        help: "Event loops, one thread each, 1 to 64",
-        default: Some("default: the machine's processors"),
+        help: "Number of event-loop threads, 1 to 64",
+        default: Some("default: the available CPUs"),
         reloadable: false,
         kind: SettingKind::Own("COUNT"),
     },
     SettingRow {
         flag: "max-connections",
         chapter: "Listening",
-        help: "Connections at once; one more is answered 503",
-        default: Some(
-            "default: 100000, or what the limit of open files leaves beside 64 for the process and 16 for each core",
-        ),
+        help: "Maximum open connections. Further clients get 503",
+        default: Some("default: 100000, or fewer if the open-file limit requires it"),
         reloadable: false,
         kind: SettingKind::Count { bound: |limits| &mut limits.connections_max, most: limits::CONNECTIONS_MAX },
     },
     SettingRow {
         flag: "token-file",
         chapter: "Access",
-        help: "File holding the bearer token, which may end in one line end",
-        default: Some("default: AEP_TOKEN; without either, everybody may publish and read, and control is refused"),
+        help: "File that holds the bearer token. Without a token, any client can publish and read, and control commands are refused",
+        default: Some("default: the token in AEP_TOKEN"),
         reloadable: true,
         kind: SettingKind::Own("PATH"),
     },
     SettingRow {
         flag: "origins",
         chapter: "Access",
-        help: "Browser origins that may use the relay: *, or a list separated by commas, each scheme://host or scheme://host:port",
+        help: "Browser origins allowed to use the relay: *, or a comma-separated list such as https://a.example,http://localhost:3000",
         default: Some("default *"),
         reloadable: true,
         kind: SettingKind::Own("ORIGINS"),
@@ -152,7 +146,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "hosts",
         chapter: "Access",
-        help: "Hosts that requests may be for, against DNS rebinding: names or addresses without port, separated by commas; the address bound is one of them anyway, any other Host is answered 421",
+        help: "Allowed Host headers, to prevent DNS rebinding: comma-separated names or addresses without ports. The listen address is always allowed. Other hosts get 421",
         default: Some("default: no check"),
         reloadable: true,
         kind: SettingKind::Own("HOSTS"),
@@ -160,7 +154,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer",
         chapter: "Replay",
-        help: "Events kept per session; the lowest position leaves first",
+        help: "Events kept per session for replay. The event with the lowest position is evicted first",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.buffer_events_max, most: COUNT_MAX },
@@ -168,7 +162,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-sessions",
         chapter: "Replay",
-        help: "Sessions kept; the least recently written is evicted",
+        help: "Sessions kept for replay. The least recently written session is evicted first",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.sessions_max, most: COUNT_MAX },
@@ -176,7 +170,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer-bytes",
         chapter: "Replay",
-        help: "Memory of all replay buffers together; at least four times --max-body for each core, to which the default grows",
+        help: "Total memory for replay buffers. The minimum is four times --max-body per core, and the default grows to meet it",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -188,7 +182,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-from",
         chapter: "Replay",
-        help: "Resume positions in one subscription",
+        help: "Maximum resume positions in one subscription. More are refused",
         default: Some("default: --max-sessions"),
         reloadable: true,
         kind: SettingKind::CountLike {
@@ -199,7 +193,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-body",
         chapter: "Requests",
-        help: "One POST body or one WebSocket message, at most 1 GiB",
+        help: "Maximum size of a POST body or WebSocket message, up to 1 GiB. Larger ones get 413 or close code 1009",
         default: None,
         reloadable: true,
         kind: SettingKind::Bytes { bound: |limits| &mut limits.body_bytes_max, most: limits::MESSAGE_BYTES_MAX },
@@ -207,7 +201,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-batch",
         chapter: "Requests",
-        help: "Events in one NDJSON batch",
+        help: "Maximum events in one NDJSON batch. Larger batches get 413",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.batch_events_max, most: COUNT_MAX },
@@ -215,7 +209,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "head-bytes",
         chapter: "Requests",
-        help: "A request's head; over it 431 or 414",
+        help: "Maximum size of the request line and headers. Larger requests get 431 or 414",
         default: None,
         reloadable: true,
         kind: SettingKind::Bytes { bound: |limits| &mut limits.head_bytes_max, most: HEAD_BYTES_MAX },
@@ -223,7 +217,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "head-time",
         chapter: "Requests",
-        help: "From a request's first byte to the end of its head; over it 408",
+        help: "Timeout for receiving the request headers, from their first byte. Slower requests get 408",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.head_time, range: TIMES },
@@ -231,7 +225,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "body-time",
         chapter: "Requests",
-        help: "For a body or WebSocket message, which then must keep 1 KiB/s over ten seconds; else 408 or 1008",
+        help: "Time allowed for receiving a body or WebSocket message. After it, a sender slower than 1 KiB/s gets 408 or close code 1008",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.body_time, range: TIMES },
@@ -239,7 +233,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "idle-time",
         chapter: "Requests",
-        help: "A kept-alive connection without a request is closed after this",
+        help: "Close an HTTP connection after this long without a request",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.keep_alive_time, range: TIMES },
@@ -247,7 +241,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "heartbeat",
         chapter: "Streams and WebSockets",
-        help: "Silence on an event stream after which a comment goes out, 1 to 25",
+        help: "Send a keep-alive comment on an event stream after this much silence, 1 to 25 seconds",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.heartbeat_interval, range: HEARTBEATS },
@@ -255,7 +249,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "hello-time",
         chapter: "Streams and WebSockets",
-        help: "From a WebSocket's upgrade to its hello",
+        help: "Close a WebSocket that sends no hello message within this time",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.hello_time, range: TIMES },
@@ -263,7 +257,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "hello-bytes",
         chapter: "Streams and WebSockets",
-        help: "A hello",
+        help: "Maximum size of a WebSocket hello message. A larger one closes the connection",
         default: None,
         reloadable: true,
         kind: SettingKind::Bytes { bound: |limits| &mut limits.hello_bytes_max, most: HEAD_BYTES_MAX },
@@ -271,7 +265,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-subscriptions",
         chapter: "Streams and WebSockets",
-        help: "Subscriptions of one WebSocket",
+        help: "Maximum subscriptions per WebSocket. More are refused",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.subscriptions_per_connection_max, most: COUNT_MAX },
@@ -279,7 +273,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-claims",
         chapter: "Streams and WebSockets",
-        help: "Sessions one WebSocket claims; over it the oldest claim lapses",
+        help: "Maximum sessions that one WebSocket can claim to receive their commands. Above it, the oldest claim is released",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.claims_per_connection_max, most: COUNT_MAX },
@@ -287,7 +281,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-scalars",
         chapter: "Streams and WebSockets",
-        help: "Scalars in one filter",
+        help: "Maximum number of values in one filter. Larger filters are refused",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.filter_scalars_max, most: COUNT_MAX },
@@ -295,16 +289,16 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "memory",
         chapter: "Memory",
-        help: "All of the following together: those that are not set, --buffer-bytes, --max-body and --max-connections are made smaller until the sum fits",
-        default: Some("default: three quarters of what control group, ulimit -v and machine allow"),
+        help: "Total memory budget. Memory and connection limits that you have not set are reduced to fit it",
+        default: Some("default: 75% of the smallest of RAM, the cgroup limit and ulimit -v"),
         reloadable: false,
         kind: SettingKind::Own("BYTES"),
     },
     SettingRow {
         flag: "queue-bytes",
         chapter: "Memory",
-        help: "What may wait for one connection, at least --max-body and 64 KiB of framing; beyond it the connection is a slow consumer",
-        default: Some("default: that least"),
+        help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
+        default: Some("default: the minimum, the largest allowed message plus 64 KiB"),
         reloadable: false,
         kind: SettingKind::Memory {
             bound: |limits| &mut limits.write_queue_bytes_max,
@@ -315,7 +309,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "backlog-bytes",
         chapter: "Memory",
-        help: "What waits for slow consumers, all together; beyond it the largest backlog is cut first",
+        help: "Maximum total bytes queued for slow consumers. Above it, the consumer with the largest backlog is disconnected",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -327,7 +321,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "delivery-bytes",
         chapter: "Memory",
-        help: "Events being delivered, for each core",
+        help: "Memory per core for events that are being delivered",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory { bound: |limits| &mut limits.delivery_bytes_max, least: LARGEST, why: LARGEST_WHY },
@@ -335,7 +329,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "receive-bytes",
         chapter: "Memory",
-        help: "Requests and messages being received, all together; beyond it senders wait, then 503 or 1013",
+        help: "Total memory for partly received requests and messages. Above it, senders wait and eventually get 503 or close code 1013",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -347,7 +341,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-bytes",
         chapter: "Memory",
-        help: "What all connections say of themselves, subscribe to and claim, as it lies in memory; beyond it large hellos and subscriptions are refused and claims lapse",
+        help: "Total memory for hello messages, subscriptions and claims. Above it, new subscriptions and large hello messages are refused, and old claims are released",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -359,7 +353,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "config",
         chapter: "Operation",
-        help: "File of settings in TOML, named like the flags: max-body = \"16MiB\"; flags and variables win over it",
+        help: "TOML configuration file, with the flag names as keys. Flags and environment variables override it",
         default: Some("default: none"),
         reloadable: false,
         kind: SettingKind::Own("FILE"),
@@ -367,7 +361,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "drain-time",
         chapter: "Operation",
-        help: "How long a drain may take before the process exits 1",
+        help: "Timeout for a graceful shutdown (drain). After it, the relay exits with status 1",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.drain_time, range: TIMES },
@@ -375,7 +369,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "drain-spread",
         chapter: "Operation",
-        help: "Time over which clients are sent away one after the other before a drain begins, 0 for none",
+        help: "At shutdown, disconnect clients gradually over this time. 0 disconnects all at once",
         default: None,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.drain_spread, range: TIMES_OR_NEVER },
         reloadable: false,
@@ -383,7 +377,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "retry-spread",
         chapter: "Operation",
-        help: "Time within which clients that were sent away so, or by an operator, are told to come back",
+        help: "Clients disconnected gradually or by an operator are told to reconnect at a random moment within this time",
         default: None,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.retry_spread, range: TIMES },
         reloadable: false,
@@ -391,65 +385,23 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "snapshot",
         chapter: "Operation",
-        help: "File in which a process that drains leaves the replay buffers to the next one",
-        default: Some("default: none, the next one starts empty"),
+        help: "Save the replay buffers to this file at shutdown and restore them at startup",
+        default: Some("default: none"),
         kind: SettingKind::Own("PATH"),
         reloadable: false,
     },
     SettingRow {
         flag: "metrics",
         chapter: "Operation",
-        help: "Whether GET /metrics is served, on or off",
+        help: "Serve Prometheus metrics at /metrics",
         default: Some("default on"),
         reloadable: true,
         kind: SettingKind::Own("ON|OFF"),
     },
     SettingRow {
-        flag: "admin",
-        chapter: "Admin listener",
-        help: "Where to serve a live page, lists and actions for operators: ADDRESS:PORT, a port of the loopback, or unix:/PATH",
-        default: Some("default: nowhere"),
-        kind: SettingKind::Own("ADDRESS"),
-        reloadable: false,
-    },
-    SettingRow {
-        flag: "admin-token-file",
-        chapter: "Admin listener",
-        help: "File holding its bearer token, which is another than the clients'",
-        default: Some(
-            "default: AEP_ADMIN_TOKEN; without either it is served on the loopback alone, and changes nothing",
-        ),
-        kind: SettingKind::Own("PATH"),
-        reloadable: false,
-    },
-    SettingRow {
-        flag: "admin-hosts",
-        chapter: "Admin listener",
-        help: "Hosts that its requests may be for, beside its address and localhost: names or addresses without port, separated by commas",
-        default: Some("default: none besides"),
-        kind: SettingKind::Own("HOSTS"),
-        reloadable: false,
-    },
-    SettingRow {
-        flag: "admin-capture",
-        chapter: "Admin listener",
-        help: "The highest capture level that it shows of events: none, metadata, redacted or full",
-        default: Some("default metadata"),
-        kind: SettingKind::Own("LEVEL"),
-        reloadable: false,
-    },
-    SettingRow {
-        flag: "admin-connections",
-        chapter: "Admin listener",
-        help: "Its connections at once, which are not counted among the clients'",
-        default: Some("default 64"),
-        kind: SettingKind::Own("COUNT"),
-        reloadable: false,
-    },
-    SettingRow {
         flag: "page",
         chapter: "Operation",
-        help: "Whether a browser that opens / gets the watch page, on or off",
+        help: "Serve the watch page to browsers at /",
         default: Some("default on"),
         kind: SettingKind::Own("ON|OFF"),
         reloadable: true,
@@ -457,7 +409,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "log",
         chapter: "Operation",
-        help: "What is logged: a level, or filter directives",
+        help: "Log level (error, warn, info, debug, trace or off), or a filter such as info,aep_relay::engine=debug",
         default: Some("default info"),
         reloadable: true,
         kind: SettingKind::Own("FILTER"),
@@ -465,9 +417,49 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "log-format",
         chapter: "Operation",
-        help: "How log lines are written: text, or json for an object a line",
+        help: "Log format: text, or json for one object per line",
         default: Some("default text"),
         kind: SettingKind::Own("FORMAT"),
+        reloadable: false,
+    },
+    SettingRow {
+        flag: "admin",
+        chapter: "Admin listener",
+        help: "Serve the admin page and API at PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH",
+        default: Some("default: disabled"),
+        kind: SettingKind::Own("ADDRESS"),
+        reloadable: false,
+    },
+    SettingRow {
+        flag: "admin-token-file",
+        chapter: "Admin listener",
+        help: "File that holds the admin token, which must differ from the client token. Without a token, the admin listener is read-only and must use a local address",
+        default: Some("default: the token in AEP_ADMIN_TOKEN"),
+        kind: SettingKind::Own("PATH"),
+        reloadable: false,
+    },
+    SettingRow {
+        flag: "admin-hosts",
+        chapter: "Admin listener",
+        help: "Host headers that the admin listener allows besides its address and localhost: comma-separated names or addresses without ports",
+        default: Some("default: none"),
+        kind: SettingKind::Own("HOSTS"),
+        reloadable: false,
+    },
+    SettingRow {
+        flag: "admin-capture",
+        chapter: "Admin listener",
+        help: "Highest capture level (amount of event content) that the admin listener shows: none, metadata, redacted or full",
+        default: Some("default metadata"),
+        kind: SettingKind::Own("LEVEL"),
+        reloadable: false,
+    },
+    SettingRow {
+        flag: "admin-connections",
+        chapter: "Admin listener",
+        help: "Maximum connections to the admin listener, counted separately from client connections",
+        default: Some("default 64"),
+        kind: SettingKind::Own("COUNT"),
         reloadable: false,
     },
 ];
@@ -508,25 +500,6 @@ impl SettingRow {
             SettingKind::Seconds { bound, .. } => bound(limits).as_secs_f64().to_string(),
         })
     }
-
-    fn argument(&self) -> Arg {
-        let takes_numbers = matches!(self.placeholder(), "COUNT" | "BYTES" | "SECONDS" | "PORT");
-        let arg = Arg::new(self.flag);
-        // As a switch it may stand alone.
-        let arg = if matches!(self.flag, "sessions" | "devices") {
-            arg.num_args(0..=1).default_missing_value("on")
-        } else {
-            arg
-        };
-        arg.long(self.flag)
-            .global(true)
-            .value_name(self.placeholder())
-            .help(format!("{} [{}, {}]", self.help, self.variable(), self.default_text()))
-            .help_heading(self.chapter)
-            // A negative number is refused as a value, in the same words as from a variable.
-            .allow_negative_numbers(takes_numbers)
-            .allow_hyphen_values(self.placeholder() == "ADDRESS")
-    }
 }
 
 /// A size with the largest unit that divides it.
@@ -534,78 +507,6 @@ pub(super) fn in_units(bytes: usize) -> String {
     let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let whole = units.iter().find(|(_, shift)| bytes != 0 && bytes.trailing_zeros() >= *shift);
     whole.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
-}
-
-/// With what `src/build.rs` knows of the commit and the target.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
-
-/// The command line.
-pub(super) fn command() -> Command {
-    // Behind a command the settings are the same, and its help is not about them.
-    without_commands().subcommands(commands().map(|command| command.args(rows().map(|row| row.argument().hide(true)))))
-}
-
-/// The command line for its manual and for shells, which are told of settings in front of a command only.
-#[cfg(feature = "client")]
-#[must_use]
-pub fn documented_command() -> Command {
-    without_commands().mut_args(|setting| setting.global(false)).subcommands(commands())
-}
-
-fn without_commands() -> Command {
-    Command::new("aep-relay")
-        .version(VERSION)
-        .about("A relay for agent activity events: HTTP and WebSocket in, SSE and WebSocket out.")
-        .args_override_self(true)
-        .max_term_width(100)
-        .after_help(AFTER_HELP)
-        .disable_help_subcommand(true)
-        // `--sessions` may stand alone, also right before a command.
-        .subcommand_precedence_over_arg(true)
-        .args(rows().map(SettingRow::argument))
-}
-
-const AFTER_HELP: &str = "Every setting can be given as a flag, as the environment variable in brackets, or in the file that --config \
-                  names; the first of these wins, and an empty variable is unset. Sizes are bytes, plain or with KiB, MiB or GiB; times are seconds, \
-                  fractions allowed. A wrong value ends the start with one line and exit status 2.\n\n\
-                  The token itself has no flag, because every user can read a process's arguments: set AEP_TOKEN, or \
-                  name a file. Nor has AEP_DATABASE_URL, as postgres://USER:PASSWORD@HOST:PORT/DATABASE: accounts of the \
-                  device relay are in the database that it names, or else in the data directory.\n\n\
-                  SIGTERM or SIGINT drains and exits 0; a drain that takes too long, or a second signal, exits 1. SIGHUP \
-                  reads files and settings anew.";
-
-/// The command line as written; nothing here is checked yet.
-#[derive(Debug, Clone, Default)]
-pub struct CommandLine {
-    flags: HashMap<&'static str, String>,
-    command: Option<CliCommand>,
-}
-
-impl CommandLine {
-    /// What the arguments say, the first of which is the program's name.
-    ///
-    /// # Errors
-    /// They cannot be understood, or help or the version was asked for.
-    pub fn parse(arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
-        let mut matches = command().try_get_matches_from(arguments)?;
-        let mut flags: HashMap<_, _> =
-            rows().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
-        let command = CliCommand::read(matches);
-        if let Some(CliCommand::CheckConfig(Some(file))) = &command {
-            flags.insert("config", file.clone());
-        }
-        Ok(Self { flags, command })
-    }
-
-    /// What to do instead of serving.
-    pub(super) fn command(&self) -> Option<&CliCommand> {
-        self.command.as_ref()
-    }
-
-    /// The value of a flag, if it was given.
-    pub(super) fn flag(&self, flag: &str) -> Option<&str> {
-        self.flags.get(flag).map(String::as_str)
-    }
 }
 
 /// Resolves every bound of the table. `limits` has the defaults; those of [`SettingKind::Memory`] are scaled by

@@ -1,50 +1,47 @@
-//! Where a token comes from: `--token-file`, or `AEP_TOKEN`, or `AEP_TOKEN_FILE`, or `token-file` of the
-//! configuration file; that of the admin listener likewise.
+//! Reads tokens and other secrets. For the client token, the first of these wins: `--token-file`, then `AEP_TOKEN` or
+//! `AEP_TOKEN_FILE`, then `token-file` in the configuration file.
 //!
-//! There is no flag with the token itself: every user of a machine can read the arguments of its processes. Errors
-//! name the source and never the value.
-
-use std::fs::File;
-use std::io::{self, Read};
+//! No flag takes a secret itself, because every local user can read a process's arguments. Errors name the source and
+//! never the value.
 
 use super::setting::{ConfigError, Setting, Settings, Source};
-use crate::limits::TOKEN_BYTES_MAX;
+use crate::base::text;
 use crate::ops::auth::Token;
 
-/// The token of that variable, or of the file that the flag names, and where it or the name of its file stands.
+/// Maximum size of a file that holds a secret.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Reads a bearer token as a [`secret`].
 pub(super) fn resolve(settings: &Settings<'_>, name: &str, flag: &str) -> Result<(Option<Token>, Source), ConfigError> {
-    let variable = settings.variable(name);
-    let file = settings.given(flag);
-    match (variable, file) {
+    secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()))
+}
+
+/// Reads a secret from the variable `name`, or from the file that the setting `flag` names. A secret that consists of
+/// whitespace reaches `parse` as empty text; it never counts as unset.
+pub(super) fn secret<T>(
+    settings: &Settings<'_>,
+    name: &str,
+    flag: &str,
+    accepted: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<(Option<T>, Source), ConfigError> {
+    let parse = |value: &str| parse(text::trim(value));
+    match (settings.variable(name), settings.given(flag)) {
         (Some(_), Some(file)) if file.source == Source::Environment => {
-            Err(ConfigError::secret(&file.name, &format!("and {name} are both set"), "one of them"))
+            Err(ConfigError::new(format!("{} and {name} are both set; unset one of them", file.name)))
         }
         (None, Some(file)) | (Some(_), Some(file @ Setting { source: Source::Flag, .. })) => {
-            Ok((Some(from_file(&file)?), file.source))
+            let accepted = format!("the path of a file that holds {accepted}");
+            let content = settings.read_file(&file, FILE_BYTES_MAX, &accepted)?;
+            let problem = if content.is_empty() { "the file is empty" } else { "the file's content is invalid" };
+            let secret = parse(&content).ok_or_else(|| ConfigError::unusable(&file, &problem, &accepted))?;
+            Ok((Some(secret), file.source))
         }
-        (Some(variable), _) => {
-            let token = Token::parse(variable.as_encoded_bytes());
-            let refusal = || ConfigError::secret(name, "is no usable token", Token::ACCEPTED);
-            Ok((Some(token.ok_or_else(refusal)?), Source::Environment))
+        (Some(value), _) => {
+            let secret =
+                value.to_str().and_then(parse).ok_or_else(|| ConfigError::secret(name, "is invalid", accepted))?;
+            Ok((Some(secret), Source::Environment))
         }
         (None, None) => Ok((None, Source::Default)),
     }
-}
-
-/// The content of the file, less one line end.
-fn from_file(file: &Setting) -> Result<Token, ConfigError> {
-    let path = format!("{:?}", file.value);
-    let accepted = format!("the path of a file that holds {}", Token::ACCEPTED);
-    let bytes = read(&file.value)
-        .map_err(|error| ConfigError::secret(&file.name, &format!("is {path}: {error}"), &accepted))?;
-    let token = bytes.strip_suffix(b"\n").map_or(&bytes[..], |line| line.strip_suffix(b"\r").unwrap_or(line));
-    let refusal = || ConfigError::secret(&file.name, &format!("is {path}, which holds no usable token"), &accepted);
-    Token::parse(token).ok_or_else(refusal)
-}
-
-/// A path may name something endless; no more is read than tells a token from something longer.
-fn read(path: &str) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(TOKEN_BYTES_MAX as u64 + 3).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }

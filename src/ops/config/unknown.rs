@@ -41,13 +41,13 @@ impl Unknown {
 
     /// A sentence for each that looks like a setting misspelt.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.misspelt.iter().map(|(name, setting)| format!("{name} is no setting and is ignored; is {setting} meant?"))
+        self.misspelt.iter().map(|(name, setting)| format!("ignoring unknown variable {name}; did you mean {setting}?"))
     }
 
     /// A sentence about the others, if there are any.
     pub(super) fn notice(&self) -> Option<String> {
         (!self.foreign.is_empty())
-            .then(|| format!("not settings of the relay, and ignored: {}", self.foreign.join(", ")))
+            .then(|| format!("ignoring variables that are not relay settings: {}", self.foreign.join(", ")))
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
             ("AEP_MAX_SESSION", "AEP_MAX_SESSIONS"),
             ("AEP_CORE", "AEP_CORES"),
         ] {
-            let warning = format!("{name} is no setting and is ignored; is {setting} meant?");
+            let warning = format!("ignoring unknown variable {name}; did you mean {setting}?");
             assert_eq!(among(&[name, "AEP_PORT", "PATH"]), (vec![warning], None));
         }
     }
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn what_other_tools_read_is_told_in_one_line_and_is_no_warning() {
-        let notice = "not settings of the relay, and ignored: AEP_SDK_QUEUE, AEP_SOURCE".to_owned();
+        let notice = "ignoring variables that are not relay settings: AEP_SDK_QUEUE, AEP_SOURCE".to_owned();
         assert_eq!(among(&["AEP_SOURCE", "AEP_SDK_QUEUE"]), (vec![], Some(notice)));
     }
 }

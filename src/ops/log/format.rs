@@ -31,7 +31,7 @@ impl LogFormat {
     /// The format of that word.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
-        match word {
+        match word.to_ascii_lowercase().as_str() {
             "text" => Some(Self::Text),
             "json" => Some(Self::Json),
             _ => None,

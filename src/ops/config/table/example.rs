@@ -7,9 +7,10 @@ use crate::base::listen_address::UNIX;
 use crate::limits::Limits;
 
 const HEAD: &str = "\
-# Settings of aep-relay, each with its default or, where that depends on the machine, an example.
-# A flag (--max-body) wins over its variable (AEP_MAX_BODY), and that over this file. Sizes are bytes, or
-# text with KiB, MiB or GiB; times are seconds, fractions allowed. Secrets stand in files of their own.
+# aep-relay configuration. Uncomment a setting to change it. Each shows its default, or an example
+# if there is no fixed default. Flags (--max-body) and variables (AEP_MAX_BODY) override this file.
+# Plain numbers are bytes or seconds. Put quotes around values with units: \"16MiB\", \"5m\".
+# Keep secrets in separate files. Check this file with: aep-relay check-config FILE
 ";
 /// What a line may hold behind its `# `.
 const COLUMNS: usize = 98;
@@ -91,7 +92,7 @@ mod tests {
             let (flag, value) = line[1..].split_once(" = ").unwrap();
             assert_eq!(flag, row.flag);
             // Such a file does not exist here.
-            if !flag.ends_with("token-file") {
+            if !flag.ends_with("-file") {
                 let flag = format!("--{flag}={}", value.trim_matches('"'));
                 let written = CommandLine::parse(["aep-relay", &flag]).unwrap();
                 Config::resolve(&written, &|_| None, machine).unwrap_or_else(|error| panic!("{error}"));

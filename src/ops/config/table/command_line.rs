@@ -1,0 +1,218 @@
+//! Builds the command-line parser and its help from the table of settings, and parses the arguments.
+
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+
+use clap::error::ErrorKind;
+use clap::{Arg, Command};
+
+use super::{SettingRow, rows};
+use crate::ops::config::command::scope::Scope;
+use crate::ops::config::command::{CliCommand, commands};
+#[cfg(feature = "client")]
+use crate::ops::config::setting::Source;
+
+/// The version, with the commit and target from `src/build.rs`.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
+
+/// The settings that `-h` shows, each with a one-line description.
+const COMMON: &[(&str, &str)] = &[
+    ("host", "IP address to listen on [default: 127.0.0.1]"),
+    ("port", "Port to listen on [default: 8787]"),
+    ("token-file", "Require the bearer token in this file (or set AEP_TOKEN)"),
+    ("config", "Read settings from this TOML file"),
+    ("snapshot", "Keep the replay buffers in this file across restarts"),
+    ("admin", "Serve the admin page and API on this port or address"),
+    ("log", "Log level: error, warn, info, debug or trace [default: info]"),
+    ("sessions", "Enable the session transport (acknowledged delivery)"),
+    ("data-dir", "Directory for the databases [default: ./aep-relay-data]"),
+    ("devices", "Enable the device relay (phones and desktops)"),
+];
+
+const EXAMPLES: &str = "\
+Examples:
+  aep-relay                                      Serve on http://127.0.0.1:8787
+  aep-relay --host 0.0.0.0 --token-file token    Serve the network and require a token
+  aep-relay check-config relay.toml              Check a configuration file";
+
+const BRIEF_NOTES: &str = "Run 'aep-relay --help' for all settings, or 'aep-relay help COMMAND' for one command.";
+
+const NOTES: &str = "\
+Each setting can be a flag, the environment variable in brackets, or a key in the configuration file. A flag overrides \
+a variable, and a variable overrides the file. An empty variable counts as unset. An invalid value stops startup with \
+exit status 2.
+
+BYTES is a size such as 65536, 16MiB or 1GB. SECONDS is a duration such as 0.5, 10s or 5m. ON|OFF also accepts true, \
+false, yes, no, 1 and 0.
+
+Secrets have no flags, because other local users can read a process's arguments. Set AEP_TOKEN, AEP_ADMIN_TOKEN or \
+AEP_DATABASE_URL (postgres://USER:PASSWORD@HOST:PORT/DATABASE), or name a file that holds the secret.
+
+SIGHUP reloads the configuration. SIGTERM or SIGINT shuts the relay down gracefully (a drain) with exit status 0. The \
+status is 1 if the drain times out, the snapshot cannot be written or a second signal arrives.";
+
+/// The parsed arguments. The values of settings are not validated yet.
+#[derive(Debug, Clone, Default)]
+pub struct CommandLine {
+    flags: HashMap<&'static str, String>,
+    command: Option<CliCommand>,
+    /// The settings that the subcommand reads.
+    pub(in crate::ops::config) scope: Scope,
+    /// Where the subcommand's URL came from, unless it is the default.
+    #[cfg(feature = "client")]
+    pub(in crate::ops::config) url_source: Option<Source>,
+}
+
+impl CommandLine {
+    /// Parses the arguments, of which the first is the program's name.
+    ///
+    /// # Errors
+    /// The arguments are invalid, or they ask for help or the version.
+    pub fn parse(arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
+        let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+        let parser = if arguments.iter().any(|argument| argument == "-h") { brief(command()) } else { command() };
+        complete_switches(&mut arguments, &parser);
+        let mut matches = parser.try_get_matches_from(arguments)?;
+        let mut flags: HashMap<_, _> =
+            rows().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
+        let name = matches.subcommand_name().unwrap_or_default();
+        let scope =
+            commands().find(|(command, _)| command.get_name() == name).map_or(Scope::Server, |(_, scope)| scope);
+        let applies = |flag| scope.includes(flag) || scope.address_settings().contains(&flag);
+        if let Some(row) = rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
+            let message = format!("--{} does not apply to 'aep-relay {name}'; remove it", row.flag);
+            return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+        }
+        #[cfg(feature = "client")]
+        let url_source = matches.subcommand().and_then(|(_, matches)| url_source(matches));
+        let command = CliCommand::read(matches);
+        if let Some(CliCommand::CheckConfig(Some(file))) = &command
+            && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
+        {
+            let message = "--config and FILE name different files; remove one of them";
+            return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+        }
+        Ok(Self {
+            flags,
+            command,
+            scope,
+            #[cfg(feature = "client")]
+            url_source,
+        })
+    }
+
+    /// Returns the subcommand, if one was given.
+    pub(in crate::ops::config) fn command(&self) -> Option<&CliCommand> {
+        self.command.as_ref()
+    }
+
+    /// Returns the value of a flag, if it was given.
+    pub(in crate::ops::config) fn flag(&self, flag: &str) -> Option<&str> {
+        self.flags.get(flag).map(String::as_str)
+    }
+}
+
+/// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
+#[cfg(feature = "client")]
+fn url_source(matches: &clap::ArgMatches) -> Option<Source> {
+    use clap::parser::ValueSource;
+    let is_set = |id: &&str| matches.get_raw(id).is_some_and(|mut values| values.any(|value| !value.is_empty()));
+    let urls = matches.ids().map(clap::Id::as_str).filter(|id| id.contains("url")).filter(is_set);
+    match urls.filter_map(|id| matches.value_source(id)).max()? {
+        ValueSource::CommandLine => Some(Source::Flag),
+        ValueSource::EnvVariable => Some(Source::Environment),
+        _ => None,
+    }
+}
+
+/// Rewrites `--sessions dlq` to `--sessions=on dlq`, so that a switch does not take a subcommand as its value. Other
+/// flags always take the next word, even in `--data-dir sessions`.
+fn complete_switches(arguments: &mut [OsString], parser: &Command) {
+    let mut arguments = arguments.iter_mut().take_while(|argument| *argument != "--").peekable();
+    while let Some(argument) = arguments.next() {
+        let flag = argument.to_str().and_then(|argument| argument.strip_prefix("--"));
+        let is_switch = rows().any(|row| Some(row.flag) == flag && row.is_switch());
+        if is_switch && arguments.peek().is_some_and(|next| is_subcommand(parser, next)) {
+            argument.push("=on");
+        }
+    }
+}
+
+fn is_subcommand(parent: &Command, word: &OsStr) -> bool {
+    word == "help" || parent.get_subcommands().any(|command| word == command.get_name() || is_subcommand(command, word))
+}
+
+/// Builds the parser. Settings may precede or follow a subcommand, whose help lists those that it reads.
+pub(in crate::ops::config) fn command() -> Command {
+    let with_settings = |(command, scope): (Command, Scope)| command.args(rows().map(|row| row.argument_in(scope)));
+    without_commands().subcommands(commands().map(with_settings))
+}
+
+/// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
+#[cfg(feature = "client")]
+#[must_use]
+pub fn documented_command() -> Command {
+    let with_settings = |(command, scope): (Command, Scope)| {
+        command.args(rows().map(|row| row.argument_in(scope)).filter(|setting| !setting.is_hide_set()))
+    };
+    let root = without_commands().disable_help_subcommand(true).mut_args(|setting| setting.global(false));
+    root.subcommands(commands().map(with_settings))
+}
+
+fn without_commands() -> Command {
+    Command::new("aep-relay")
+        .version(VERSION)
+        .about("A relay for agent activity events. Without a command, it starts the server.")
+        .args_override_self(true)
+        .max_term_width(100)
+        .after_help(format!("{EXAMPLES}\n\n{NOTES}"))
+        .args(rows().map(SettingRow::argument))
+}
+
+/// Reduces the top-level help to the common settings, for `-h`.
+fn brief(parser: Command) -> Command {
+    parser.after_help(format!("{EXAMPLES}\n\n{BRIEF_NOTES}")).mut_args(|setting| {
+        match COMMON.iter().find(|(flag, _)| setting.get_id() == flag) {
+            Some((_, help)) => setting.help(*help).help_heading(None),
+            None => setting.hide(true),
+        }
+    })
+}
+
+impl SettingRow {
+    fn is_switch(&self) -> bool {
+        self.placeholder() == "ON|OFF"
+    }
+
+    fn argument(&self) -> Arg {
+        let takes_numbers = matches!(self.placeholder(), "COUNT" | "BYTES" | "SECONDS" | "PORT");
+        let arg = Arg::new(self.flag);
+        let arg = if self.is_switch() { arg.num_args(0..=1).default_missing_value("on") } else { arg };
+        arg.long(self.flag)
+            .global(true)
+            .value_name(self.placeholder())
+            .help(format!("{} [{}, {}]", self.help, self.variable(), self.default_text()))
+            .help_heading(self.chapter)
+            // A negative number is refused later, with the same message as in a variable.
+            .allow_negative_numbers(takes_numbers)
+            .allow_hyphen_values(self.placeholder() == "ADDRESS")
+    }
+
+    /// Returns the flag as a subcommand's help describes it.
+    fn argument_in(&self, scope: Scope) -> Arg {
+        let arg = self.argument().help_heading("Settings");
+        match (scope, self.flag) {
+            (Scope::Client, "host") => arg.help("Connect to this IP address instead of a URL"),
+            (Scope::Client, "port") => arg.help("Connect to this port instead of a URL"),
+            (Scope::Client, "listen") => arg.help("Connect to this Unix socket instead of a URL"),
+            (Scope::Operator, "admin") => arg.help("Connect to this admin port or address instead of a URL"),
+            (Scope::Demo, "port") => arg.help("Port to listen on [AEP_PORT, default: any free port]"),
+            _ if scope == Scope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),
+            (_, "data-dir") => arg.help(format!("The relay's data directory [AEP_DATA_DIR, {}]", self.default_text())),
+            (_, "token-file" | "admin-token-file") => {
+                arg.help(format!("File that holds the token to send [{}]", self.variable()))
+            }
+            _ => arg,
+        }
+    }
+}
