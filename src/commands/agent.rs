@@ -41,7 +41,7 @@ pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     // It also bounds how long a relay that accepts nobody is waited for.
     socket.set_write_timeout(Some(PATIENCE))?;
     socket.connect(&SockAddr::unix(path)?).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "nobody accepts the connection"),
+        ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "the connection timed out"),
         _ => error,
     })?;
     Ok(socket.into())

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use super::terminal::printable;
+
 /// A table as wide as what has stood in it.
 pub(super) struct TextTable<const N: usize> {
     head: Option<[&'static str; N]>,
@@ -17,8 +19,8 @@ impl<const N: usize> TextTable<N> {
     /// The lines of these rows, below the head if they are the first.
     pub(super) fn page(&mut self, rows: impl Iterator<Item = [String; N]>) -> String {
         let head = self.head.take().map(|head| head.map(str::to_owned));
-        // Cells say what anybody wrote: nothing of it may move a terminal's cursor.
-        let shown = |row: [String; N]| row.map(|cell| cell.replace(char::is_control, "\u{fffd}"));
+        // Cells contain untrusted text.
+        let shown = |row: [String; N]| row.map(|cell| printable(&cell).into_owned());
         let rows: Vec<_> = head.into_iter().chain(rows.map(shown)).collect();
         for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
@@ -45,7 +47,10 @@ mod tests {
     fn columns_stand_under_each_other_and_nothing_in_them_moves_the_cursor() {
         let mut table = TextTable::new(["ID", "NAME", "ERROR"]);
         let mut page = |rows: &[[&str; 3]]| table.page(rows.iter().map(|row| row.map(str::to_owned)));
-        assert_eq!(page(&[["1", "büro", "no\n\u{1b}[2Jroom\u{9b}"]]), "ID  NAME  ERROR\n1   büro  no��[2Jroom�\n");
+        assert_eq!(
+            page(&[["1", "büro", "no\n\u{1b}[2Jroom\u{9b}"]]),
+            "ID  NAME  ERROR\n1   büro  no\\n\\u001b[2Jroom\\u009b\n"
+        );
         assert_eq!(page(&[]), "");
         assert_eq!(page(&[["2", "a longer one", ""], ["3", "", "x"]]), "2   a longer one\n3                 x\n");
     }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 use crate::base::listen_address::unix_path;
+use crate::base::text::trim;
 
 /// See the module. Displayed as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,11 +23,12 @@ impl RelayUrl {
         Self::parse_or(Self::DEFAULT, text)
     }
 
-    /// The same with another default.
+    /// Parses a URL, ignoring surrounding whitespace. Empty text stands for `default`.
     ///
     /// # Errors
     /// What is accepted instead.
     pub fn parse_or(default: &str, text: &str) -> Result<Self, &'static str> {
+        let text = trim(text);
         let text = if text.is_empty() { default } else { text };
         if unix_path(text).is_some() {
             return Ok(Self(text.to_owned()));
@@ -36,9 +38,9 @@ impl RelayUrl {
             let is_plain = rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte));
             is_plain && !rest.starts_with(['/', ':'])
         };
-        rest.filter(|rest| !rest.is_empty() && is_address(rest)).map(|_| Self(text.trim_end_matches('/').to_owned())).ok_or(
-            "accepted: http://host:port or https://host:port, perhaps with a path, and nothing secret in it; or unix:/PATH",
-        )
+        rest.filter(|rest| !rest.is_empty() && is_address(rest))
+            .map(|_| Self(text.trim_end_matches('/').to_owned()))
+            .ok_or("expected http://HOST[:PORT][/PATH], https://... or unix:/PATH, without credentials or a query")
     }
 
     /// That of a relay of this machine, by what it says that it listens on.

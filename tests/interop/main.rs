@@ -15,6 +15,8 @@ mod admin;
 mod browser;
 mod chromium;
 mod clock;
+#[cfg(feature = "client")]
+mod commands;
 mod curl;
 mod devtools;
 mod hang;

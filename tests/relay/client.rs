@@ -1,6 +1,9 @@
 //! The commands that speak with a relay, run as people run them: what they print, how they end, and that `tail` comes
 //! back without losing or repeating anything.
 
+mod positions;
+mod publish;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,6 +17,14 @@ use std::thread;
 use serde_json::Value;
 
 use crate::support::*;
+
+/// Ways to save a text file: plain, with a BOM and CRLF, and as UTF-16 in both byte orders.
+const ENCODINGS: [fn(&str) -> Vec<u8>; 4] = [
+    |text| text.into(),
+    |text| format!("\u{feff}{text}\n\n").replace('\n', "\r\n").into(),
+    |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+    |text| text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+];
 
 /// The program with these arguments, which knows of that relay and nothing else.
 fn client(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
@@ -65,6 +76,14 @@ impl Running {
         let before = relay.count("subscribers");
         let tail = Self::start(client(relay.address(), relay.token(), &[&["tail"], arguments].concat()));
         wait_until("the tail has subscribed", || relay.count("subscribers") > before);
+        tail
+    }
+
+    /// Starts `tail --positions` with a new file, and waits until it has saved its starting point.
+    fn first_run(relay: &Relay, path: &Path) -> Self {
+        let tail =
+            Self::start(client(relay.address(), relay.token(), &["tail", "--positions", path.to_str().unwrap()]));
+        wait_until("the positions file exists", || path.exists());
         tail
     }
 
@@ -219,7 +238,7 @@ fn a_tail_goes_on_where_its_file_says() {
     let path = file("positions");
     let follow = ["--positions", path.to_str().unwrap()];
     let events = numbered("s", 0..6);
-    let mut tail = Running::tail(&relay, &follow);
+    let mut tail = Running::first_run(&relay, &path);
     relay.publish(&events[..3]);
     tail.wait_for(3);
     tail.interrupt();
@@ -251,7 +270,7 @@ fn a_gap_is_told_in_words() {
         let output = run(&relay, &[&["tail", "-n", "2", "--from", "s:0:4"], ws].concat());
         assert_eq!(printed(&output, 0).lines().collect::<Vec<_>>(), events[7..]);
         let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(said, "aep-relay: gap in s: events behind 4 and before 7 are gone\n");
+        assert_eq!(said, "aep-relay: gap in s: events after 4 and before 7 are no longer retained\n");
     }
 }
 
@@ -277,16 +296,18 @@ fn a_tail_takes_conditions_and_shows_bytes_as_received() {
 }
 
 #[test]
-fn a_tail_whose_reader_is_gone_ends_quietly() {
+fn tail_exits_without_another_event_when_its_output_is_closed() {
     let relay = Relay::plain();
-    let before = relay.count("subscribers");
-    let mut child =
-        client(relay.address(), None, &["tail"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    wait_until("the tail has subscribed", || relay.count("subscribers") > before);
-    drop(child.stdout.take());
     relay.publish(&numbered("s", 0..1));
-    let output = child.wait_with_output().unwrap();
-    assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0), "{output:?}");
+    for transport in [&[][..], &["--ws"]] {
+        let mut command = client(relay.address(), None, &[&["tail", "--from=all"], transport].concat());
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        // Like `head -1`.
+        BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        wait_until("tail exits", || child.try_wait().unwrap().is_some());
+        let output = child.wait_with_output().unwrap();
+        assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0), "{output:?}");
+    }
 }
 
 #[test]
@@ -372,7 +393,9 @@ fn a_command_is_acknowledged_rejected_or_refused() {
     for (session, kind, code) in [("s", "control.pause", "unsupported"), ("nobody", "control.cancel", "no-route")] {
         let output = run(&relay, &["send", session, kind]);
         assert_eq!(printed(&output, 1), "");
-        assert!(String::from_utf8(output.stderr).unwrap().contains(&format!("the relay refuses: {code}: ")));
+        assert!(
+            String::from_utf8(output.stderr).unwrap().contains(&format!("the relay refused the request: {code}: "))
+        );
     }
     let output = run(&relay, &["send", "s", "control.cancel", "--wait=1"]);
     assert_eq!(printed(&output, 1), "");
@@ -402,21 +425,36 @@ fn a_check_ends_as_monitoring_plugins_do() {
     assert_eq!(checked(&output, 2), ("AEP CRITICAL".to_owned(), 0));
 }
 
-/// The relay of the reference's shape in `perf/peers`, if its package is installed there.
 #[test]
-fn a_check_passes_on_a_relay_of_the_references_shape() {
-    let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("perf/peers");
-    let address = free_port();
-    let mut node = Command::new("node");
-    node.arg(peers.join("node-relay.mjs")).env("PORT", address.port().to_string()).stdin(Stdio::null());
-    if !peers.join("node_modules/ws").is_dir() || Command::new("node").arg("--version").output().is_err() {
-        println!("skipped: no node, or no `npm ci` in perf/peers");
-        return;
+fn check_takes_a_url_flag_and_names_the_step_that_failed_or_was_slow() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_MAX_BODY", 200);
+    });
+    let url = format!("--url=http://{}", relay.address());
+    let report = printed(&client(free_port(), None, &["check", &url]).output().unwrap(), 2);
+    assert!(report.starts_with("AEP CRITICAL: step publish failed: "), "{report}");
+    let report = printed(&run(&Relay::plain(), &["check", "--warn=0ms", "--critical=1m"]), 1);
+    assert!(report.starts_with("AEP WARNING: step ") && report.contains("was too slow"), "{report}");
+}
+
+#[test]
+fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
+    for (arguments, status, error) in [
+        ("send s stop", 2, "expected cancel, pause"),
+        ("send s run.started", 2, "use `pub`"),
+        ("send s cancel --run=", 2, "--run"),
+        (r#"send s cancel --data={"scope":"all"}"#, 1, r#"must be "run" or "session""#),
+        ("send s respond --subject=q", 1, "the answer is missing"),
+        (r#"send s respond --subject=q --data={"answer":"yes"}"#, 1, "must be an object"),
+        ("send s respond --option=allow", 1, "pass --subject"),
+        ("pub - --session=s", 2, "cannot be used with"),
+        (r#"tail --agent=a --filter={"agent":"b"}"#, 1, "both select by agent"),
+    ] {
+        let arguments: Vec<&str> = arguments.split(' ').collect();
+        let mut command = Running::start(client(free_port(), None, &arguments));
+        assert_eq!(command.status(), Some(status), "{arguments:?}");
+        command.wait_for_notice(error);
     }
-    let node = Running::start(node);
-    node.wait_for(1);
-    let output = client(address, None, &["check"]).output().unwrap();
-    assert_eq!(checked(&output, 0), ("AEP OK".to_owned(), 8));
 }
 
 #[test]
@@ -427,7 +465,7 @@ fn every_command_has_help_and_wrong_arguments_are_one_line() {
     for command in ["tail", "pub", "send", "roster", "check"] {
         assert!(help.lines().any(|line| line.trim_start().starts_with(&format!("{command} "))), "{command}\n{help}");
         let told = printed(&client(address, None, &[command, "--help"]).output().unwrap(), 0);
-        assert!(told.contains("AEP_URL") && told.contains("AEP_TOKEN") && !told.contains("--port"), "{told}");
+        assert!(told.contains("AEP_URL") && told.contains("AEP_TOKEN") && !told.contains("--cores"), "{told}");
     }
     for arguments in [&["tail", "--url=relay:8787"][..], &["tail", "--from=s"], &["send", "s"], &["pub", "--session=s"]]
     {

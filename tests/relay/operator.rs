@@ -98,7 +98,7 @@ fn connections_and_sessions_are_listed_and_ended() {
 #[test]
 fn a_relay_is_made_ready_reloaded_and_drained() {
     let mut watched = Watched::start();
-    for (word, ready) in [("off", false), ("on", true)] {
+    for (word, ready) in [("off", false), ("on", true), ("No", false), ("TRUE", true)] {
         assert_eq!(watched.printed(&["ready", word])[0]["ready"], ready);
     }
     assert_eq!(watched.printed(&["reload"])[0]["changed"], Value::Array(Vec::new()));
@@ -125,7 +125,7 @@ fn who_was_cut_is_listed_and_the_log_says_more_for_a_while() {
     assert_eq!(watched.printed(&["slow", "--find=other"]), [] as [Value; 0]);
 
     assert!(!watched.relay.stderr().contains("DEBUG"));
-    assert_eq!(watched.printed(&["log", "debug", "--for=1"])[0]["for_s"], 1);
+    assert_eq!(watched.printed(&["log", "debug", "--for=1s"])[0]["for_s"], 1);
     // Lines keep their order, so what is not there when the reload is told was not logged.
     let mut asked = 0;
     let mut is_told = || {
@@ -153,7 +153,7 @@ fn a_reload_that_is_refused_names_what_is_wrong() {
     for (text, words) in [("metrics = 7", "errors: "), ("data-dir = \"other\"", "needs restart: data-dir\n")] {
         std::fs::write(&path, text).unwrap();
         let said = watched.refused("operator", &["reload"]);
-        assert!(said.starts_with(&format!("aep-relay: the relay refuses: {words}")), "{said}");
+        assert!(said.starts_with(&format!("aep-relay: the relay refused the request: {words}")), "{said}");
     }
     std::fs::remove_file(path).unwrap();
 }

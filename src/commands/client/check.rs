@@ -11,10 +11,10 @@ use super::compose;
 use super::facts::EventFacts;
 use super::fault::LinkFault;
 use super::feed::Feed;
+use super::feed::said::Said;
 use super::link::{RelayLink, encoded};
-use super::said::Said;
-use super::show::printable;
 use crate::commands::agent::PATIENCE;
+use crate::commands::terminal::printable;
 use crate::wire::json::{ObjectWriter, value_at};
 
 const SESSION: &str = "aep-relay-check";
@@ -62,27 +62,29 @@ impl Checkup {
     fn examine(&mut self, link: &RelayLink) -> Result<(), LinkFault> {
         self.step("discovery", || {
             let discovery = link.get("/.well-known/aep")?;
-            value_at(&discovery, 0).map(|_| ()).ok_or_else(|| away("the answer is none of a relay"))
+            value_at(&discovery, 0)
+                .map(|_| ())
+                .ok_or_else(|| away("the response is not JSON; check that the URL points to an AEP relay"))
         })?;
-        let mut stream = self.step("stream", || open(link, ""))?;
+        // Using the time as seq places this check's events after those of earlier checks.
+        let seq = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+        // The reference relay sends a stream's response headers only with its first event, so give it one to replay.
+        self.step("publish", || publish(link, seq))?;
+        let mut stream = self.step("stream", || open(link, seq.saturating_sub(1)))?;
         let mut socket = self.step("websocket", || {
             let mut socket = link.socket()?;
             socket.subscribe(&[("filter", FILTER)])?;
             Ok(Feed::of_socket(socket))
         })?;
-        // No check's events stand ahead of an earlier one's.
-        let seq = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
-        let first = self.step("publish", || publish(link, seq))?;
-        self.step("seen_by_stream", || see(&mut stream, &first))?;
-        self.step("seen_by_websocket", || see(&mut socket, &first))?;
-        let second = publish(link, seq + 1)?;
-        self.step("resume", || {
-            let from = format!(r#"[{{"session":"{SESSION}","epoch":0,"seq":{seq}}}]"#);
-            see(&mut open(link, &format!("&from={}", encoded(&from)))?, &second)
+        let second = self.step("seen_by_stream", || {
+            let second = publish(link, seq + 1)?;
+            see(&mut stream, &second).map(|()| second)
         })?;
+        self.step("seen_by_websocket", || see(&mut socket, &second))?;
+        self.step("resume", || see(&mut open(link, seq)?, &second))?;
         self.step("bad_event_refused", || match link.publish(br#"{"aep":"0.1"}"#, "application/json") {
             Err(LinkFault::Refused(refusal)) if refusal.status == 400 => Ok(()),
-            Ok(_) => Err(away("an event without id was taken")),
+            Ok(_) => Err(away("the relay accepted an event that has no id")),
             Err(fault) => Err(fault),
         })
     }
@@ -105,8 +107,11 @@ impl Checkup {
     fn print(&self, status: u8, bounds: [Option<Duration>; 2], out: &mut dyn Write) -> io::Result<()> {
         let [warn, critical] = bounds.map(|bound| bound.map(|bound| bound.as_millis().to_string()).unwrap_or_default());
         let whole: Duration = self.steps.iter().map(|step| step.took).sum();
-        let failed = self.steps.iter().find_map(|step| Some(format!("{}: {}", step.name, step.fault.as_ref()?)));
-        let told = failed.unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), ms(whole)));
+        let failed =
+            self.steps.iter().find_map(|step| Some(format!("step {} failed: {}", step.name, step.fault.as_ref()?)));
+        let slowest = self.steps.iter().max_by_key(|step| step.took).filter(|_| status != 0);
+        let slow = slowest.map(|step| format!("step {} was too slow: {:.1} ms", step.name, ms(step.took)));
+        let told = failed.or(slow).unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), ms(whole)));
         let times = self.steps.iter().filter(|step| step.fault.is_none());
         let times: Vec<String> =
             times.map(|step| format!("{}={:.1}ms;{warn};{critical}", step.name, ms(step.took))).collect();
@@ -141,9 +146,10 @@ fn away(why: &str) -> LinkFault {
     LinkFault::Away(why.to_owned())
 }
 
-/// An event stream that says that it is open.
-fn open(link: &RelayLink, from: &str) -> Result<Feed, LinkFault> {
-    let mut feed = Feed::Stream(link.stream(&format!("/stream?filter={}{from}", encoded(FILTER)), PATIENCE)?);
+/// Opens an event stream that resumes after `seq`, and waits for its first bytes.
+fn open(link: &RelayLink, seq: u64) -> Result<Feed, LinkFault> {
+    let from = encoded(&format!(r#"[{{"session":"{SESSION}","epoch":0,"seq":{seq}}}]"#));
+    let mut feed = Feed::Stream(link.stream(&format!("/stream?filter={}&from={from}", encoded(FILTER)), PATIENCE)?);
     feed.wait()?;
     Ok(feed)
 }
@@ -170,5 +176,5 @@ fn see(feed: &mut Feed, id: &str) -> Result<(), LinkFault> {
             return Err(away("the relay ended the stream"));
         }
     }
-    Err(away("the event did not come"))
+    Err(away("the test event did not arrive; check whether a proxy buffers the stream"))
 }

@@ -6,7 +6,8 @@ use std::time::SystemTime;
 use uuid::Uuid;
 
 use super::facts::EventPlace;
-use crate::wire::json::{Kind, ObjectWriter, scan};
+use crate::base::text;
+use crate::wire::json::{Kind, ObjectWriter, Value, scan};
 
 /// An event that is begun, and its id.
 pub(super) fn begin(kind: &str, agent: &str) -> (String, ObjectWriter) {
@@ -21,7 +22,17 @@ pub(super) fn begin(kind: &str, agent: &str) -> (String, ObjectWriter) {
     (id, event)
 }
 
-/// Its end: attributes, its place if it has one of its own, and a payload that has to be an object.
+/// Parses the value of a flag that takes a JSON object.
+pub(super) fn object_argument<'a>(flag: &str, json: &'a str) -> Result<Value<'a>, String> {
+    let hint = r#"pass an object in single quotes, such as '{"name":"value"}'"#;
+    match scan(text::trim(json).as_bytes()) {
+        Ok(document) if document.root.kind == Kind::Object => Ok(document.root),
+        Ok(_) => Err(format!("{flag} is not a JSON object; {hint}")),
+        Err(error) => Err(format!("{flag} is not valid JSON: {error}; {hint}")),
+    }
+}
+
+/// Completes an event with its attributes, position and payload. Fails if the payload is not a JSON object.
 pub(super) fn finish(
     mut event: ObjectWriter,
     attributes: &[(&str, String)],
@@ -38,11 +49,7 @@ pub(super) fn finish(
         event.number("seq", seq);
     }
     if let Some(data) = data {
-        let document = scan(data.as_bytes()).map_err(|fault| format!("--data is no JSON: {fault}"))?;
-        if document.root.kind != Kind::Object {
-            return Err("--data is no object".into());
-        }
-        event.raw("data", document.root.text.as_bytes());
+        event.raw("data", object_argument("--data", data)?.text.as_bytes());
     }
     Ok(String::from_utf8(event.finish())?)
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::wire::json::{Value, integer, value_at};
+use crate::wire::json::{Value, unescape, value_at};
 
 /// An event's place within its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,14 +40,14 @@ pub(super) struct EventFacts<'a> {
 }
 
 impl<'a> EventFacts<'a> {
-    /// Of an event's text.
+    /// Reads an event. An attribute of the wrong type counts as absent.
     pub(super) fn read(text: &'a str) -> Self {
         let mut facts = Self::default();
         let (mut epoch, mut seq) = (0, None);
         for member in value_at(text.trim_start(), 0).into_iter().flat_map(|event| event.members()) {
-            let word = || member.value.string().unwrap_or_default();
-            let number = || u64::try_from(integer(member.value.text)?).ok();
-            match member.name {
+            let word = || attribute_text(member.value);
+            let number = || position_number(member.value);
+            match &*unescape(member.name).unwrap_or_default() {
                 "id" => facts.id = word(),
                 "source" => facts.source = word(),
                 "type" => facts.kind = word(),
@@ -56,7 +56,7 @@ impl<'a> EventFacts<'a> {
                 "session" => facts.session = word(),
                 "severity" => facts.severity = word(),
                 "cause" => facts.cause = word(),
-                "subject" => facts.about = word(),
+                "subject" if !word().is_empty() => facts.about = word(),
                 "run" if facts.about.is_empty() => facts.about = word(),
                 "epoch" => epoch = number().unwrap_or(0),
                 "seq" => seq = number(),
@@ -67,4 +67,21 @@ impl<'a> EventFacts<'a> {
         facts.place = seq.map(|seq| EventPlace { epoch, seq });
         facts
     }
+}
+
+/// Marks text that stands in for a string which Rust cannot represent.
+pub(super) const SUBSTITUTE: char = char::REPLACEMENT_CHARACTER;
+
+/// Returns the text of a string, or "" for any other value. A string with a lone surrogate keeps its escapes and is
+/// prefixed with [`SUBSTITUTE`], so that different ids and session names stay different.
+pub(super) fn attribute_text(value: Value<'_>) -> Cow<'_, str> {
+    let raw = value.raw_string().unwrap_or_default();
+    unescape(raw).unwrap_or_else(|_| format!("{SUBSTITUTE}{raw}").into())
+}
+
+/// Reads a `seq` or an `epoch` as the relay does. It may be written as `1.0`, `1e3` or `"2"`, and is rounded down.
+fn position_number(value: Value<'_>) -> Option<u64> {
+    let text = value.raw_string().unwrap_or(value.text);
+    let rounded = || text.parse::<f64>().ok().filter(|number| number.is_finite()).map(|number| number as i64);
+    u64::try_from(text.parse().ok().or_else(rounded)?).ok()
 }

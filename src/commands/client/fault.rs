@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::wire::json::{integer, value_at};
+use crate::ops::relay_url::RelayUrl;
+use crate::wire::json::value_at;
 
 /// Why a relay did not do what it was asked for.
 #[derive(Debug)]
@@ -21,8 +22,6 @@ pub(in crate::commands) struct RelayRefusal {
     pub(in crate::commands) status: u16,
     pub(in crate::commands) code: String,
     pub(in crate::commands) detail: String,
-    /// The line of a batch that it is about, from 1.
-    pub(super) line: Option<usize>,
     /// When to come again.
     pub(super) retry_after: Option<Duration>,
 }
@@ -45,7 +44,6 @@ impl RelayRefusal {
             detail: word("detail")
                 .unwrap_or_else(|| if code.is_empty() { text.trim().to_owned() } else { String::new() }),
             code,
-            line: member("line").and_then(|line| usize::try_from(integer(line.text)?).ok()),
             retry_after: None,
         }
     }
@@ -59,12 +57,22 @@ impl fmt::Display for RelayRefusal {
             (status, code) => write!(f, "{code} ({status})")?,
         }
         if !self.detail.is_empty() {
-            write!(f, ": {}", self.detail)?;
+            // A proxy may answer with a whole HTML page.
+            write!(f, ": {:.500}", self.detail)?;
         }
-        if self.status == 401 {
-            f.write_str("; the token is set by AEP_TOKEN or --token-file")?;
-        }
-        Ok(())
+        f.write_str(match (self.status, self.code.as_str()) {
+            (401, _) => "; set the relay's token with AEP_TOKEN or --token-file",
+            (_, "control-requires-duplex") => "; use `aep-relay send` for commands",
+            (_, "no-route" | "ambiguous" | "unsupported") => "; `aep-relay roster` lists agents and their commands",
+            _ => "",
+        })
+    }
+}
+
+impl LinkFault {
+    /// Describes a failure to connect to `url` or to read its response.
+    pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
+        Self::Away(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
     }
 }
 
@@ -72,7 +80,7 @@ impl fmt::Display for LinkFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Away(why) => f.write_str(why),
-            Self::Refused(refusal) => write!(f, "the relay refuses: {refusal}"),
+            Self::Refused(refusal) => write!(f, "the relay refused the request: {refusal}"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Ctrl-C and SIGTERM: the process ends with 128 and the signal's number, but never in the middle of what has to be
-//! done whole, such as an event that is printed and the position that says so.
+//! Ends a command on SIGINT or SIGTERM (status 128 plus the signal's number), or when its output is closed (status 0).
 //!
-//! A second signal waits for nothing: the first one may wait for a terminal that nobody reads.
+//! The exit waits for work that must not be split, such as printing an event and saving its position. A second signal
+//! exits at once, because that work may be blocked on output that is not being read.
 
 use std::io;
 use std::process;
@@ -9,6 +9,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::retry_on_intr;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
@@ -18,6 +20,22 @@ static WHOLE: Mutex<()> = Mutex::new(());
 /// While this lives, a first signal waits.
 pub(in crate::commands) fn hold() -> MutexGuard<'static, ()> {
     WHOLE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Exits as soon as the reader of standard output is gone. A command that waits for events would otherwise notice
+/// only at its next write, and `tail | head -1` would hang until then.
+pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
+    thread::Builder::new().name("output".to_owned()).spawn(|| {
+        let stdout = io::stdout();
+        // Errors and hangups are reported without being requested. On a file, the call never returns.
+        let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
+        let polled = retry_on_intr(|| poll(&mut watched, None));
+        if polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
+            let _whole = hold();
+            process::exit(0);
+        }
+    })?;
+    Ok(())
 }
 
 /// Takes over both signals for the rest of the process.

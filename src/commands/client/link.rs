@@ -8,7 +8,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, AsSendBody, Body, BodyReader};
 
 use super::fault::{LinkFault, RelayRefusal};
-use super::socket::RelaySocket;
+use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::stream::EventFeed;
 use crate::commands::agent::{self, PATIENCE};
 use crate::ops::auth::Token;
@@ -62,9 +62,14 @@ impl RelayLink {
         Ok(EventFeed::new(answer.into_body().into_reader()))
     }
 
-    /// A WebSocket on which hello has been said.
+    /// Opens a WebSocket as a consumer.
     pub(super) fn socket(&self) -> Result<RelaySocket, LinkFault> {
-        RelaySocket::connect(&self.url, self.authorization.as_deref())
+        self.socket_with(CONSUMER_HELLO)
+    }
+
+    /// Opens a WebSocket with the given `hello` frame.
+    pub(super) fn socket_with(&self, hello: &str) -> Result<RelaySocket, LinkFault> {
+        RelaySocket::connect(&self.url, self.authorization.as_deref(), hello)
     }
 
     fn ask(
@@ -105,7 +110,7 @@ impl RelayLink {
             ureq::Error::Io(error) => error.to_string(),
             error => error.to_string(),
         };
-        LinkFault::Away(format!("{} does not answer: {why}", self.url))
+        LinkFault::unreachable(&self.url, &why)
     }
 }
 

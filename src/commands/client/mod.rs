@@ -1,14 +1,15 @@
-//! The commands that speak with a relay: `aep-relay tail`, `pub`, `send`, `roster` and `check`.
+//! The client commands (`tail`, `pub`, `send`, `roster` and `check`) and the simulated agents of `demo`.
 //!
-//! They know the protocol as any client does, by `relay/PROTOCOL.md`, and nothing of the relay's own code but its
-//! codecs. From the bottom: `link.rs` and `socket.rs` are the ways to a relay, `stream.rs`, `said.rs` and `feed.rs`
-//! make words of what comes by either, `facts.rs` and `show.rs` make a line of an event, and each command has a file.
+//! They use only the wire protocol in `docs/protocol-activity.md`, so they work with any AEP relay. `link.rs` and
+//! `socket.rs` connect over HTTP and WebSocket. `stream.rs` and `feed/` parse what arrives. `facts.rs` and `show.rs`
+//! format events. Each command has its own module.
 //!
-//! Invariants: the token travels in `Authorization` only; nothing that a relay says can move a terminal's cursor.
+//! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 
 mod backoff;
 mod check;
 mod compose;
+mod demo;
 mod facts;
 pub(super) mod fault;
 mod feed;
@@ -16,7 +17,6 @@ pub(super) mod interrupt;
 pub(super) mod link;
 mod publish;
 mod roster;
-mod said;
 mod send;
 pub(super) mod show;
 mod socket;
@@ -26,7 +26,10 @@ mod tail;
 use std::error::Error;
 use std::io::{self, Write};
 
+use super::terminal::printable;
+use crate::ops::auth::Token;
 use crate::ops::config::{ClientAction, ClientCommand, Config};
+use crate::ops::relay_url::RelayUrl;
 use link::RelayLink;
 use show::Printing;
 
@@ -44,7 +47,12 @@ pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write)
     }
 }
 
-/// A line beside the output, for who watches the command.
+/// Connects the simulated agents to a running relay. They run in the background until the relay stops.
+pub(super) fn start_demo_agents(url: &RelayUrl, token: &Token) -> Result<(), Box<dyn Error>> {
+    demo::start(&RelayLink::new(url, Some(token)))
+}
+
+/// Prints a line on standard error.
 pub(super) fn notice(text: &str) {
-    let _unread = writeln!(io::stderr(), "aep-relay: {}", show::printable(text));
+    let _unread = writeln!(io::stderr(), "aep-relay: {}", printable(text));
 }

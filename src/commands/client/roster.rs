@@ -9,14 +9,14 @@ use super::show::Printing;
 use crate::commands::table::TextTable;
 use crate::wire::json::{Value, value_at};
 
-const HEAD: [&str; 4] = ["SESSION", "AGENT", "INSTANCE", "TAKES"];
+const HEAD: [&str; 4] = ["SESSION", "AGENT", "INSTANCE", "ACCEPTS"];
 
 /// Prints the roster.
 pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let mut socket = link.socket()?;
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;
     let answer = socket.answer("roster")?;
-    let roster = value_at(&answer, 0).ok_or("an answer without a roster")?;
+    let roster = value_at(&answer, 0).ok_or("the relay's roster is not valid JSON")?;
     let entries = || roster.member("entries").into_iter().flat_map(|entries| entries.elements());
     let text = match printing {
         Printing::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
@@ -25,7 +25,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
     out.write_all(text.as_bytes())?;
     out.flush()?;
     if roster.member("truncated").is_some() {
-        notice("the relay tells no more than that: there are others");
+        notice("the roster is incomplete because it exceeds the relay's size limit");
     }
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! `aep-relay send`: a command to who emits for a session, and what becomes of it.
+//! `aep-relay send`: sends a command to the agent that claims a session, and waits for its acknowledgement.
 
 use std::error::Error;
 use std::io::Write;
@@ -10,19 +10,19 @@ use super::fault::{LinkFault, RelayRefusal};
 use super::link::RelayLink;
 use super::show::{Printing, span};
 use crate::ops::config::Steering;
-use crate::wire::json::ObjectWriter;
+use crate::wire::json::{Kind, ObjectWriter, Value};
 
-/// Sends it, and prints the acknowledgement that names it as its cause. A rejection is status 1.
+/// Sends the command and prints the acknowledgement that names it as its cause. A rejection is status 1.
 pub(super) fn run(
     link: &RelayLink,
     steering: &Steering,
     printing: Printing,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
-    let Steering { session, kind, attributes, data, wait } = steering;
+    let Steering { session, kind, attributes, wait, .. } = steering;
     let (id, mut command) = compose::begin(kind, "aep-relay");
     command.string("session", session);
-    let command = compose::finish(command, attributes, None, data.as_deref())?;
+    let command = compose::finish(command, attributes, None, payload(steering)?.as_deref())?;
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
     filter.raw("type", br#"["control.accepted","control.rejected"]"#);
@@ -30,22 +30,60 @@ pub(super) fn run(
     socket.subscribe(&[("filter", &String::from_utf8(filter.finish())?)])?;
     socket.send(&command)?;
     let end = Instant::now() + *wait;
-    loop {
-        let heard = socket.hear(end.saturating_duration_since(Instant::now()));
-        if Instant::now() >= end {
-            let waited = span(wait.as_secs_f64() * 1000.0);
-            return Err(format!("{kind} was sent, and not acknowledged within {waited}").into());
-        }
-        let heard = heard?.ok_or("the relay closed the connection")?;
-        let facts = EventFacts::read(&heard);
-        if facts.cause != id {
-            continue;
-        }
+    while let Some(message) = socket.receive_until(end)? {
+        let facts = EventFacts::read(&message);
+        // The command is the only request in flight, so any error frame refers to it.
         if facts.kind == "error" {
-            return Err(LinkFault::Refused(RelayRefusal::read(0, &heard)).into());
+            return Err(LinkFault::Refused(RelayRefusal::read(0, &message)).into());
         }
-        printing.event(out, &heard, &facts)?;
-        out.flush()?;
-        return Ok(u8::from(facts.kind != "control.accepted"));
+        if facts.cause == id {
+            printing.event(out, &message, &facts)?;
+            out.flush()?;
+            return Ok(u8::from(facts.kind != "control.accepted"));
+        }
     }
+    let waited = span(wait.as_secs_f64() * 1000.0);
+    Err(format!("{kind} was not acknowledged within {waited}; the agent may still act on it, so check with `tail`")
+        .into())
+}
+
+/// Returns the command's `data`, checked against its schema. Adds the scope that `control.cancel` requires.
+fn payload(Steering { kind, attributes, data, .. }: &Steering) -> Result<Option<String>, String> {
+    let given = compose::object_argument("--data", data.as_deref().unwrap_or("{}"))?;
+    let has = |flag: &str| attributes.iter().any(|(name, _)| *name == flag);
+    match kind.as_str() {
+        "control.cancel" => {
+            check_member(given, "reason", Kind::String)?;
+            let Some(scope) = given.member("scope") else {
+                let scope = if has("run") { "run" } else { "session" };
+                let separator = if given.members().next().is_some() { "," } else { "" };
+                return Ok(Some(format!(r#"{{"scope":"{scope}"{separator}{}"#, &given.text[1..])));
+            };
+            if !matches!(scope.string().as_deref(), Some("run" | "session")) {
+                return Err(r#""scope" in --data must be "run" or "session""#.to_owned());
+            }
+        }
+        "control.attention.respond" => {
+            let missing = r#"the answer is missing; pass --option, --text or --data '{"answer":{...}}'"#;
+            let answer = given.member("answer").ok_or(missing)?;
+            check_member(given, "answer", Kind::Object)?;
+            check_member(answer, "option", Kind::String)?;
+            check_member(answer, "text", Kind::String)?;
+            check_member(answer, "values", Kind::Object)?;
+            if !has("subject") && !has("cause") {
+                return Err("the question's id is missing; pass --subject with the id that `tail` shows".to_owned());
+            }
+        }
+        _ => {}
+    }
+    Ok(data.clone())
+}
+
+/// Fails if an optional member is present with the wrong JSON type.
+fn check_member(object: Value<'_>, name: &str, kind: Kind) -> Result<(), String> {
+    if object.member(name).is_some_and(|value| value.kind != kind) {
+        let expected = if kind == Kind::Object { "an object" } else { "a string" };
+        return Err(format!("\"{name}\" in --data must be {expected}"));
+    }
+    Ok(())
 }

@@ -1,11 +1,12 @@
-//! An event as one line: for people with what it says, coloured by its severity, and for programs as it is.
+//! Prints events: as a summary coloured by severity for people, and as one line of JSON for programs.
 //!
 //! Signs and words are those of the watch page.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
-use super::facts::EventFacts;
+use super::facts::{EventFacts, attribute_text};
+use crate::commands::terminal::printable;
 use crate::wire::json::{Kind, Value, compact, has_line_break, unescape};
 
 /// Each severity's sign, and its colour as terminals have it.
@@ -42,6 +43,8 @@ const TELLING: &[(&str, &str)] = &[
 const TOLD_MAX: usize = 4;
 const CHARS_MAX: usize = 300;
 
+const QUESTION: &str = "attention.requested";
+
 /// How events are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Printing {
@@ -73,26 +76,56 @@ impl Printing {
         let paint = |color: &str, text: &str| {
             if is_colored { format!("\u{1b}[{color}m{text}\u{1b}[0m") } else { text.to_owned() }
         };
-        let clock = printable(facts.time.get(11..19).unwrap_or_default());
         let [agent, kind, session] = [&facts.agent, &facts.kind, &facts.session].map(|text| printable(text));
         let what = paint(color, &format!("{sign} {kind:<22}"));
-        let line = format!("{} {agent:<10} {what} {}", paint("2", &clock), says(facts));
-        writeln!(out, "{}  {}", line.trim_end(), paint("2", &session))
+        let line = format!("{} {agent:<10} {what} {}", paint("2", clock(&facts.time)), says(facts));
+        writeln!(out, "{}  {}", line.trim_end(), paint("2", &session))?;
+        if facts.kind == QUESTION { question(out, facts) } else { Ok(()) }
     }
 }
 
-/// A text on one line, in which nothing can move a terminal's cursor.
-pub(in crate::commands) fn printable(text: &str) -> Cow<'_, str> {
-    if !text.contains(char::is_control) {
-        return text.into();
+/// Prints what is needed to answer a question with `send`: its id, and its options or form fields.
+fn question(out: &mut dyn Write, facts: &EventFacts<'_>) -> io::Result<()> {
+    let mut line = |text: String| writeln!(out, "{:9}{}", "", printable(&text));
+    line(format!("question id: {}", facts.id))?;
+    let Some(data) = facts.data else { return Ok(()) };
+    for option in elements(data, "options") {
+        line(format!("option {}", labelled(option)))?;
     }
-    let shown = |c: char| if c.is_whitespace() { ' ' } else { '\u{fffd}' };
-    text.chars().map(|c| if c.is_control() { shown(c) } else { c }).collect()
+    for field in elements(data, "fields") {
+        let kind = field.member("type").map(attribute_text).unwrap_or_default();
+        let is_set = |flag: &&str| field.member(flag).is_some_and(|value| value.text == "true");
+        let traits: Vec<&str> = [&*kind].into_iter().chain(["required", "multi"].into_iter().filter(is_set)).collect();
+        line(format!("field {} ({})", labelled(field), traits.join(", ")))?;
+        for choice in elements(field, "choices") {
+            line(format!("  choice {}", labelled(choice)))?;
+        }
+    }
+    Ok(())
 }
 
-/// What an event says, in a few words.
+fn elements<'a>(object: Value<'a>, name: &str) -> impl Iterator<Item = Value<'a>> + use<'a> {
+    object.member(name).into_iter().flat_map(|list| list.elements())
+}
+
+/// Formats an option, field or choice as `id: label`, or as JSON if it has another shape.
+fn labelled(item: Value<'_>) -> String {
+    match ["id", "label"].map(|name| item.member(name).and_then(Value::string)) {
+        [Some(id), Some(label)] => format!("{id}: {label}"),
+        _ => item.text.to_owned(),
+    }
+}
+
+/// Returns the `HH:MM:SS` part of a timestamp, or dashes if it has none.
+fn clock(time: &str) -> &str {
+    let fits = |(at, byte): (usize, u8)| if at % 3 == 2 { byte == b':' } else { byte.is_ascii_digit() };
+    time.get(11..19).filter(|clock| clock.bytes().enumerate().all(fits)).unwrap_or("--:--:--")
+}
+
+/// Summarizes an event's payload. A question is never shortened, because the reader may approve what it says.
 pub(super) fn says(facts: &EventFacts<'_>) -> String {
-    let data = facts.data.filter(|data| data.members().next().is_some());
+    let data =
+        facts.data.filter(|data| data.text != "null" && (data.kind != Kind::Object || data.members().next().is_some()));
     let mut told: Vec<String> = Vec::new();
     for (paths, wording) in TELLING {
         let found = |path| member(data?, path).filter(|value| matches!(value.kind, Kind::String | Kind::Number));
@@ -101,7 +134,8 @@ pub(super) fn says(facts: &EventFacts<'_>) -> String {
         if text.is_empty() || told.len() == TOLD_MAX {
             continue;
         }
-        told.push(wording.replace("{ms}", &span(text.parse().unwrap_or(0.0))).replace("{}", &cut(&text)));
+        let shown = if facts.kind == QUESTION { Cow::from(&*text) } else { cut(&text) };
+        told.push(wording.replace("{ms}", &span(text.parse().unwrap_or(0.0))).replace("{}", &shown));
     }
     let words = match data {
         Some(data) if told.is_empty() => cut(data.text),
@@ -158,7 +192,7 @@ mod tests {
         for (rest, expected) in [
             (
                 r#""type":"tool.failed","severity":"error","data":{"duration_ms":1240,"tool":{"name":"Bash"},"error":{"message":"no\nroom\u001b[2J"}}"#,
-                "12:00:02 coder      ✕ tool.failed            Bash · no room�[2J · 1.2 s  s1\n",
+                "12:00:02 coder      ✕ tool.failed            Bash · no\\nroom\\u001b[2J · 1.2 s  s1\n",
             ),
             (
                 r#""type":"session.started","data":{"gen_ai.request.model":"m","gen_ai.usage.output_tokens":7}"#,

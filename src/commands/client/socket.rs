@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tungstenite::client::IntoClientRequest;
 use tungstenite::error::Error;
@@ -20,7 +20,7 @@ use crate::commands::agent::{self, PATIENCE};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{ObjectWriter, value_at};
 
-const HELLO: &str =
+pub(super) const CONSUMER_HELLO: &str =
     r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"aep-relay"},"capabilities":{}}"#;
 
 /// See the module.
@@ -33,8 +33,8 @@ pub(super) struct RelaySocket {
 
 impl RelaySocket {
     /// Connects to that relay, and says hello.
-    pub(super) fn connect(url: &RelayUrl, authorization: Option<&str>) -> Result<Self, LinkFault> {
-        let away = |error: &dyn Display| LinkFault::Away(format!("{url} does not answer: {error}"));
+    pub(super) fn connect(url: &RelayUrl, authorization: Option<&str>, hello: &str) -> Result<Self, LinkFault> {
+        let away = |error: &dyn Display| LinkFault::unreachable(url, error);
         let request = url.join("/socket").replacen("http", "ws", 1);
         let mut request = request.into_client_request().map_err(|error| away(&error))?;
         if let Some(token) = authorization.and_then(|field| HeaderValue::from_str(field).ok()) {
@@ -55,10 +55,10 @@ impl RelaySocket {
                 LinkFault::Refused(RelayRefusal::read(answer.status().as_u16(), &text))
             }
             HandshakeError::Failure(error) => away(&error),
-            HandshakeError::Interrupted(_) => away(&"no answer to the upgrade"),
+            HandshakeError::Interrupted(_) => away(&"the WebSocket handshake timed out"),
         })?;
         let mut this = Self { socket, connection };
-        this.send(HELLO)?;
+        this.send(hello)?;
         this.answer("hello")?;
         Ok(this)
     }
@@ -109,6 +109,21 @@ impl RelaySocket {
         }
     }
 
+    /// Returns the next message, or `None` at the deadline. Pings from the relay do not extend the wait.
+    pub(super) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkFault> {
+        use ErrorKind::{Interrupted, TimedOut, WouldBlock};
+        while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+            self.connection.set_read_timeout(Some(left)).map_err(|error| broken(&error.into()))?;
+            match self.socket.read() {
+                Ok(Message::Text(text)) => return Ok(Some(text)),
+                Ok(_) => {}
+                Err(Error::Io(error)) if matches!(error.kind(), Interrupted | TimedOut | WouldBlock) => {}
+                Err(error) => return Err(broken(&error)),
+            }
+        }
+        Ok(None)
+    }
+
     /// A message that is there already. That the connection is gone shows when it is waited for more.
     pub(super) fn heard(&mut self) -> Option<Utf8Bytes> {
         self.connection.set_nonblocking(true).ok()?;
@@ -127,7 +142,7 @@ impl RelaySocket {
 /// The first address of the host that answers.
 fn reach(uri: &Uri, port: u16) -> io::Result<TcpStream> {
     let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(port));
-    let mut connected = Err(io::Error::other("the host has no address"));
+    let mut connected = Err(io::Error::other("the host name does not resolve"));
     for address in host.to_socket_addrs()? {
         connected = TcpStream::connect_timeout(&address, PATIENCE);
         if connected.is_ok() {
@@ -142,8 +157,9 @@ fn reach(uri: &Uri, port: u16) -> io::Result<TcpStream> {
 fn broken(error: &Error) -> LinkFault {
     LinkFault::Away(match error {
         Error::Io(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-            "the relay has gone silent".to_owned()
+            "timed out waiting for the relay".to_owned()
         }
-        error => format!("the link broke: {error}"),
+        Error::ConnectionClosed => "the relay closed the connection".to_owned(),
+        error => format!("the connection failed: {error}"),
     })
 }

@@ -54,7 +54,10 @@ impl<R: Read> EventFeed<R> {
         self.begin = 0;
         let held = self.bytes.len();
         if held > MESSAGE_BYTES_MAX {
-            return Err(io::Error::new(ErrorKind::InvalidData, "a message without an end"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                format!("a message is larger than {} MiB", MESSAGE_BYTES_MAX >> 20),
+            ));
         }
         self.bytes.resize(held + READ_BYTES, 0);
         let read = self.body.read(&mut self.bytes[held..]);

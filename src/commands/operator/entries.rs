@@ -18,13 +18,13 @@ pub(super) struct EntryList<const N: usize>(&'static str, [&'static str; N], [&'
 
 pub(super) const CONNECTIONS: EntryList<9> = EntryList(
     "connections",
-    ["ID", "KIND", "ADDRESS", "AGE", "IN", "OUT", "WAITING", "BEHIND", "AGENT"],
+    ["ID", "KIND", "ADDRESS", "AGE", "IN", "OUT", "QUEUED", "LAG", "AGENT"],
     ["id", "kind", "address", "age_s", "bytes_in", "bytes_out", "queue_bytes", "lag_ms", "agent"],
 );
 
 pub(super) const SLOW: EntryList<9> = EntryList(
     "slow",
-    ["ID", "CUT AT", "KIND", "ADDRESS", "WAITING", "BEHIND", "QUIET", "AGENT", "FILTER"],
+    ["ID", "DISCONNECTED", "KIND", "ADDRESS", "QUEUED", "LAG", "IDLE", "AGENT", "FILTER"],
     ["id", "at", "kind", "address", "queue_bytes", "lag_ms", "quiet_ms", "agent", "filter"],
 );
 
@@ -63,7 +63,8 @@ pub(super) fn list<const N: usize>(
     let (mut table, mut left, mut after) = (list.table(), selection.limit.unwrap_or(u64::MAX), String::new());
     loop {
         let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
-        let page = value_at(&answer, 0).ok_or("an answer without a list")?;
+        let page = value_at(&answer, 0)
+            .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
         let text = match printing {
             Printing::Json => list.entries(page).map(|entry| format!("{}\n", entry.text)).collect(),
             Printing::Readable { .. } => table.page(list.entries(page).map(|entry| list.cells(entry))),
@@ -71,7 +72,7 @@ pub(super) fn list<const N: usize>(
         out.write_all(text.as_bytes())?;
         out.flush()?;
         if let Some(cores) = page.member("unanswered") {
-            notice(&format!("what these cores have is missing, since they do not answer: {}", cores.text));
+            notice(&format!("the list is incomplete because these cores did not respond: {}", cores.text));
         }
         left = left.saturating_sub(list.entries(page).count() as u64);
         match page.member("next").and_then(Value::string) {

@@ -1,8 +1,5 @@
-//! The commands that ask the admin listener of a relay: `aep-relay top`, `connections`, `slow`, `sessions`,
-//! `disconnect`, `drain`, `ready`, `reload` and `log`.
-//!
-//! The way there, and how a command prints and ends, are those of `client/`. What the listener refuses is told in its
-//! own words.
+//! The commands that use a relay's admin listener: `top`, `connections`, `slow`, `sessions`, `disconnect`, `drain`,
+//! `ready`, `reload` and `log`. They share their HTTP client, output formats and exit statuses with `client/`.
 
 mod entries;
 mod top;
@@ -13,7 +10,8 @@ use std::io::Write;
 use super::client::fault::LinkFault;
 use super::client::interrupt;
 use super::client::link::{RelayLink, encoded};
-use super::client::show::{Printing, printable};
+use super::client::show::Printing;
+use super::terminal::printable;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
@@ -76,10 +74,12 @@ fn words(answer: Value<'_>) -> String {
 fn in_its_words(error: Box<dyn Error>) -> Box<dyn Error> {
     let Some(LinkFault::Refused(refusal)) = error.downcast_ref() else { return error };
     let told = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {
-        (401, code, _) => format!("{code} (401); the token is set by AEP_ADMIN_TOKEN or --admin-token-file"),
-        (403, "unauthorized", _) => "unauthorized (403); its admin listener has no token, and only tells".to_owned(),
+        (401, code, _) => format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file"),
+        (403, "unauthorized", _) => "unauthorized (403); the admin listener is read-only because it has no token; \
+             start the relay with AEP_ADMIN_TOKEN"
+            .to_owned(),
         (_, "", Some(said)) if said.kind == Kind::Object => words(said),
         _ => return error,
     };
-    format!("the relay refuses: {told}").into()
+    format!("the relay refused the request: {told}").into()
 }

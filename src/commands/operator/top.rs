@@ -7,8 +7,9 @@ use super::entries::{CONNECTIONS, amount, cell};
 use crate::commands::agent::PATIENCE;
 use crate::commands::client::interrupt;
 use crate::commands::client::link::RelayLink;
-use crate::commands::client::show::{Printing, printable};
+use crate::commands::client::show::Printing;
 use crate::commands::table::TextTable;
+use crate::commands::terminal::printable;
 use crate::wire::json::{Value, value_at};
 
 /// What is told as a number a second: its word, and its member.
@@ -18,17 +19,18 @@ const RATES: [(&str, &str); 6] = [
     ("in", "bytes_in"),
     ("out", "bytes_out"),
     ("dropped", "dropped"),
-    ("cut", "cut"),
+    ("slow disconnects", "cut"),
 ];
 
 /// Cores in a line, and signs of a whole bar.
 const CORES_IN_LINE: usize = 4;
 const BAR: usize = 10;
 
-/// Shows it until the relay ends.
+/// Shows live statistics until the relay stops or the output is closed.
 pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    interrupt::exit_when_output_closes()?;
     let mut seconds = link.stream("/live", PATIENCE)?;
-    while seconds.read().map_err(|error| format!("the link broke: {error}"))? {
+    while seconds.read().map_err(|error| format!("the connection failed: {error}"))? {
         let mut newest = None;
         while let Some(message) = seconds.message() {
             // The first message is the last minutes.
@@ -49,7 +51,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
         write!(out, "\u{1b}[H\u{1b}[?7l{lines}\u{1b}[J\u{1b}[?7h")?;
         out.flush()?;
     }
-    Err("the relay has ended".into())
+    Err("the relay has stopped".into())
 }
 
 /// Who is behind, or why that cannot be said.
@@ -57,7 +59,7 @@ fn behind(link: &RelayLink) -> String {
     let answer = link.get("/connections?sort=queue&limit=10").map_err(|fault| fault.to_string());
     let rows = |answer| CONNECTIONS.entries(answer).map(|entry| CONNECTIONS.cells(entry)).collect::<Vec<_>>();
     match answer.as_ref().map(|answer| value_at(answer, 0).map(rows).unwrap_or_default()) {
-        Ok(rows) if rows.is_empty() => "nobody is behind".to_owned(),
+        Ok(rows) if rows.is_empty() => "no connection has queued data".to_owned(),
         Ok(rows) => CONNECTIONS.table().page(rows.into_iter()),
         Err(why) => why.clone(),
     }
@@ -73,15 +75,15 @@ fn screen(second: Value<'_>) -> String {
     let cores = elements("cores").enumerate().map(|(index, core)| {
         let busy = core.member("busy_percent").and_then(|busy| busy.text.parse().ok()).unwrap_or(0).min(100);
         let full = (busy * BAR).div_ceil(100);
-        let says = if hanging.contains(&&*index.to_string()) { "hangs".to_owned() } else { format!("{busy:>3} %") };
+        let says = if hanging.contains(&&*index.to_string()) { "stuck".to_owned() } else { format!("{busy:>3} %") };
         let end = if (index + 1) % CORES_IN_LINE == 0 { "\n" } else { "   " };
         format!("core {index:<2} {}{} {says}{end}", "█".repeat(full), "░".repeat(BAR - full))
     });
     let cores: String = cores.collect();
     let mut bounds = elements("budget").filter_map(bound).peekable();
     let bounds = match bounds.peek() {
-        Some(_) => TextTable::new(["BOUND", "USED", "OF", ""]).page(bounds),
-        None => "every bound is less than half used\n".to_owned(),
+        Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).page(bounds),
+        None => "no limit is more than half used\n".to_owned(),
     };
     format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{bounds}", cell(second, "phase"), cores.trim_end())
 }
@@ -105,9 +107,10 @@ mod tests {
             "budget":[{"what":"max-sessions","used":3,"max":4},{"what":"buffer-bytes","used":1,"max":2}],
             "ready":false,"phase":"draining"}"#;
         let expected = "draining, not ready   1 http   3 sse\n\
-                        events 7/s   deliveries 21/s   in 2.0 KiB/s   out 3.0 MiB/s   dropped 0/s   cut 1/s\n\n\
-                        core 0  ████████░░  71 %   core 1  ░░░░░░░░░░ hangs\n\n\
-                        BOUND         USED  OF\nmax-sessions  3     4   75 %\n";
+                        events 7/s   deliveries 21/s   in 2.0 KiB/s   out 3.0 MiB/s   dropped 0/s   \
+                        slow disconnects 1/s\n\n\
+                        core 0  ████████░░  71 %   core 1  ░░░░░░░░░░ stuck\n\n\
+                        LIMIT         USED  MAX\nmax-sessions  3     4    75 %\n";
         assert_eq!(screen(value_at(second, 0).unwrap()), expected);
     }
 }

@@ -2,15 +2,24 @@
 //!
 //! The token is a setting like any other (`token.rs`). `AEP_URL` is read here alone: whoever serves has no use for it.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
+use clap::builder::{FalseyValueParser, NonEmptyStringValueParser};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use serde::Serialize;
 
+use super::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
 const SEVERITIES: [&str; 6] = ["debug", "info", "notice", "warning", "error", "critical"];
+
+const RESPOND: &str = "control.attention.respond";
+/// The commands that the protocol defines. Vendors add theirs as `x.VENDOR.control.NAME`.
+const COMMAND_TYPES: [&str; 4] = ["control.cancel", "control.pause", "control.resume", RESPOND];
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,19 +136,55 @@ impl ClientCommand {
                 session: written.remove_one("session")?,
                 kind: written.remove_one("type")?,
                 attributes: attributes(written, &["run", "subject", "cause"]),
-                data: written.remove_one("data"),
-                wait: Duration::from_secs(written.remove_one("wait")?),
+                data: written.remove_one("data").or_else(|| answer(written)),
+                wait: written.remove_one("wait")?,
             }),
             "roster" => ClientAction::Roster,
             "check" => {
-                let mut bound = |name| written.remove_one(name).map(Duration::from_millis);
-                ClientAction::Check { warn: bound("warn"), critical: bound("critical") }
+                ClientAction::Check { warn: written.remove_one("warn"), critical: written.remove_one("critical") }
             }
             _ => return None,
         };
         let (json, colorless) = (written.get_flag("json"), written.get_flag("no-color"));
-        Some(Self { url: written.remove_one("url")?, json, colorless, action })
+        let url_flag = if name == "check" { written.remove_one("url-flag") } else { None };
+        Some(Self { url: url_flag.or_else(|| written.remove_one("url"))?, json, colorless, action })
     }
+}
+
+/// Refuses combinations of arguments in which one would be ignored, where clap cannot express the rule.
+pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
+    let Some((name, written)) = matches.subcommand() else { return Ok(()) };
+    let has = |id: &str| written.value_source(id) == Some(ValueSource::CommandLine);
+    let from = || written.get_many::<TailFrom>("from").into_iter().flatten();
+    let is_position = |from: &TailFrom| matches!(from, TailFrom::Positions(_));
+    let is_answer = || written.get_one::<String>("type").is_some_and(|kind| kind == RESPOND);
+    let conflict = match name {
+        "check" if has("url") && has("url-flag") => "the URL is given twice; use either --url or the argument",
+        "tail" if from().any(is_position) && !from().all(is_position) => {
+            "--from takes either positions or one of all and latest, not both"
+        }
+        "send" if (has("option") || has("text")) && !is_answer() => "--option and --text apply only to `respond`",
+        _ => return Ok(()),
+    };
+    Err(clap::Error::raw(ErrorKind::ArgumentConflict, conflict))
+}
+
+/// Builds the payload of an answer from `--option` and `--text`, if either is given.
+fn answer(written: &mut ArgMatches) -> Option<String> {
+    #[derive(Serialize)]
+    struct Payload {
+        answer: BTreeMap<&'static str, String>,
+    }
+    let payload = Payload { answer: attributes(written, &["option", "text"]).into_iter().collect() };
+    simd_json::to_string(&payload).ok().filter(|_| !payload.answer.is_empty())
+}
+
+/// Expands a short command name. Refuses any type that a relay would not route to an agent.
+fn command_type(text: &str) -> Result<String, &'static str> {
+    let standard = COMMAND_TYPES.into_iter().find(|kind| *kind == text || kind.ends_with(&format!(".{text}")));
+    let is_vendor = matches!(text.split('.').collect::<Vec<_>>()[..], ["x", _, "control", _, ..]);
+    let kind = standard.or(is_vendor.then_some(text)).map(str::to_owned);
+    kind.ok_or("expected cancel, pause, resume, respond or x.VENDOR.control.NAME; use `pub` for other events")
 }
 
 fn tail_wish(written: &mut ArgMatches) -> TailWish {
@@ -198,34 +243,37 @@ fn from(text: &str) -> Result<TailFrom, &'static str> {
     match text {
         "all" => Ok(TailFrom::All),
         "latest" => Ok(TailFrom::Latest),
-        _ => position().ok_or("accepted: all, latest, or a position as SESSION:EPOCH:SEQ"),
+        _ => position().ok_or("expected all, latest or a position written as SESSION:EPOCH:SEQ"),
     }
 }
 
-/// The five, without the settings.
+/// Defines the client commands and their arguments.
 pub(super) fn commands() -> [Command; 5] {
-    let url =
-        || Arg::new("url").value_name("URL").env("AEP_URL").hide_env_values(true).default_value(RelayUrl::DEFAULT);
-    let command = |name: &'static str, about: &'static str, url: Arg| {
-        let url = url.value_parser(RelayUrl::parse).help("The relay to speak with");
-        let color = flag("no-color", "No colours").env("NO_COLOR").hide_env(true);
-        let color = color.value_parser(FalseyValueParser::new());
-        let json = flag("json", "Lines of JSON, as they are written into a pipe");
-        Command::new(name).about(about).after_help(AFTER_HELP).args([url, json, color])
+    let url = Arg::new("url").value_name("URL").env("AEP_URL").hide_env_values(true).default_value(RelayUrl::DEFAULT);
+    let url = url.value_parser(RelayUrl::parse).help("URL of the relay: http://, https:// or unix:/PATH");
+    let base = |name: &'static str, about: &'static str| {
+        let color = flag("no-color", "Disable colours").env("NO_COLOR").hide_env(true);
+        Command::new(name).about(about).args([json_flag(), color.value_parser(FalseyValueParser::new())])
     };
-    let at = || url().long("url");
+    let command = |name, about, examples: &str| {
+        base(name, about).arg(url.clone().long("url")).after_help(format!("{examples}\n\n{AFTER_HELP}"))
+    };
     [
-        tail(command("tail", "Follow events, readable or as lines of JSON", at())),
-        publish(command("pub", "Publish events: lines of JSON, or one made of flags", at())),
-        send(command("send", "Send a command to who emits for a session", at())),
-        command("roster", "List who emits for which session, and what commands they take", at()),
-        command("check", "Try what a relay is there for, as a monitoring plugin does", url())
-            .after_help(CHECK_HELP)
-            .args([
-                milliseconds("warn", "A step that takes longer is a warning"),
-                milliseconds("critical", "A step that takes longer is critical"),
-            ]),
+        tail(command("tail", "Print events as they arrive", TAIL_EXAMPLES)),
+        publish(command("pub", "Publish events from a file, standard input or flags", PUB_EXAMPLES)),
+        send(command("send", "Send a control command to the agent of a session", SEND_EXAMPLES)),
+        command("roster", "List connected agents and the commands they accept", "Example:\n  aep-relay roster"),
+        base("check", "Test a relay end to end, for use in monitoring").after_help(CHECK_HELP).args([
+            url.clone(),
+            valued("url-flag", "URL", "Same as the URL argument").long("url").value_parser(RelayUrl::parse),
+            milliseconds("warn", "Report WARNING if a step takes longer (milliseconds, or a duration such as 2s)"),
+            milliseconds("critical", "Report CRITICAL if a step takes longer (milliseconds, or a duration such as 5s)"),
+        ]),
     ]
+}
+
+pub(super) fn json_flag() -> Arg {
+    flag("json", "Print one JSON object per line, even on a terminal")
 }
 
 pub(super) fn valued(name: &'static str, value: &'static str, help: &'static str) -> Arg {
@@ -237,72 +285,107 @@ pub(super) fn flag(name: &'static str, help: &'static str) -> Arg {
 }
 
 fn milliseconds(name: &'static str, help: &'static str) -> Arg {
-    valued(name, "MS", help).value_parser(value_parser!(u64))
+    valued(name, "MS", help).value_parser(|text: &str| {
+        let duration = match text.trim().parse::<f64>() {
+            Ok(milliseconds) => Duration::try_from_secs_f64(milliseconds / 1000.0).ok(),
+            Err(_) => parse_duration(text),
+        };
+        duration.ok_or("expected milliseconds, or a duration such as 500ms or 2s")
+    })
+}
+
+/// Defines a flag that sets an event attribute. The event schema does not allow empty attributes.
+fn attribute(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+    valued(name, value, help).value_parser(NonEmptyStringValueParser::new())
 }
 
 fn tail(command: Command) -> Command {
     let several = |arg: Arg| arg.action(ArgAction::Append);
+    let start = "Where to start: latest (the default), all retained events, or after SESSION:EPOCH:SEQ (repeatable)";
     command.args([
-        several(valued("session", "SESSION", "Only of this session; may be repeated")),
-        several(valued("type", "TYPE", "Only of this type, such as run.failed or tool.*; may be repeated")),
-        several(valued("agent", "AGENT", "Only of this agent; may be repeated")),
-        valued("severity", "LEVEL", "Only of this severity and above").value_parser(SEVERITIES),
-        valued("filter", "JSON", "More conditions, as the relay's filters have them"),
-        several(valued(
-            "from",
-            "FROM",
-            "all that is held, latest (default), or behind SESSION:EPOCH:SEQ; may be repeated",
-        ))
-        .value_parser(from),
-        valued("capture", "LEVEL", "Show no more than that").value_parser(["none", "metadata", "redacted", "full"]),
-        valued("count", "COUNT", "End after so many events").short('n').value_parser(value_parser!(u64).range(1..)),
-        valued("positions", "FILE", "Go on where this file says, and keep it up to date")
+        several(valued("session", "SESSION", "Show only this session (repeatable)")),
+        several(valued("type", "TYPE", "Show only this event type, such as run.failed or 'tool.*' (repeatable)")),
+        several(valued("agent", "AGENT", "Show only this agent (repeatable)")),
+        valued("severity", "LEVEL", "Show only this severity and higher").value_parser(SEVERITIES),
+        valued("filter", "JSON", r#"Filter on other attributes, such as '{"run":"r1"}'"#),
+        several(valued("from", "FROM", start)).value_parser(from),
+        valued("capture", "LEVEL", "Ask the relay to remove content above this capture level")
+            .value_parser(["none", "metadata", "redacted", "full"]),
+        valued("count", "COUNT", "Exit after COUNT events").short('n').value_parser(value_parser!(u64).range(1..)),
+        valued("positions", "FILE", "Save progress in FILE and resume from it; --from applies only to the first run")
             .value_parser(value_parser!(PathBuf)),
-        flag("ws", "By WebSocket instead of an event stream"),
-        flag("raw", "Bytes as received, comments included"),
+        flag("ws", "Use WebSocket instead of server-sent events"),
+        flag("raw", "Print the stream as received, including comments and protocol frames"),
     ])
 }
 
 fn publish(command: Command) -> Command {
-    let of_event = |arg: Arg| arg.requires("type");
+    // clap waives `requires` when the required argument conflicts with a given one, so the conflicts are repeated.
+    let of_event = |arg: Arg| arg.requires("type").conflicts_with_all(["file", "rate"]);
     command.args([
         Arg::new("file")
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
             .conflicts_with("type")
-            .help("Events as they are, a line of JSON each; -, or nothing, for standard input"),
-        valued("type", "TYPE", "Publish one event of this type; id, time, source and seq are filled in"),
-        of_event(valued("session", "SESSION", "Its session")),
-        of_event(valued("agent", "AGENT", "Who emits it [default: aep-relay]")),
-        of_event(valued("severity", "LEVEL", "Its severity").value_parser(SEVERITIES)),
-        of_event(valued("data", "JSON", "Its payload, an object")),
-        valued("rate", "COUNT", "So many events a second at most")
+            .help("Events as NDJSON, pretty-printed JSON or a JSON array; omit it or use - for standard input"),
+        attribute("type", "TYPE", "Build and publish one event of this type; id, time, source and seq are filled in"),
+        of_event(attribute("session", "SESSION", "Session of the event; required except for agent.* types")),
+        of_event(attribute("agent", "AGENT", "Agent name of the event [default: aep-relay]")),
+        of_event(valued("severity", "LEVEL", "Severity of the event").value_parser(SEVERITIES)),
+        of_event(valued("data", "JSON", "Payload of the event, as a JSON object")),
+        valued("rate", "COUNT", "Publish at most COUNT events per second")
             .value_parser(value_parser!(u64).range(1..))
             .conflicts_with("type"),
     ])
 }
 
 fn send(command: Command) -> Command {
+    let timeout = |text: &str| {
+        let wait = parse_duration(text).filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
+        wait.ok_or("expected a duration above 0 and up to 24h, such as 30, 30s or 5m")
+    };
     command.args([
-        Arg::new("session").value_name("SESSION").required(true).help("Who emits for it gets the command"),
-        Arg::new("type").value_name("TYPE").required(true).help("The command, such as control.cancel"),
-        valued("data", "JSON", "Its payload, an object"),
-        valued("run", "RUN", "The run that it is about"),
-        valued("subject", "ID", "What it is about: of an answer, the event that asks"),
-        valued("cause", "ID", "The event that it follows from"),
-        valued("wait", "SECONDS", "How long to wait for the acknowledgement")
-            .default_value("10")
-            .value_parser(value_parser!(u64).range(1..=86_400)),
+        attribute("session", "SESSION", "Session whose agent receives the command").long(None).required(true),
+        Arg::new("type")
+            .value_name("TYPE")
+            .required(true)
+            .value_parser(command_type)
+            .help("cancel, pause, resume, respond, or a full command type such as control.cancel"),
+        valued("data", "JSON", "Payload of the command, as a JSON object"),
+        attribute("run", "RUN", "Run that the command applies to; without it, cancel applies to the whole session"),
+        attribute("subject", "ID", "Subject of the command; for respond, the question id that `tail` shows"),
+        valued("option", "ID", "For respond: answer with this option").conflicts_with("data"),
+        valued("text", "TEXT", "For respond: answer with this text").conflicts_with("data"),
+        attribute("cause", "ID", "Id of the event that caused the command"),
+        valued("wait", "DURATION", "How long to wait for the agent's acknowledgement")
+            .default_value("10s")
+            .value_parser(timeout),
     ])
 }
 
-const AFTER_HELP: &str = "The token is in AEP_TOKEN, or in the file that --token-file names. On a terminal the output is for \
-                          people, into a pipe it is JSON. Exit status: 0 done, 1 refused or failed, 2 usage, 130 \
-                          interrupted.";
+const TAIL_EXAMPLES: &str = "Examples:
+  aep-relay tail --session s1 --from all
+  aep-relay tail --type 'tool.*' --severity warning
+  aep-relay tail --positions tail.json >> events.ndjson";
 
-const CHECK_HELP: &str = "Publishes events of a session of its own, aep-relay-check, and looks for them. The token is in \
-                          AEP_TOKEN, or in the file that --token-file names. Exit status: 0 fine, 1 slow, 2 failed, 3 not \
-                          allowed to look.";
+const PUB_EXAMPLES: &str = r#"Examples:
+  aep-relay pub events.ndjson --rate 100
+  aep-relay pub --type run.started --session s1 --data '{"trigger":"user"}'"#;
+
+const SEND_EXAMPLES: &str = "Examples:
+  aep-relay send s1 cancel --run r1
+  aep-relay send s1 respond --subject QUESTION_ID --option allow";
+
+const AFTER_HELP: &str = "Set the relay's token with AEP_TOKEN or --token-file.
+Output is text on a terminal and JSON lines otherwise.
+Exit status: 0 success, 1 refused or failed, 2 invalid arguments, 130 interrupted.";
+
+const CHECK_HELP: &str = "Example:
+  aep-relay check --url http://127.0.0.1:8787 --warn 500ms --critical 2s
+
+Publishes two test events to the session aep-relay-check and verifies their delivery.
+Set the relay's token with AEP_TOKEN or --token-file.
+Exit status: 0 OK, 1 WARNING (slow), 2 CRITICAL (failed or very slow), 3 UNKNOWN (access denied).";
 
 #[cfg(test)]
 mod tests {

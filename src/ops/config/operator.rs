@@ -1,12 +1,10 @@
-//! The commands that ask the admin listener of a relay, `aep-relay top`, `connections`, `slow`, `sessions`,
-//! `disconnect`, `drain`, `ready`, `reload` and `log`, with their arguments.
-//!
-//! The listener's token is a setting like any other. Where it is asked is none, and not `--admin`, which says where a
-//! relay that serves is to have it.
+//! Arguments of the commands that use a relay's admin listener: `top`, `connections`, `slow`, `sessions`,
+//! `disconnect`, `drain`, `ready`, `reload` and `log`.
 
 use clap::{Arg, ArgGroup, ArgMatches, Command, value_parser};
 
-use super::client::{attributes, flag, valued};
+use super::client::{attributes, flag, json_flag, valued};
+use super::setting::value::{parse_duration, parse_switch};
 use crate::ops::relay_url::RelayUrl;
 
 /// The listener that is asked unless another is named.
@@ -74,7 +72,7 @@ impl OperatorCommand {
                 None => OperatorAction::Disconnect(selection(written, &["q", "kind"])),
             },
             "drain" => OperatorAction::Drain(written.remove_one("spread")),
-            "ready" => OperatorAction::Ready(written.remove_one::<String>("ready")? == "on"),
+            "ready" => OperatorAction::Ready(written.remove_one("ready")?),
             "reload" => OperatorAction::Reload,
             "log" => OperatorAction::Log(written.remove_one("filter")?, written.remove_one("for")),
             _ => return None,
@@ -87,48 +85,55 @@ fn selection(written: &mut ArgMatches, names: &[&'static str]) -> EntrySelection
     EntrySelection { which: attributes(written, names), limit: written.remove_one("limit") }
 }
 
-/// All of them, without the settings.
+/// Defines the operator commands and their arguments.
 pub(super) fn commands() -> [Command; 9] {
-    let url = valued("admin-url", "URL", "The admin listener to ask")
+    let find = || valued("q", "TEXT", "Select entries that contain TEXT in any field").long("find");
+    let kind = || valued("kind", "KIND", "Select connections of this kind").value_parser(["http", "sse", "websocket"]);
+    let limit = || valued("limit", "COUNT", "Select at most COUNT entries").value_parser(value_parser!(u64).range(1..));
+    let id = Arg::new("id").value_name("ID").conflicts_with_all(["q", "kind", "limit"]);
+    let switch = |text: &str| parse_switch(text).ok_or("expected on or off");
+    let ready = Arg::new("ready").value_name("on|off").required(true).value_parser(switch);
+    let filter = Arg::new("filter").value_name("FILTER").required(true);
+    [
+        command("top", "Show a relay's live traffic, load and lagging consumers", "--admin-url http://127.0.0.1:8788"),
+        command("connections", "List open connections", "--kind websocket --find coder")
+            .args([find(), kind(), limit()])
+            .arg(flag("behind", "List only connections with queued data, largest queue first (at most 1000)")),
+        command("slow", "List consumers disconnected for reading too slowly", "--limit 20").args([find(), limit()]),
+        command("sessions", "List retained sessions, most recently active first", "--limit 20").args([find(), limit()]),
+        command("disconnect", "Close streams and WebSockets so that clients reconnect", "--kind sse --limit 100")
+            .args([id.help("Connection id, as listed by `aep-relay connections`"), find(), kind(), limit()])
+            .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true)),
+        command("drain", "Stop a relay gracefully, as SIGTERM does", "--spread 1m")
+            .arg(seconds("spread", "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]")),
+        command("ready", "Set the readiness that load balancers see at /readyz", "off")
+            .arg(ready.help("on reports the relay as ready, off as not ready")),
+        command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token"),
+        command("log", "Change a relay's log level temporarily", "debug --for 5m")
+            .arg(filter.help("Log filter, such as debug or info,aep_relay::engine=trace"))
+            .arg(seconds("for", "How long the filter applies, at most 1h [default: 10m]")),
+    ]
+}
+
+/// Defines one command. `example` holds the arguments of the example in its help.
+fn command(name: &'static str, about: &'static str, example: &str) -> Command {
+    let url = valued("admin-url", "URL", "URL of the relay's admin listener")
         .env("AEP_ADMIN_URL")
         .hide_env_values(true)
         .default_value(URL_DEFAULT)
         .value_parser(|text: &str| RelayUrl::parse_or(URL_DEFAULT, text));
-    let json = flag("json", "Lines of JSON, as they are written into a pipe");
-    let command = |name: &'static str, about: &'static str| {
-        Command::new(name).about(about).after_help(AFTER_HELP).args([url.clone(), json.clone()])
-    };
-    let find = || valued("q", "TEXT", "Only those in whose entry this stands").long("find");
-    let kind = || valued("kind", "KIND", "Only those that speak that").value_parser(["http", "sse", "websocket"]);
-    let limit = || valued("limit", "COUNT", "At most so many").value_parser(value_parser!(u64).range(1..));
-    let id = Arg::new("id").value_name("ID").conflicts_with_all(["q", "kind", "limit"]).help("As connections lists it");
-    let ready = Arg::new("ready").value_name("on|off").required(true).value_parser(["on", "off"]);
-    [
-        command("top", "Show every second how a relay is, and who is behind"),
-        command("connections", "List connections")
-            .args([find(), kind(), limit()])
-            .arg(flag("behind", "Those for whom bytes wait, the most first; 1000 at most")),
-        command("slow", "List connections that were cut, the last one first; 1000 at most").args([find(), limit()]),
-        command("sessions", "List sessions, the one written last first; 1000 at most").args([find(), limit()]),
-        command("disconnect", "End streams and WebSockets as a drain does, so that they come back")
-            .args([id, find(), kind(), limit()])
-            .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true)),
-        command("drain", "End a relay as SIGTERM does")
-            .arg(valued("spread", "SECONDS", "Send clients away over that time").value_parser(value_parser!(u64))),
-        command("ready", "Say whether a balancer should send clients to a relay")
-            .arg(ready.help("What its /readyz is to say")),
-        command("reload", "Have a relay read its settings anew, as SIGHUP does"),
-        command("log", "Have a relay log more or less for a while")
-            .arg(
-                Arg::new("filter")
-                    .value_name("FILTER")
-                    .required(true)
-                    .help("As --log: debug, or info,aep_relay::engine=trace"),
-            )
-            .arg(valued("for", "SECONDS", "For so long, at most 3600 [default: 600]").value_parser(value_parser!(u64))),
-    ]
+    let help = format!("Example:\n  aep-relay {name} {example}\n\n{AFTER_HELP}");
+    Command::new(name).about(about).after_help(help).args([url, json_flag()])
 }
 
-const AFTER_HELP: &str = "Asks the admin listener, which a relay has with --admin. Its token is in AEP_ADMIN_TOKEN, or in the \
-                          file that --admin-token-file names. On a terminal the output is for people, into a pipe it is \
-                          JSON. Exit status: 0 done, 1 refused or failed, 2 usage, 130 interrupted.";
+fn seconds(name: &'static str, help: &'static str) -> Arg {
+    valued(name, "DURATION", help).value_parser(|text: &str| {
+        let duration = parse_duration(text).filter(|duration| duration.subsec_nanos() == 0);
+        duration.map(|duration| duration.as_secs()).ok_or("expected a duration in whole seconds, such as 30, 30s or 5m")
+    })
+}
+
+const AFTER_HELP: &str = "The relay must have been started with --admin.
+Set its admin token with AEP_ADMIN_TOKEN or --admin-token-file.
+Output is text on a terminal and JSON lines otherwise.
+Exit status: 0 success, 1 refused or failed, 2 invalid arguments, 130 interrupted.";

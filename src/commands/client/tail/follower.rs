@@ -3,17 +3,21 @@
 //! Invariants: an event is printed once; what was printed has left before its position is kept, and no signal ends the
 //! process between the two.
 
-use std::collections::HashSet;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::time::Duration;
 
 use super::positions::FollowedSessions;
 use super::recent::RecentEvents;
 use crate::commands::client::facts::EventFacts;
+use crate::commands::client::fault::LinkFault;
 use crate::commands::client::feed::Feed;
-use crate::commands::client::said::Said;
+use crate::commands::client::feed::said::Said;
 use crate::commands::client::show::Printing;
 use crate::commands::client::{interrupt, notice};
+use crate::commands::terminal::printable;
+
+/// Decides whether an event is printed.
+type EventSelector<'a> = dyn FnMut(&EventFacts<'_>) -> bool + 'a;
 
 /// How a feed ended.
 pub(super) enum Parting {
@@ -30,6 +34,7 @@ pub(super) struct Follower<'a> {
     out: BufWriter<&'a mut dyn Write>,
     printing: Printing,
     is_raw: bool,
+    is_terminal: bool,
     /// Events that are still to be printed.
     left: u64,
     sessions: FollowedSessions,
@@ -47,7 +52,8 @@ impl<'a> Follower<'a> {
         sessions: FollowedSessions,
     ) -> Self {
         let (out, left) = (BufWriter::with_capacity(64 << 10, out), count.unwrap_or(u64::MAX));
-        Self { out, printing, is_raw, left, sessions, recent: RecentEvents::default(), retry: None }
+        let is_terminal = io::stdout().is_terminal();
+        Self { out, printing, is_raw, is_terminal, left, sessions, recent: RecentEvents::default(), retry: None }
     }
 
     pub(super) fn sessions(&self) -> &FollowedSessions {
@@ -63,15 +69,38 @@ impl<'a> Follower<'a> {
         self.left
     }
 
-    /// The relay takes fewer positions.
-    pub(super) fn forget_half(&mut self) {
-        self.sessions.forget_half();
-        let count = self.sessions.count();
-        notice(&format!("gap: the relay takes fewer positions; only the {count} sessions written last are resumed"));
+    /// Halves the number of positions sent in `from`. Returns false if none was being sent.
+    pub(super) fn resume_fewer(&mut self) -> bool {
+        self.sessions.resume_fewer()
     }
 
-    /// Reads to the feed's end, past events of those sessions.
-    pub(super) fn read(&mut self, feed: &mut Feed, but: &HashSet<String>) -> io::Result<Parting> {
+    /// Marks the events of a replay as seen without printing them, except in sessions that already have a position.
+    /// The positions change only if the replay completes.
+    pub(super) fn skip(&mut self, mut replay: Feed) -> Result<(), LinkFault> {
+        let mut skipped = FollowedSessions::default();
+        loop {
+            while let Some((_, said)) = replay.next() {
+                let text = match said {
+                    Said::Event(text) => text,
+                    Said::Ending(reason) => return Err(LinkFault::Away(reason.to_owned())),
+                    _ => continue,
+                };
+                let facts = EventFacts::read(&text);
+                match facts.place {
+                    _ if self.sessions.of(&facts.session).is_some() => {}
+                    Some(place) => skipped.reach(&facts.session, place),
+                    None => _ = self.recent.is_new(&facts.source, &facts.id),
+                }
+            }
+            if !replay.wait()? {
+                skipped.all().iter().for_each(|last| self.sessions.reach(&last.session, last.place()));
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reads a feed to its end and prints the events that `is_wanted` selects.
+    pub(super) fn read(&mut self, feed: &mut Feed, is_wanted: &mut EventSelector<'_>) -> io::Result<Parting> {
         let mut why = None;
         loop {
             let whole = interrupt::hold();
@@ -79,7 +108,7 @@ impl<'a> Follower<'a> {
                 if let Said::Ending(reason) = said {
                     why = Some(reason);
                 }
-                self.take(received, &said, but)?;
+                self.take(received, &said, is_wanted)?;
                 if self.left == 0 {
                     break;
                 }
@@ -98,15 +127,15 @@ impl<'a> Follower<'a> {
         }
     }
 
-    fn take(&mut self, received: &[u8], said: &Said<'_>, but: &HashSet<String>) -> io::Result<()> {
+    fn take(&mut self, received: &[u8], said: &Said<'_>, is_wanted: &mut EventSelector<'_>) -> io::Result<()> {
         match said {
             Said::Event(text) => {
                 let facts = EventFacts::read(text);
-                if but.contains(&*facts.session) || !self.recent.is_new(&facts.source, &facts.id) {
+                if !is_wanted(&facts) || !self.recent.is_new(&facts.source, &facts.id) {
                     return Ok(());
                 }
                 self.left -= 1;
-                if let Some(place) = facts.place.filter(|_| !facts.session.is_empty()) {
+                if let Some(place) = facts.place {
                     self.sessions.reach(&facts.session, place);
                 }
                 if !self.is_raw {
@@ -114,16 +143,20 @@ impl<'a> Follower<'a> {
                 }
             }
             Said::Gap { session, earliest } => {
-                let behind = self.sessions.of(session).map(|last| format!(" behind {last} and")).unwrap_or_default();
-                self.tell(&format!("gap in {session}: events{behind} before {earliest} are gone"))?;
+                let after = self.sessions.of(session).map(|last| format!(" after {last} and")).unwrap_or_default();
+                self.tell(&format!("gap in {session}: events{after} before {earliest} are no longer retained"))?;
             }
             Said::Dropped(count) => {
-                self.tell(&format!("dropped: {count} of severity debug or info, for this command read too slowly"))?;
+                self.tell(&format!("dropped: {count} debug or info events, because this command read too slowly"))?;
             }
             Said::Retry(after) => self.retry = Some(*after),
             Said::Ending(_) | Said::Other => {}
         }
-        if self.is_raw {
+        if self.is_raw && self.is_terminal {
+            for line in String::from_utf8_lossy(received).lines() {
+                writeln!(self.out, "{}", printable(line))?;
+            }
+        } else if self.is_raw {
             self.out.write_all(received)?;
             if !received.ends_with(b"\n") {
                 self.out.write_all(b"\n")?;

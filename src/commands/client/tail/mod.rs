@@ -1,14 +1,15 @@
-//! `aep-relay tail`: follows events, and comes back by itself with the positions of all sessions.
+//! `aep-relay tail`: follows events, and resumes every known session after a reconnect.
 //!
-//! A relay resumes the sessions whose positions it is told, and of others sends what is new. Sessions that began while
-//! nobody listened are therefore read back beside the stream, if everything was asked for, or if the relay has started
-//! since: then all that it holds is new. What was read back and comes live as well is told once (`recent.rs`).
+//! A relay replays only the sessions named in `from`. Sessions that began while `tail` was away are read from a second
+//! stream (`catch_up.rs`), provided that an unknown session is certain to be new. That holds with `--from all`, after
+//! a restart of the relay, and with `--positions`, whose first run records the sessions that already exist. An event
+//! that arrives on both streams is printed once (`recent.rs`).
 
+mod catch_up;
 mod follower;
 mod positions;
 mod recent;
 
-use std::collections::HashSet;
 use std::error::Error;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -18,10 +19,11 @@ use super::facts::EventPlace;
 use super::fault::LinkFault;
 use super::feed::Feed;
 use super::link::{RelayLink, SILENCE_MAX, encoded};
-use super::notice;
 use super::show::{Printing, span};
+use super::{compose, interrupt, notice};
 use crate::ops::config::{TailFrom, TailWish};
-use crate::wire::json::{Kind, ObjectWriter, array, integer, quoted, scan, unescape, value_at};
+use crate::wire::json::{ObjectWriter, array, integer, quoted, unescape, value_at};
+use catch_up::CatchUp;
 use follower::{Follower, Parting};
 use positions::FollowedSessions;
 
@@ -31,13 +33,14 @@ const FROM_BYTES_MAX: usize = 6 << 10;
 /// A feed that lasted so long, or brought an event, was none that failed at once.
 const LASTING: Duration = Duration::from_secs(1);
 
-/// Follows until there is enough, or nobody reads on.
+/// Follows events until `--count` is reached or the output is closed.
 pub(super) fn run(
     link: &RelayLink,
     wish: &TailWish,
     printing: Printing,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
+    interrupt::exit_when_output_closes()?;
     let mut sessions = FollowedSessions::kept_in(wish.positions.clone())?;
     if let (0, TailFrom::Positions(places)) = (sessions.count(), &wish.from) {
         places
@@ -45,16 +48,19 @@ pub(super) fn run(
             .for_each(|(session, epoch, seq)| sessions.reach(session, EventPlace { epoch: *epoch, seq: *seq }));
     }
     let asked = TailSubscription { filter: filter(wish)?, capture: wish.capture.clone(), ws: wish.ws };
-    let everything = wish.from == TailFrom::All;
+    let everything = wish.from == TailFrom::All || wish.positions.is_some();
+    let mut skips_history = everything && wish.from != TailFrom::All && !sessions.is_restored();
     let mut follower = Follower::new(out, printing, wish.raw, wish.count, sessions);
     let mut backoff = Backoff::default();
     // Since when there is nobody, and whether there ever was.
     let (mut lost, mut was_there): (Option<Instant>, bool) = (None, false);
     loop {
-        let (why, retry) = match connect(link, &asked, follower.sessions(), everything, lost) {
+        let skipped = if skips_history { asked.replay(link).and_then(|all| follower.skip(all)) } else { Ok(()) };
+        skips_history &= skipped.is_err();
+        let (why, retry) = match skipped.and_then(|()| connect(link, &asked, follower.sessions(), everything, lost)) {
             Ok(feeds) => {
                 if let Some(lost) = lost {
-                    let is_whole = everything || feeds.1.is_some();
+                    let is_whole = everything || feeds.1.as_ref().is_some_and(|(_, plan)| plan.includes_new_sessions());
                     notice(&welcome(lost.elapsed(), was_there, is_whole));
                 }
                 was_there = true;
@@ -65,12 +71,13 @@ pub(super) fn run(
                 }
                 (why, follower.retry())
             }
-            Err(LinkFault::Refused(refusal)) if refusal.code == "limit-exceeded" && follower.sessions().count() > 1 => {
-                follower.forget_half();
+            Err(LinkFault::Refused(refusal)) if refusal.code == "limit-exceeded" && follower.resume_fewer() => {
                 continue;
             }
             Err(LinkFault::Refused(refusal)) if !refusal.is_passing() => return Err(LinkFault::Refused(refusal).into()),
-            Err(LinkFault::Refused(refusal)) => (format!("the relay refuses: {refusal}"), refusal.retry_after),
+            Err(LinkFault::Refused(refusal)) => {
+                (format!("the relay refused the request: {refusal}"), refusal.retry_after)
+            }
             Err(LinkFault::Away(why)) => (why, None),
         };
         if lost.is_none() {
@@ -88,7 +95,7 @@ fn welcome(after: Duration, was_there: bool, is_whole: bool) -> String {
         (false, _) => format!("connected after {after}"),
         (true, true) => format!("reconnected after {after}"),
         (true, false) => {
-            format!("reconnected after {after}; sessions that began meanwhile are shown from their next event")
+            format!("reconnected after {after}; sessions that began during the outage are shown from their next event")
         }
     }
 }
@@ -99,8 +106,8 @@ fn follow(
     (mut feed, missed): (Feed, Option<Missed>),
     lost: &mut Option<Instant>,
 ) -> io::Result<Option<String>> {
-    if let Some((mut missed, known)) = missed {
-        match follower.read(&mut missed, &known)? {
+    if let Some((mut missed, mut plan)) = missed {
+        match follower.read(&mut missed, &mut |event| plan.was_missed(event))? {
             Parting::Enough => return Ok(None),
             Parting::Ended(_) => {}
             // The rest of it is still missing.
@@ -108,7 +115,7 @@ fn follow(
         }
     }
     *lost = None;
-    match follower.read(&mut feed, &HashSet::new())? {
+    match follower.read(&mut feed, &mut |_| true)? {
         Parting::Enough => Ok(None),
         Parting::Ended(why) | Parting::Broken(why) => Ok(Some(why)),
     }
@@ -134,6 +141,11 @@ impl TailSubscription {
         Ok(feed)
     }
 
+    /// Opens a stream of all retained events that match. It ends after the last one.
+    fn replay(&self, link: &RelayLink) -> Result<Feed, LinkFault> {
+        self.stream(link, "&live=0&from=all")
+    }
+
     /// By WebSocket, with `from` as a frame has it.
     fn socket(&self, link: &RelayLink, from: &str) -> Result<Feed, LinkFault> {
         let mut socket = link.socket()?;
@@ -146,10 +158,10 @@ impl TailSubscription {
     }
 }
 
-/// A feed that is read to its end, past the sessions named.
-type Missed = (Feed, HashSet<String>);
+/// A replay of all retained events, and the plan that selects the missed ones.
+type Missed = (Feed, CatchUp);
 
-/// The live feed, and what was missed of sessions that it does not resume.
+/// Opens the live feed, and a replay for the sessions that the feed does not resume.
 fn connect(
     link: &RelayLink,
     asked: &TailSubscription,
@@ -158,10 +170,11 @@ fn connect(
     lost: Option<Instant>,
 ) -> Result<(Feed, Option<Missed>), LinkFault> {
     let is_first = sessions.count() == 0;
-    let from = match (is_first, everything) {
+    let resumed = sessions.resumed();
+    let from = match (resumed.is_empty(), is_first && everything) {
         (true, true) => "\"all\"".to_owned(),
         (true, false) => String::new(),
-        (false, _) => sessions.text(),
+        (false, _) => simd_json::to_string(&resumed).map_err(|error| LinkFault::Away(error.to_string()))?,
     };
     let parameter = if from.is_empty() { String::new() } else { format!("&from={}", encoded(from.trim_matches('"'))) };
     let feed = if asked.ws || parameter.len() > FROM_BYTES_MAX {
@@ -170,11 +183,12 @@ fn connect(
         asked.stream(link, &parameter)?
     };
     let is_behind = if everything { !is_first } else { lost.is_some_and(|since| has_started(link, since)) };
-    if !is_behind {
-        return Ok((feed, None));
+    let Some(plan) = CatchUp::plan(sessions, is_behind) else { return Ok((feed, None)) };
+    if resumed.len() < sessions.count() {
+        let count = sessions.count() - resumed.len();
+        notice(&format!("{count} of the sessions are resumed from a full replay, which does not report gaps"));
     }
-    let missed = asked.stream(link, "&live=0&from=all")?;
-    Ok((feed, Some((missed, sessions.names().cloned().collect()))))
+    Ok((feed, Some((asked.replay(link)?, plan))))
 }
 
 /// Whether the relay says that it has started since.
@@ -194,9 +208,10 @@ fn filter(wish: &TailWish) -> Result<String, Box<dyn Error>> {
         filter.raw("severity", format!("{{\"gte\":\"{level}\"}}").as_bytes());
     }
     if let Some(text) = &wish.filter {
-        let more = scan(text.as_bytes()).map_err(|fault| format!("--filter is no JSON: {fault}"))?.root;
-        if more.kind != Kind::Object {
-            return Err("--filter is no object".into());
+        let more = compose::object_argument("--filter", text)?;
+        let mut flags = wish.having.iter().map(|(name, _)| *name).chain(wish.severity.as_ref().map(|_| "severity"));
+        if let Some(name) = flags.find(|name| more.member(name).is_some()) {
+            return Err(format!("--{name} and --filter both select by {name}; use only one of them").into());
         }
         for member in more.members() {
             filter.raw(&unescape(member.name).unwrap_or_default(), member.value.text.as_bytes());

@@ -1,54 +1,80 @@
-//! How far each session was followed, and the file that keeps it: the text that a relay takes as `from`.
+//! The last position of each session that `tail` follows, and the file that stores these positions.
 //!
-//! The file is replaced as a whole, so that whoever is killed leaves the old one or the new one.
+//! The file has the format of the relay's `from` parameter. It is replaced atomically, so a killed process leaves
+//! either the old or the new version.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fmt;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::commands::client::facts::EventPlace;
-use crate::wire::json::{ObjectWriter, Value, array, integer, scan};
+use serde::{Deserialize, Serialize};
+use siphasher::sip128::SipHasher;
 
-/// Sessions that are remembered; the ones written last.
+use crate::base::text;
+use crate::commands::client::facts::{EventPlace, SUBSTITUTE};
+
+/// Maximum number of remembered sessions. At the limit, the least recently active half is forgotten.
 const SESSIONS_MAX: usize = 10_000;
+/// A longer session name is remembered by its hash, which bounds memory and the size of `from`.
+const NAME_BYTES_MAX: usize = 256;
+/// A larger positions file is refused.
+const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// See the module.
+/// One entry of the positions file or of `from`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedPosition {
+    pub(super) session: String,
+    #[serde(default)]
+    epoch: u64,
+    seq: u64,
+}
+
+impl SavedPosition {
+    pub(super) fn place(&self) -> EventPlace {
+        EventPlace { epoch: self.epoch, seq: self.seq }
+    }
+}
+
+/// Returns the name under which a session is remembered.
+pub(super) fn session_key(session: &str) -> Cow<'_, str> {
+    if session.len() <= NAME_BYTES_MAX {
+        return session.into();
+    }
+    format!("{SUBSTITUTE}{:032x}", SipHasher::new().hash(session.as_bytes()).as_u128()).into()
+}
+
+/// The positions of the followed sessions.
 #[derive(Debug, Default)]
 pub(super) struct FollowedSessions {
-    /// The highest place that was seen, and when: a number that counts events.
+    /// Each session's highest position, and the value of `seen` at its latest event.
     places: HashMap<String, (EventPlace, u64)>,
     seen: u64,
+    /// How many positions to send in `from`, once the relay has refused a longer list.
+    resumed_max: Option<usize>,
     file: Option<PathBuf>,
+    is_restored: bool,
     is_changed: bool,
 }
 
 impl FollowedSessions {
-    /// As the file says, which there need not be yet.
+    /// Loads the positions from `file`. A missing or empty file means that this is the first run.
     pub(super) fn kept_in(file: Option<PathBuf>) -> io::Result<Self> {
-        let mut this = Self { file, ..Self::default() };
-        let Some(file) = &this.file else { return Ok(this) };
-        let text = match fs::read(file) {
-            Ok(text) => text,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(this),
-            Err(error) => return Err(named(file, &error)),
-        };
-        let kept = || {
-            let number = |value: Value<'_>| u64::try_from(integer(value.text)?).ok();
-            let place = |kept: Value<'_>| {
-                let place = EventPlace { epoch: number(kept.member("epoch")?)?, seq: number(kept.member("seq")?)? };
-                Some((kept.member("session")?.string()?.into_owned(), place))
-            };
-            scan(&text).ok()?.root.elements().map(place).collect::<Option<Vec<_>>>()
-        };
-        let kept = kept().ok_or_else(|| named(file, &"holds no positions"))?;
-        kept.into_iter().for_each(|(session, place)| this.reach(&session, place));
+        let saved = file.as_deref().map(load).transpose()?.flatten();
+        let mut this = Self { file, is_restored: saved.is_some(), is_changed: true, ..Self::default() };
+        saved.iter().flatten().for_each(|saved| this.reach(&saved.session, saved.place()));
         Ok(this)
     }
 
-    /// That session was followed to there.
+    /// Returns whether an earlier run wrote the file, even if that run saw no session.
+    pub(super) fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+
+    /// Records that `session` was followed up to `place`.
     pub(super) fn reach(&mut self, session: &str, place: EventPlace) {
+        let session = &*session_key(session);
         self.seen += 1;
         self.is_changed = true;
         if let Some((highest, seen)) = self.places.get_mut(session) {
@@ -62,7 +88,7 @@ impl FollowedSessions {
     }
 
     /// Forgets the half that was written longest ago.
-    pub(super) fn forget_half(&mut self) {
+    fn forget_half(&mut self) {
         let mut seen: Vec<u64> = self.places.values().map(|(_, seen)| *seen).collect();
         let middle = seen.len() / 2;
         let (_, median, _) = seen.select_nth_unstable(middle);
@@ -75,41 +101,57 @@ impl FollowedSessions {
 
     /// How far that session was followed.
     pub(super) fn of(&self, session: &str) -> Option<EventPlace> {
-        self.places.get(session).map(|(place, _)| *place)
+        self.places.get(&*session_key(session)).map(|(place, _)| *place)
     }
 
-    /// The names of all.
-    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
-        self.places.keys()
+    /// Returns every position, the least recently active session first.
+    pub(super) fn all(&self) -> Vec<SavedPosition> {
+        let mut all: Vec<_> = self.places.iter().collect();
+        all.sort_unstable_by_key(|(_, (_, seen))| *seen);
+        all.into_iter()
+            .map(|(session, (place, _))| SavedPosition { session: session.clone(), epoch: place.epoch, seq: place.seq })
+            .collect()
     }
 
-    /// All of them as `from` has them.
-    pub(super) fn text(&self) -> String {
-        let one = |(session, (place, _)): (&String, &(EventPlace, u64))| {
-            let mut object = ObjectWriter::default();
-            object.string("session", session);
-            object.number("epoch", place.epoch);
-            object.number("seq", place.seq);
-            object.finish()
-        };
-        String::from_utf8_lossy(&array(self.places.iter().map(one))).into_owned()
+    /// Returns the positions to send in `from`: those of the most recently active sessions whose names can be sent.
+    pub(super) fn resumed(&self) -> Vec<SavedPosition> {
+        let mut all = self.all();
+        all.retain(|known| !known.session.is_empty() && !known.session.starts_with(SUBSTITUTE));
+        all.split_off(all.len().saturating_sub(self.resumed_max.unwrap_or(usize::MAX)))
     }
 
-    /// Writes the file, if there is one and it is behind.
+    /// Halves the number of positions sent in `from`. Returns false if none was being sent.
+    pub(super) fn resume_fewer(&mut self) -> bool {
+        let count = self.resumed().len();
+        self.resumed_max = Some(count / 2);
+        count > 0
+    }
+
+    /// Writes the file, if there is one and the positions have changed.
     pub(super) fn save(&mut self) -> io::Result<()> {
         let Some(file) = self.file.as_ref().filter(|_| self.is_changed) else { return Ok(()) };
         let mut next = file.clone().into_os_string();
         next.push(".next");
-        fs::write(&next, self.text() + "\n")
-            .and_then(|()| fs::rename(&next, file))
-            .map_err(|error| named(file, &error))?;
+        let json = simd_json::to_string(&self.all()).map_err(io::Error::other)?;
+        fs::write(&next, json + "\n").and_then(|()| fs::rename(&next, file)).map_err(|error| {
+            let file = file.display();
+            io::Error::other(format!("cannot save positions to {file}: {error}; its directory must be writable"))
+        })?;
         self.is_changed = false;
         Ok(())
     }
 }
 
-fn named(file: &std::path::Path, why: &dyn fmt::Display) -> io::Error {
-    io::Error::other(format!("the positions in {}: {why}", file.display()))
+fn load(file: &Path) -> io::Result<Option<Vec<SavedPosition>>> {
+    let failed = |reason: &str| io::Error::other(format!("cannot read positions from {}: {reason}", file.display()));
+    match File::open(file).and_then(|file| text::read(file, FILE_BYTES_MAX)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(&error.to_string())),
+        Ok(json) if json.is_empty() => Ok(None),
+        Ok(json) => simd_json::from_slice(&mut json.into_bytes()).map(Some).map_err(|_| {
+            failed(r#"expected JSON such as [{"session":"s","epoch":0,"seq":7}]; correct the file or name a new one"#)
+        }),
+    }
 }
 
 #[cfg(test)]

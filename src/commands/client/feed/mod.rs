@@ -1,13 +1,15 @@
 //! What is followed, by event stream or by WebSocket: what a relay says, in its order.
 
+pub(super) mod said;
+
 use tungstenite::Utf8Bytes;
 use ureq::BodyReader;
 
 use super::fault::LinkFault;
 use super::link::SILENCE_MAX;
-use super::said::Said;
 use super::socket::RelaySocket;
 use super::stream::EventFeed;
+use said::Said;
 
 /// See the module.
 pub(super) enum Feed {
@@ -41,7 +43,9 @@ impl Feed {
     /// Waits for more; false: the relay has ended it.
     pub(super) fn wait(&mut self) -> Result<bool, LinkFault> {
         match self {
-            Self::Stream(stream) => stream.read().map_err(|error| LinkFault::Away(format!("the link broke: {error}"))),
+            Self::Stream(stream) => {
+                stream.read().map_err(|error| LinkFault::Away(format!("the connection failed: {error}")))
+            }
             Self::Socket { socket, waiting, .. } => {
                 *waiting = socket.hear(SILENCE_MAX)?;
                 Ok(waiting.is_some())

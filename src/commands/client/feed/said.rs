@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::facts::EventPlace;
+use crate::commands::client::facts::EventPlace;
 use crate::wire::json::{Value, integer, value_at};
 
 /// See the module.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Said<'a> {
+pub(in crate::commands::client) enum Said<'a> {
     /// An event.
     Event(Cow<'a, str>),
     /// Events of that session are gone before that position.
@@ -25,7 +25,7 @@ pub(super) enum Said<'a> {
 
 impl<'a> Said<'a> {
     /// What a message of an event stream says.
-    pub(super) fn of_stream(message: &'a [u8]) -> Self {
+    pub(in crate::commands::client) fn of_stream(message: &'a [u8]) -> Self {
         let Ok(text) = std::str::from_utf8(message) else { return Self::Other };
         let mut data: Option<Cow<'a, str>> = None;
         for line in text.lines() {
@@ -53,13 +53,13 @@ impl<'a> Said<'a> {
         match word {
             "dropped" => rest.parse().map_or(Self::Other, Self::Dropped),
             "replay-exhausted" => gap().unwrap_or(Self::Other),
-            "shutting-down" => Self::Ending("the relay shuts down"),
+            "shutting-down" => Self::Ending("the relay is shutting down"),
             _ => Self::Other,
         }
     }
 
     /// What a message of a WebSocket says.
-    pub(super) fn of_socket(text: &'a str) -> Self {
+    pub(in crate::commands::client) fn of_socket(text: &'a str) -> Self {
         let Some(message) = value_at(text, 0) else { return Self::Other };
         let kind = message.member("type").and_then(Value::string).unwrap_or_default();
         if kind.contains('.') {
@@ -76,8 +76,10 @@ impl<'a> Said<'a> {
             "dropped" => message.member("count").and_then(number).map_or(Self::Other, Self::Dropped),
             "replay-exhausted" => gap().unwrap_or(Self::Other),
             "closing" => match message.member("reason").and_then(Value::string).as_deref() {
-                Some("slow-consumer") => Self::Ending("this command read too slowly and was cut"),
-                _ => Self::Ending("the relay shuts down"),
+                Some("slow-consumer") => {
+                    Self::Ending("the relay closed the connection because this command read too slowly")
+                }
+                _ => Self::Ending("the relay is shutting down"),
             },
             _ => Self::Other,
         }
@@ -100,7 +102,11 @@ mod tests {
                 r#"{"type":"replay-exhausted","sub":"x","session":"a b","earliest":{"epoch":1,"seq":7}}"#,
                 gap(),
             ),
-            (": shutting-down", r#"{"type":"closing","reason":"shutting-down"}"#, Said::Ending("the relay shuts down")),
+            (
+                ": shutting-down",
+                r#"{"type":"closing","reason":"shutting-down"}"#,
+                Said::Ending("the relay is shutting down"),
+            ),
             (&format!("id: s:0:1\nevent: run.started\ndata: {event}"), event, Said::Event(event.into())),
         ] {
             assert_eq!(Said::of_stream(format!("{stream}\n\n").as_bytes()), said, "{stream}");

@@ -1,0 +1,116 @@
+//! `aep-relay pub`: publishes events from a file or standard input, or one event built from flags.
+//!
+//! Invariants: events are published in order, and a retry keeps their ids. The first invalid event ends the command,
+//! after every event before it has been published.
+
+mod input;
+mod sequence;
+
+use std::error::Error;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::backoff::Backoff;
+use super::compose;
+use super::facts::EventFacts;
+use super::fault::LinkFault;
+use super::link::RelayLink;
+use super::notice;
+use super::show::Printing;
+use crate::ops::config::Publication;
+use input::InputEvent;
+
+/// For how long a relay that does not answer is tried.
+const PERSISTENCE: Duration = Duration::from_secs(60);
+
+const LINES: &str = "application/x-ndjson";
+
+/// Publishes what is given.
+pub(super) fn run(
+    link: &RelayLink,
+    publication: &Publication,
+    printing: Printing,
+    out: &mut dyn Write,
+) -> Result<u8, Box<dyn Error>> {
+    match publication {
+        Publication::Lines { file: None, rate } => publish_all(link, io::stdin().lock(), *rate)?,
+        Publication::Lines { file: Some(file), rate } => {
+            let source = File::open(file).map_err(|error| format!("cannot open {}: {error}", file.display()))?;
+            publish_all(link, source, *rate)?;
+        }
+        Publication::Event { kind, agent, attributes, data } => {
+            let session = attributes.iter().find(|(name, _)| *name == "session");
+            let session = session.filter(|_| kind != "attention.routed");
+            let lock = session.map(|(_, session)| sequence::lock(session)).transpose()?;
+            let place = session.map(|(_, session)| sequence::next_place(link, session)).transpose()?;
+            let event = compose::finish(compose::begin(kind, agent).1, attributes, place, data.as_deref())?;
+            persist(link, event.as_bytes(), "application/json")?;
+            drop(lock);
+            printing.event(out, &event, &EventFacts::read(&event))?;
+            out.flush()?;
+        }
+    }
+    Ok(0)
+}
+
+/// Publishes every event of `source`, at most `rate` per second.
+fn publish_all(link: &RelayLink, source: impl Read, rate: Option<u64>) -> Result<(), String> {
+    // With a rate, a batch holds the events of a tenth of a second.
+    let batch_size = rate.map_or(usize::MAX, |rate| usize::try_from(rate / 10).unwrap_or(usize::MAX).max(1));
+    let mut due = Instant::now();
+    let mut published = 0;
+    let result = input::read_events(source, |events| {
+        events.chunks(batch_size).try_for_each(|batch| {
+            if let Some(rate) = rate {
+                let now = Instant::now();
+                thread::sleep(due.saturating_duration_since(now));
+                // Idle time earns no credit, so a pause is not followed by a burst.
+                due = due.max(now) + Duration::from_secs_f64(batch.len() as f64 / rate as f64);
+            }
+            publish_batch(link, batch, &mut published)
+        })
+    });
+    result.map_err(|error| format!("{error} (events published before this error: {published})"))
+}
+
+/// Publishes a non-empty batch and adds the accepted events to `published`. A batch that is too large or contains an
+/// invalid event is halved until the parts are accepted or that event is found.
+fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) -> Result<(), String> {
+    let lines: Vec<&[u8]> = batch.iter().map(|event| event.json.as_slice()).collect();
+    let result = persist(link, &lines.join(&b'\n'), LINES);
+    match result {
+        Ok(()) => *published += batch.len(),
+        Err(LinkFault::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {
+            if let [event] = batch {
+                return Err(format!("line {}: {refusal}", event.line));
+            }
+            batch.chunks(batch.len().div_ceil(2)).try_for_each(|half| publish_batch(link, half, published))?;
+        }
+        Err(error) => return Err(error.to_string()),
+    }
+    Ok(())
+}
+
+/// Publishes, again and again while that may help.
+fn persist(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkFault> {
+    let begun = Instant::now();
+    let mut backoff = Backoff::default();
+    let mut is_told = false;
+    loop {
+        let fault = match link.publish(events, kind) {
+            Ok(_) => return Ok(()),
+            Err(LinkFault::Refused(refusal)) if !refusal.is_passing() => return Err(LinkFault::Refused(refusal)),
+            Err(fault) => fault,
+        };
+        if begun.elapsed() > PERSISTENCE {
+            return Err(fault);
+        }
+        if !is_told {
+            is_told = true;
+            notice(&format!("{fault}; trying again for up to {PERSISTENCE:?}"));
+        }
+        backoff.pause(if let LinkFault::Refused(refusal) = fault { refusal.retry_after } else { None });
+    }
+}

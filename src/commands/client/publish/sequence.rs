@@ -1,0 +1,77 @@
+//! Chooses the `seq` of an event that `pub --type` builds.
+//!
+//! The protocol has no atomic increment, so `pub` reads the session's last position and publishes the next one. A
+//! machine-wide lock keeps two processes from choosing the same number.
+
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::commands::agent::PATIENCE;
+use crate::commands::client::facts::{EventFacts, EventPlace};
+use crate::commands::client::fault::LinkFault;
+use crate::commands::client::feed::said::Said;
+use crate::commands::client::link::{RelayLink, encoded};
+use crate::wire::json::ObjectWriter;
+
+/// Longer than the time for which the lock's holder retries an unreachable relay.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Locks a session name until the returned descriptor is closed. The lock ignores the relay's URL, because one relay
+/// can have several.
+pub(super) fn lock(session: &str) -> Result<OwnedFd, String> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match try_lock(session) {
+            Err(error) if matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::WouldBlock) => {}
+            result => return result.map_err(|error| format!("cannot lock session {session} to choose a seq: {error}")),
+        }
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "session {session} is still locked after {LOCK_TIMEOUT:?}; look for a suspended `aep-relay pub`"
+            ));
+        }
+        thread::sleep(LOCK_POLL_INTERVAL);
+    }
+}
+
+/// Binds an abstract socket name. Unlike a lock file, it works across users, needs no writable directory and
+/// disappears with the process.
+#[cfg(target_os = "linux")]
+fn try_lock(session: &str) -> io::Result<OwnedFd> {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+    let name = format!("aep-relay-pub-{:08x}", crc32fast::hash(session.as_bytes()));
+    Ok(UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)?.into())
+}
+
+/// Takes an advisory lock on a directory that every user can open. All sessions share it.
+#[cfg(not(target_os = "linux"))]
+fn try_lock(_session: &str) -> io::Result<OwnedFd> {
+    let directory = std::fs::File::open("/tmp")?;
+    directory.try_lock()?;
+    Ok(directory.into())
+}
+
+/// Returns the position after the last event that the relay retains for `session`.
+pub(super) fn next_place(link: &RelayLink, session: &str) -> Result<EventPlace, LinkFault> {
+    let failed = |reason: &str| LinkFault::Away(format!("cannot read the session's last seq: {reason}; try again"));
+    let mut filter = ObjectWriter::default();
+    filter.string("session", session);
+    let filter = encoded(&String::from_utf8_lossy(&filter.finish()));
+    let mut held = link.stream(&format!("/stream?live=0&from=all&capture=none&filter={filter}"), PATIENCE)?;
+    let mut last = None;
+    while held.read().map_err(|error| failed(&error.to_string()))? {
+        while let Some(message) = held.message() {
+            match Said::of_stream(message) {
+                Said::Event(text) => last = last.max(EventFacts::read(&text).place),
+                Said::Ending(reason) => return Err(failed(reason)),
+                _ => {}
+            }
+        }
+    }
+    Ok(last.map_or(EventPlace { epoch: 0, seq: 0 }, |last| EventPlace { seq: last.seq + 1, ..last }))
+}

@@ -1,0 +1,58 @@
+//! Selects the missed events from a replay of everything that the relay retains.
+//!
+//! A subscription replays only the sessions named in its `from`. The catch-up covers the others: sessions that began
+//! while `tail` was away, and sessions that do not fit into `from`.
+
+use std::collections::HashMap;
+
+use super::positions::{FollowedSessions, session_key};
+use crate::commands::client::facts::{EventFacts, EventPlace};
+
+/// The events of one session that were missed.
+#[derive(Debug, Clone, Copy)]
+enum MissedEvents {
+    /// None, because the subscription resumes the session.
+    None,
+    After(EventPlace),
+    All,
+}
+
+/// The state of one catch-up replay.
+#[derive(Debug)]
+pub(super) struct CatchUp {
+    known: HashMap<String, MissedEvents>,
+    includes_new_sessions: bool,
+}
+
+impl CatchUp {
+    /// Plans a catch-up, or returns `None` if the subscription replays all that is needed.
+    pub(super) fn plan(sessions: &FollowedSessions, includes_new_sessions: bool) -> Option<Self> {
+        let resumed = sessions.resumed();
+        if !includes_new_sessions && resumed.len() == sessions.count() {
+            return None;
+        }
+        let all = sessions.all().into_iter().map(|known| {
+            let place = known.place();
+            (known.session, MissedEvents::After(place))
+        });
+        let resumed = resumed.into_iter().map(|known| (known.session, MissedEvents::None));
+        Some(Self { known: all.chain(resumed).collect(), includes_new_sessions })
+    }
+
+    pub(super) fn includes_new_sessions(&self) -> bool {
+        self.includes_new_sessions
+    }
+
+    /// Returns whether the replay's next event was missed. A replay is ordered by position within each session.
+    pub(super) fn was_missed(&mut self, event: &EventFacts<'_>) -> bool {
+        let Some(missed) = self.known.get_mut(&*session_key(&event.session)) else { return self.includes_new_sessions };
+        match *missed {
+            MissedEvents::After(last) if event.place >= Some(last) => {
+                *missed = MissedEvents::All;
+                event.place > Some(last)
+            }
+            MissedEvents::None | MissedEvents::After(_) => false,
+            MissedEvents::All => true,
+        }
+    }
+}

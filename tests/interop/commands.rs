@@ -1,0 +1,157 @@
+//! The client commands and the demo agents, checked against the protocol's schemas and on a pseudo-terminal.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::schemas::assert_valid;
+use crate::support::*;
+use crate::tool::{self, Program};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_aep-relay");
+
+/// Runs client commands against one relay.
+struct Cli {
+    url: String,
+    token: String,
+}
+
+impl Cli {
+    fn of(relay: &Relay) -> Self {
+        Self { url: format!("http://{}", relay.address()), token: relay.token().unwrap_or_default().to_owned() }
+    }
+
+    fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+        let mut command = Command::new(program);
+        command.env_clear().env("AEP_URL", &self.url).env("AEP_TOKEN", &self.token).env("NO_COLOR", "1");
+        command
+    }
+
+    /// Starts a command whose arguments are separated by spaces.
+    fn start(&self, arguments: &str) -> Program {
+        Program::start(self.command(BINARY).args(arguments.split(' ')))
+    }
+
+    /// Returns what a command prints on a terminal, or `None` if util-linux's `script` is missing.
+    fn on_terminal(&self, arguments: &str) -> Option<String> {
+        let Some(script) = tool::find(&["script"]) else {
+            tool::skip("script");
+            return None;
+        };
+        let mut command = self.command(script);
+        command.env("BINARY", BINARY).args(["-qec", &format!("\"$BINARY\" {arguments}"), "/dev/null"]);
+        Some(Program::start(&mut command).rest().join("\n"))
+    }
+}
+
+#[test]
+fn everything_that_send_pub_and_check_emit_matches_the_schemas() {
+    let relay = Relay::start(|options| {
+        options.token("sesame");
+    });
+    let cli = Cli::of(&relay);
+    let accepts = ["control.cancel", "control.pause", "control.resume", "control.attention.respond", "x.v.control.go"];
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", &json!({"control": {"accepts": accepts}}).to_string());
+    agent.text(event("s", 0).build());
+    agent.sync();
+    let mut emitted = Vec::new();
+    for (arguments, kind, data) in [
+        ("control.cancel", accepts[0], json!({"scope": "session"})),
+        ("cancel --run=r1 --wait=1m", accepts[0], json!({"scope": "run"})),
+        (r#"cancel --data={"reason":"late"}"#, accepts[0], json!({"scope": "session", "reason": "late"})),
+        (r#"cancel --data={"scope":"run"}"#, accepts[0], json!({"scope": "run"})),
+        ("pause", accepts[1], Value::Null),
+        ("resume", accepts[2], Value::Null),
+        ("respond --subject=q --option=no --text=\"", accepts[3], json!({"answer": {"option": "no", "text": "\""}})),
+        ("x.v.control.go", accepts[4], Value::Null),
+    ] {
+        let sending = cli.start(&format!("send s {arguments}"));
+        let received = agent.json();
+        assert_eq!((&received["type"], &received["data"]), (&kind.into(), &data));
+        emitted.push(received.to_string());
+        let ack = event("s", emitted.len() as u64).kind("control.accepted");
+        agent.text(ack.text("cause", received["id"].as_str().unwrap()).build());
+        sending.rest();
+    }
+    let mut stream = Sse::open(&relay, "/stream");
+    for arguments in ["run.started --session=p", "attention.routed --session=p", "agent.heartbeat"] {
+        cli.start(&format!("pub --type={arguments}")).rest();
+        emitted.push(stream.event());
+    }
+    cli.start("check").rest();
+    emitted.extend([stream.event(), stream.event()]);
+    assert_valid(&emitted);
+}
+
+#[test]
+fn tail_shows_the_whole_prompt_id_options_and_fields_of_a_question() {
+    let relay = Relay::plain();
+    let padding = "x".repeat(400);
+    let data = json!({
+        "kind": "form",
+        "prompt": format!("echo {padding}\nrm -rf build"),
+        "options": [{"id": "allow", "label": "Allow once"}],
+        "fields": [{"id": "env", "type": "select", "label": "Target", "required": true,
+                    "choices": [{"id": "prod", "label": "Production"}]}],
+    });
+    relay.publish(&[event("s", 0).id("q-1").kind("attention.requested").data(&data.to_string()).build()]);
+    let Some(screen) = Cli::of(&relay).on_terminal("tail --from=all -n1") else { return };
+    let lines: Vec<&str> = screen.lines().map(str::trim).collect();
+    assert!(lines[0].ends_with(&format!("echo {padding}\\nrm -rf build  s")), "{screen}");
+    assert_eq!(
+        lines[1..],
+        [
+            "question id: q-1",
+            "option allow: Allow once",
+            "field env: Target (select, required)",
+            "choice prod: Production"
+        ]
+    );
+}
+
+#[test]
+fn control_characters_are_escaped_on_a_terminal_and_unchanged_in_a_pipe() {
+    let relay = Relay::plain();
+    let cli = Cli::of(&relay);
+    let text = "a\u{202e}b\u{9b}c\u{1b}d";
+    let question = event(text, 0).id(text).agent(text).kind("attention.requested");
+    let question =
+        question.data(&json!({"prompt": text, "options": [{"id": text, "label": text}]}).to_string()).build();
+    let mut agent = Ws::hello(&relay, "emitter", "coder");
+    agent.text(&question);
+    agent.sync();
+    let tail = "tail --from=all -n1";
+    assert_eq!(cli.start(tail).rest(), [question]);
+    for arguments in [tail, &format!("{tail} --json"), &format!("{tail} --raw"), "roster", "roster --json"] {
+        let Some(screen) = cli.on_terminal(arguments) else { return };
+        assert!(screen.contains(r"a\u202eb\u009bc\u001bd"), "{arguments}: {screen:?}");
+        assert!(!screen.contains(['\u{202e}', '\u{9b}', '\u{1b}']), "{arguments}: {screen:?}");
+    }
+}
+
+#[test]
+fn tail_shows_events_whose_attributes_violate_the_schema() {
+    let relay = Relay::plain();
+    let cases = [
+        ("time", r#""ääääääääääää""#, "--:--:-- coder"),
+        ("subject", "null", " r1 "),
+        ("run", "[1]", "log.emitted  s"),
+        ("User_Id", r#"{"type":"error"}"#, " r1 "),
+        ("agent", r#""\ud800\n""#, r"\ud800\n"),
+        ("data", "null", " r1 "),
+        ("data", r#""text""#, r#" "text" "#),
+        ("data", "[1,2]", " [1,2] "),
+        ("data", r#"{"tool":7,"message":"\udc00"}"#, r"\udc00"),
+    ];
+    for (seq, (name, value, _)) in (0..).zip(cases) {
+        relay.publish(&[event("s", seq).kind("log.emitted").text("run", "r1").field(name, value).build()]);
+    }
+    for transport in ["", "--ws"] {
+        let arguments = format!("tail --from=all -n{} {transport}", cases.len());
+        let Some(screen) = Cli::of(&relay).on_terminal(&arguments) else { return };
+        assert_eq!(screen.lines().count(), cases.len(), "{screen}");
+        for (line, (.., shown)) in screen.lines().zip(cases) {
+            assert!(line.contains(shown), "{shown:?} is not in {line:?}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! `pub`: input formats, pacing and sequence numbers.
+
+use std::time::{Duration, Instant};
+
+use super::*;
+
+fn start_pub(relay: &Relay, arguments: &[&str]) -> Running {
+    let mut command = client(relay.address(), None, &[&["pub"], arguments].concat());
+    command.stdin(Stdio::piped());
+    Running::start(command)
+}
+
+fn retained(relay: &Relay, session: &str) -> Vec<String> {
+    let filter = format!(r#"{{"session":"{session}"}}"#);
+    Sse::replay(relay, &[("filter", &filter)]).iter().map(|message| message.data().to_owned()).collect()
+}
+
+#[test]
+fn every_layout_and_encoding_publishes_the_same_events() {
+    let relay = Relay::plain();
+    let events = [0, 1].map(|seq| event("SESSION", seq).data(r#"{"text":"ü😀 }{ \" \\","list":[{},{"n":1.50}]}"#));
+    let [a, b] = events.each_ref().map(|event| event.build());
+    let [pretty_a, pretty_b] = events.each_ref().map(|event| event.join(": ", ",\n\n  "));
+    let layouts =
+        [format!("\n{a}\n\n \n\u{feff}{b}\n\n"), format!("{pretty_a}\n{pretty_b}"), format!("[\n{pretty_a},{b}]\n[]")];
+    for (layout, text) in layouts.iter().enumerate() {
+        for (encoding, encode) in ENCODINGS.iter().enumerate() {
+            let session = format!("s{layout}-{encoding}");
+            let mut command = start_pub(&relay, &[]);
+            command.child.stdin.take().unwrap().write_all(&encode(&text.replace("SESSION", &session))).unwrap();
+            assert_eq!(command.status(), Some(0), "{session}: {:?}", command.notices);
+            assert_eq!(retained(&relay, &session), [&a, &b].map(|event| event.replace("SESSION", &session)));
+        }
+    }
+    assert_eq!(printed(&run(&relay, &["pub"]), 0), "", "empty input is not an error");
+}
+
+#[test]
+fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
+    let relay = Relay::plain();
+    let cases = [
+        ("oops\n", false, "line 3: invalid-json: expected '{'"),
+        ("{\"a\":1\n{}\n", false, "line 3: invalid-json: the event is incomplete"),
+        ("{\"a\":\"x\n", false, "line 3: invalid-json: a string has no closing quote"),
+        ("{\"a\":\n1 2}\n", false, "line 4: invalid-json"),
+        ("[\n{\n}]", false, "line 4: invalid-event"),
+        ("{\"a\":", true, "line 3: invalid-json: the event is incomplete"),
+        ("[", true, "line 3: invalid-json: the array has no closing"),
+    ];
+    for (index, (rest, input_ends, error)) in cases.into_iter().enumerate() {
+        let session = format!("s{index}");
+        let good = event(&session, 0).build();
+        let mut command = start_pub(&relay, &[]);
+        write!(command.child.stdin.as_mut().unwrap(), "{good}\n\n{rest}").unwrap();
+        drop(command.child.stdin.take_if(|_| input_ends));
+        assert_eq!(command.status(), Some(1), "{rest}");
+        command.wait_for_notice(error);
+        command.wait_for_notice("published before this error: 1");
+        assert_eq!(retained(&relay, &session), [good]);
+    }
+}
+
+#[test]
+fn a_blank_line_and_a_pause_neither_end_pub_nor_allow_a_burst() {
+    let relay = Relay::plain();
+    let mut stream = Sse::open(&relay, "/stream");
+    let events = numbered("s", 0..6);
+    let mut command = start_pub(&relay, &["--rate=10"]);
+    let mut input = command.child.stdin.take().unwrap();
+    writeln!(input, "{}", events[0]).unwrap();
+    stream.expect(&events[..1]);
+    let (first_half, second_half) = events[1].split_at(12);
+    write!(input, "\n{first_half}").unwrap();
+    thread::sleep(Duration::from_millis(600));
+    let resumed = Instant::now();
+    writeln!(input, "{second_half}\n{}", events[2..].join("\n\n")).unwrap();
+    drop(input);
+    stream.expect(&events[1..]);
+    assert!(resumed.elapsed() >= Duration::from_millis(400), "five events are four intervals apart");
+    assert_eq!(command.status(), Some(0));
+}
+
+#[test]
+fn parallel_publishers_number_their_events_in_arrival_order() {
+    let relay = Relay::plain();
+    let mut stream = Sse::open(&relay, "/stream");
+    let start = |index: usize| {
+        let url = format!("--url=http://{}:{}", ["127.0.0.1", "localhost"][index % 2], relay.address().port());
+        start_pub(&relay, &["--type=run.started", "--session=par", &url])
+    };
+    let commands: Vec<Running> = (0..12).map(start).collect();
+    for (seq, mut command) in commands.into_iter().enumerate() {
+        assert_eq!(command.status(), Some(0));
+        assert_eq!(stream.message().json()["seq"], seq);
+    }
+}
