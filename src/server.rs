@@ -1,13 +1,14 @@
-//! The composition root: builds the floors, starts the cores, and stops them in order. It alone knows everybody.
+//! Assembles the server from the other modules, starts it and shuts it down.
 //!
-//! Start: signals → what all cores share → the port → cores, each with a gateway in front of a relay → the boot line.
-//! What a signal asks for meanwhile is done when that is out. Stop: a signal → the engine drains
-//! (`engine/core/drain.rs` holds the order) → exit status.
+//! Startup installs the signal handlers, checks the configured paths, opens the databases, binds the port, starts the
+//! cores and prints the startup message. A signal that arrives during startup is handled afterwards. At shutdown the
+//! engine drains its connections, and then the snapshot is written and the databases are closed.
 
 mod admin;
 mod devices;
 mod ending;
 mod manager;
+mod preflight;
 mod reload;
 mod sessions;
 mod snapshot;
@@ -15,6 +16,7 @@ mod watchdog;
 
 use std::error::Error;
 use std::fs::{self, Permissions};
+use std::io::{self, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -30,7 +32,7 @@ use crate::engine::service::CoreId;
 use crate::engine::{Bound, Engine, EngineConfig, Outcome, Port};
 use crate::gateway::{Gateway, GatewayConfig, LiveSettings, OneOf, Protocols};
 use crate::ops::auth::Access;
-use crate::ops::config::{Config, ListedSetting, Source};
+use crate::ops::config::Config;
 use crate::ops::log::{self, Lines};
 use crate::ops::metrics::Metrics;
 use crate::ops::relay_url::RelayUrl;
@@ -45,9 +47,36 @@ use ending::Ending;
 use reload::{RELOAD, Reloading};
 use sessions::{STORE, SessionCores};
 
-/// Serves until a signal ends it. Exit status 0: drained; 1: not drained in time, or not started.
+/// Serves until a signal or an operator stops the relay. Returns exit status 0 after a clean shutdown, and 1 if startup
+/// failed, the drain timed out or the snapshot could not be written.
 #[must_use]
 pub fn run(config: Config) -> ExitCode {
+    serve(config, |_| Ok(String::new()))
+}
+
+/// Starts the log, then serves like [`run`]. `on_ready` is called once clients can connect. The text that it returns is
+/// printed after the startup message; an error from it fails the startup.
+#[must_use]
+pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
+    if let Err(error) = log::start(&config.log, config.log_format) {
+        let _unread =
+            writeln!(io::stderr(), "aep-relay: cannot start a thread: {error}; check ulimit -u and free memory");
+        return ExitCode::FAILURE;
+    }
+    let status = serve(config, on_ready);
+    log::flush();
+    status
+}
+
+/// Runs the startup checks that need neither a port nor a lock, so it works beside a running relay. Returns warnings.
+pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
+    let mut warnings = config.warnings();
+    warnings.extend(preflight::check_storage(config)?);
+    preflight::check_sockets(config)?;
+    Ok(warnings)
+}
+
+fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
@@ -57,9 +86,17 @@ pub fn run(config: Config) -> ExitCode {
     tracing::debug!("{}", config.budget());
     let started = Arc::new(Started::new());
     let (ended, reloaded) = (Arc::clone(&started), Arc::clone(&started));
-    let signals = shutdown::on_signals(move || ended.wait().0.begin(None), move || drop(reloaded.wait().1.reload()));
-    match signals.map_err(|error| format!("cannot listen for signals: {error}").into()).and_then(|()| start(config)) {
-        Ok(running) => running.serve(&started),
+    // A relay that a subcommand runs (`demo`) has nothing to reload, and ends when its terminal closes.
+    let reloads = config.command.is_none();
+    let on_hangup = move || {
+        let (ending, reloading) = reloaded.wait();
+        if reloads { drop(reloading.reload()) } else { ending.begin(None) }
+    };
+    let signals = shutdown::on_signals(move || ended.wait().0.begin(None), on_hangup);
+    let running =
+        signals.map_err(|error| format!("cannot install signal handlers: {error}").into()).and_then(|()| start(config));
+    match running.and_then(|running| Ok((on_ready(running.engine.address())?, running))) {
+        Ok((message, running)) => running.serve(&started, &message),
         Err(error) => {
             // Said whatever the log level: whoever starts a process that does not come up has to learn why.
             log::say(format_args!("aep-relay: {error}"));
@@ -85,21 +122,22 @@ struct Running {
 }
 
 fn start(config: Config) -> Result<Running, Box<dyn Error>> {
+    if let Some(warning) = preflight::check_storage(&config)? {
+        tracing::warn!("{warning}");
+    }
     let metrics = metrics_of(&config);
     let cores = config.cores;
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = DeviceCores::open(&config, &metrics)?;
     let [given, given_to_admin] = manager::sockets()?;
-    if given_to_admin.is_some() && config.admin.is_none() {
-        tracing::warn!("a socket was opened for the admin listener, which AEP_ADMIN does not ask for");
-    }
+    let admin = manager::admin_settings(&config, &given_to_admin)?;
     let is_watched = config.admin.is_some();
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
     let bound = bind(&config, given, &metrics)?;
     let (ending, questions) = Ending::of(bound.handle(), &config, &metrics);
     let reloading = Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone());
     let reloading = Arc::new(reloading);
-    let admin = config.admin.as_ref().map(|admin| {
+    let admin = admin.as_ref().map(|admin| {
         let steering = admin::Helm { ending: Arc::clone(&ending), reloading: Arc::clone(&reloading) };
         admin::start(admin, given_to_admin, &config, bound.address(), &metrics, steering)
     });
@@ -131,18 +169,28 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
     Ok(Running { engine, reloading, store, push, admin, ending, left, boot_line })
 }
 
-/// Takes the port, unless it was opened for the process.
-fn bind(config: &Config, given: Option<TcpListener>, metrics: &Metrics) -> Result<Bound<AllMail>, Box<dyn Error>> {
-    let is_given = given.is_some();
-    let port = given.map_or(Port::At(config.address()), Port::Given);
+/// Binds the configured address, or adopts the sockets that the service manager passed.
+fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<Bound<AllMail>, Box<dyn Error>> {
+    let is_given = !given.is_empty();
+    if let Some(address) = manager::public_address(&given).filter(|_| config.token.is_none()) {
+        tracing::warn!(
+            "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
+        );
+    }
+    let mut given = given.into_iter();
+    let port = given.next().map_or(Port::At(config.address()), Port::Given);
     let (limits, is_watched) = (config.limits.clone(), config.admin.is_some());
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
-    let says_where = |setting: &ListedSetting| {
-        ["host", "port", "listen"].contains(&setting.name) && setting.source != Source::Default
-    };
-    if is_given && config.settings().iter().any(says_where) && config.address() != *bound.address() {
+    let bound = bound.with_listeners(given)?;
+    if let Some(warning) = config.container_warning().filter(|_| !is_given) {
+        tracing::warn!("{warning}");
+    }
+    if is_given
+        && ["host", "port", "listen"].iter().any(|name| config.is_set(name))
+        && config.address() != *bound.address()
+    {
         tracing::warn!(
-            "AEP_HOST, AEP_PORT and AEP_LISTEN do not count: {} was opened for the process",
+            "ignoring AEP_HOST, AEP_PORT and AEP_LISTEN: the service manager passed a socket for {}",
             bound.address()
         );
     } else if let (false, ListenAddress::Unix(path)) = (is_given, bound.address()) {
@@ -242,13 +290,13 @@ fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenA
 type AllMail = OneOf<RelayMail, SessionMail, DeviceMail>;
 
 impl Running {
-    fn serve(self, started: &Started) -> ExitCode {
+    fn serve(self, started: &Started, message: &str) -> ExitCode {
         let Self { engine, reloading, store, push, admin, ending, left, boot_line } = self;
         // Whoever started the process may have closed its end, or read it never; the relay serves all the same.
-        let stdout = match Lines::to(std::io::stdout(), "boot-line") {
+        let stdout = match Lines::to(io::stdout(), "boot-line") {
             Ok(stdout) => stdout,
             Err(error) => {
-                log::say(format_args!("aep-relay: cannot start a thread: {error}"));
+                log::say(format_args!("aep-relay: cannot start a thread: {error}; check ulimit -u and free memory"));
                 return ExitCode::FAILURE;
             }
         };
@@ -256,12 +304,13 @@ impl Running {
         if let Some(admin) = &admin {
             stdout.push(format!("admin on {}\n", RelayUrl::of_listener(&admin.address().to_string())).as_bytes());
         }
+        if !message.is_empty() {
+            stdout.push(message.as_bytes());
+        }
         manager::ready(&boot_line);
         let _only_once = started.set((ending, reloading));
         let outcome = engine.join();
-        if let Some((path, left)) = left {
-            snapshot::save(&path, left.try_iter().collect());
-        }
+        let is_saved = left.is_none_or(|(path, left)| snapshot::save(&path, left.try_iter().collect()));
         if let Some(admin) = admin {
             admin.handle().stop();
             let _for_operators_only = admin.join();
@@ -275,10 +324,10 @@ impl Running {
         match outcome {
             Outcome::Drained => {
                 tracing::info!("drained");
-                ExitCode::SUCCESS
+                if is_saved { ExitCode::SUCCESS } else { ExitCode::FAILURE }
             }
             Outcome::TimedOut => {
-                tracing::warn!("not drained within the drain time");
+                tracing::warn!("the drain timed out and open connections were closed; consider raising AEP_DRAIN_TIME");
                 ExitCode::FAILURE
             }
         }

@@ -1,21 +1,30 @@
-//! `aep-relay check-config`: what a start would make of the settings. That they are right has been found by then.
+//! `aep-relay check-config`: runs the startup checks and prints every setting.
 
 use std::error::Error;
-use std::io::Write;
+use std::io::{self, Write};
 
 use crate::commands::table::TextTable;
+use crate::commands::terminal::printable;
 use crate::ops::config::{Config, ListedSetting};
+use crate::server;
 
-/// Prints every setting, then what a start would warn of.
-pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+/// Prints every setting, then the warnings that startup would log. Returns the exit status.
+pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
+    let warnings = match server::check(config) {
+        Ok(warnings) => warnings,
+        Err(error) => {
+            let _unread = writeln!(io::stderr(), "aep-relay: {}", printable(&error.to_string()));
+            return Ok(2);
+        }
+    };
     let row = |setting: &ListedSetting| {
         let change = if setting.reloadable { "reload" } else { "restart" };
         [setting.name.to_owned(), setting.value.clone(), setting.source.to_string(), change.to_owned()]
     };
     let table = TextTable::new(["SETTING", "VALUE", "SOURCE", "CHANGED BY"]).page(config.settings().iter().map(row));
     out.write_all(table.as_bytes())?;
-    for warning in config.warnings() {
+    for warning in warnings {
         writeln!(out, "warning: {warning}")?;
     }
-    Ok(())
+    Ok(0)
 }

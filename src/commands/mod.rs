@@ -4,10 +4,13 @@
 
 mod accounts;
 mod agent;
+mod backup;
 mod check_config;
 #[cfg(feature = "client")]
 mod client;
 mod dead_letters;
+#[cfg(feature = "client")]
+mod demo;
 #[cfg(feature = "client")]
 mod generate;
 #[cfg(feature = "client")]
@@ -27,7 +30,10 @@ pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCo
     let done = match command {
         CliCommand::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
         CliCommand::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
-        CliCommand::CheckConfig(_) => check_config::run(config, out).map(|()| 0),
+        CliCommand::CheckConfig(_) => check_config::run(config, out),
+        CliCommand::Backup(target) => backup::run(target, config, out).map(|()| 0),
+        #[cfg(feature = "client")]
+        CliCommand::Demo => return demo::run(config.clone()),
         #[cfg(feature = "client")]
         CliCommand::Client(command) => client::run(command, config, out),
         #[cfg(feature = "client")]

@@ -141,7 +141,8 @@ fn set_accepted(_: &SockRef<'_>) -> io::Result<()> {
 /// The accepting end of one core.
 #[derive(Debug)]
 pub(super) struct Acceptor {
-    listener: Option<TcpListener>,
+    /// Several if the service manager passed several sockets. They share one token. Empty once closed.
+    listeners: Vec<Listener>,
     /// An edge has come and not been used up.
     ready: bool,
     reserve: Vec<File>,
@@ -149,8 +150,27 @@ pub(super) struct Acceptor {
     retry_at: Option<Deadline>,
     /// The port is another process's, which listens on when this one has ended.
     is_given: bool,
-    /// It has an address of the network.
+}
+
+#[derive(Debug)]
+struct Listener {
+    socket: TcpListener,
+    /// Whether it is a TCP socket rather than a Unix socket.
     is_port: bool,
+}
+
+impl Listener {
+    fn accept(&self) -> io::Result<TcpStream> {
+        loop {
+            let accepted =
+                if self.is_port { self.socket.accept().map(|(stream, _)| stream) } else { accept_local(&self.socket) };
+            match accepted {
+                // The client has already gone, or a signal interrupted the call.
+                Err(error) if is_passing(&error) => {}
+                result => return result,
+            }
+        }
+    }
 }
 
 /// What accepting brought.
@@ -168,17 +188,18 @@ pub(super) enum Accepted {
 }
 
 impl Acceptor {
-    pub(super) fn new(mut listener: TcpListener, registry: &Registry, is_given: bool) -> io::Result<Self> {
-        registry.register(&mut listener, token::LISTENER, Interest::READABLE)?;
-        let is_port = listener.local_addr().is_ok();
+    pub(super) fn new(sockets: Vec<TcpListener>, registry: &Registry, is_given: bool) -> io::Result<Self> {
+        let register = |mut socket: TcpListener| {
+            registry.register(&mut socket, token::LISTENER, Interest::READABLE)?;
+            Ok(Listener { is_port: socket.local_addr().is_ok(), socket })
+        };
         let mut acceptor = Self {
-            listener: Some(listener),
+            listeners: sockets.into_iter().map(register).collect::<io::Result<_>>()?,
             ready: false,
             reserve: Vec::with_capacity(RESERVE),
             short_of_descriptors: false,
             retry_at: None,
             is_given,
-            is_port,
         };
         acceptor.refill();
         Ok(acceptor)
@@ -196,7 +217,7 @@ impl Acceptor {
 
     /// Whether connections may be waiting that need no further edge.
     pub(super) const fn is_ready(&self) -> bool {
-        self.ready && self.retry_at.is_none() && self.listener.is_some()
+        self.ready && self.retry_at.is_none() && !self.listeners.is_empty()
     }
 
     /// When accepting is to be tried again.
@@ -231,8 +252,8 @@ impl Acceptor {
 
     /// Stops listening. Whoever has not been accepted is reset by the kernel.
     pub(super) fn close(&mut self, registry: &Registry) {
-        if let Some(mut listener) = self.listener.take() {
-            let _closing_ends_it_too = registry.deregister(&mut listener);
+        for mut listener in self.listeners.drain(..) {
+            let _closing_ends_it_too = registry.deregister(&mut listener.socket);
         }
         self.reserve.clear();
         self.retry_at = None;
@@ -264,18 +285,17 @@ impl Acceptor {
         Accepted::Nothing
     }
 
+    /// Accepts from the listeners in rotation, so that a busy one cannot starve another. Returns `WouldBlock` only
+    /// when all their queues are empty.
     fn try_accept(&mut self) -> io::Result<TcpStream> {
-        let Some(listener) = &self.listener else { return Err(io::ErrorKind::WouldBlock.into()) };
-        loop {
-            let accepted =
-                if self.is_port { listener.accept().map(|(stream, _)| stream) } else { accept_local(listener) };
-            match accepted {
-                Ok(stream) => return Ok(stream),
-                // The client has gone again, or a signal came: the next in the queue.
-                Err(error) if is_passing(&error) => {}
-                Err(error) => return Err(error),
+        for _ in 0..self.listeners.len() {
+            self.listeners.rotate_left(1);
+            match self.listeners[0].accept() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return result,
             }
         }
+        Err(io::ErrorKind::WouldBlock.into())
     }
 
     /// Whether something is left of the reserve.

@@ -188,7 +188,7 @@ pub struct Bound<M> {
 #[derive(Debug)]
 struct Resources<M> {
     poll: Poll,
-    listener: TcpListener,
+    listeners: Vec<TcpListener>,
     mailbox: Mailbox<M>,
 }
 
@@ -197,6 +197,19 @@ impl<M: Mail> Bound<M> {
     #[must_use]
     pub const fn address(&self) -> &ListenAddress {
         &self.address
+    }
+
+    /// Accepts clients on these inherited sockets too, in addition to the [`Port::Given`] one.
+    pub(crate) fn with_listeners(
+        mut self,
+        sockets: impl Iterator<Item = std::net::TcpListener>,
+    ) -> Result<Self, StartError> {
+        for socket in sockets {
+            let (address, listeners) = listener::adopt(&socket, self.resources.len()).map_err(StartError::Core)?;
+            tracing::info!("also listening on {address}");
+            self.resources.iter_mut().zip(listeners).for_each(|(core, listener)| core.listeners.push(listener));
+        }
+        Ok(self)
     }
 
     /// See [`Engine::handle`].
@@ -225,11 +238,11 @@ impl<M: Mail> Bound<M> {
         let clock = Clock::start();
         let mut ready = Vec::with_capacity(cores);
         for (core, (resources, incoming)) in (0..).map(CoreId).zip(resources.into_iter().zip(incoming)) {
-            let Resources { poll, listener, mailbox } = resources;
+            let Resources { poll, listeners, mailbox } = resources;
             let migration = Migration { to: to.clone(), incoming };
             let metrics = metrics.core(usize::from(core.0));
             let process = process.clone();
-            let parts = Parts { core, poll, listener, process, mailbox, migration, metrics, clock, is_watched };
+            let parts = Parts { core, poll, listeners, process, mailbox, migration, metrics, clock, is_watched };
             ready.push(Core::new(parts, service(core)).map_err(StartError::Core)?);
         }
         let spawn = |(index, core)| thread::spawn(format!("core-{index}"), move || run(core));
@@ -264,7 +277,9 @@ impl Engine {
         let bounds = Undone { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
         let (mailboxes, poster) = mailbox::mailboxes(&inboxes, bounds);
         let resources = polls.into_iter().zip(listeners).zip(mailboxes);
-        let resources = resources.map(|((poll, listener), mailbox)| Resources { poll, listener, mailbox }).collect();
+        let resources = resources
+            .map(|((poll, listener), mailbox)| Resources { poll, listeners: vec![listener], mailbox })
+            .collect();
         Ok(Bound { address, process, resources, poster, metrics: metrics.clone(), is_watched: config.is_watched })
     }
 

@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -59,6 +59,7 @@ use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine::Machine;
 use crate::ops::origins::{Origins, is_origin};
+use command::scope::Scope;
 use setting::{Setting, Settings};
 use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_bounds, rows};
 use unknown::Unknown;
@@ -145,7 +146,7 @@ pub enum Host {
 
 impl Host {
     const DEFAULT: Self = Self::Address(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    const ACCEPTED: &'static str = "an IPv4 or IPv6 address, or localhost";
+    const ACCEPTED: &'static str = "an IPv4 or IPv6 address, or a host name that resolves";
 
     fn parse(text: &str) -> Option<Self> {
         if text.eq_ignore_ascii_case("localhost") {
@@ -154,10 +155,22 @@ impl Host {
         let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
         let address = match bare {
             Some(bare) => bare.parse().ok().map(IpAddr::V6),
-            None => text.parse().ok(),
+            None => text.parse().ok().or_else(|| Self::look_up(text)),
         };
         // `::ffff:127.0.0.1` is another way to write 127.0.0.1, and no other address.
         address.map(|address| Self::Address(address.to_canonical()))
+    }
+
+    /// Resolves a host name, preferring IPv4.
+    fn look_up(name: &str) -> Option<IpAddr> {
+        // The resolver also reads numbers: a mistyped `0` or `0x0` would listen on every interface.
+        let is_number = name.split('.').all(|label| {
+            label.bytes().all(|byte| byte.is_ascii_digit()) || label.to_ascii_lowercase().starts_with("0x")
+        });
+        if is_number || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
+            return None;
+        }
+        (name, 0).to_socket_addrs().ok()?.map(|address| address.ip()).min_by_key(IpAddr::is_ipv6)
     }
 
     /// The address to bind.
@@ -257,11 +270,7 @@ impl Config {
         let settings = Settings::new(&flag, variable).within(written.scope);
         let file = file::read(&settings)?;
         let settings = settings.before(running.into_iter().chain(file).collect());
-        let command = written.command().cloned();
-        #[cfg(feature = "client")]
-        let command = command
-            .map(|command| command::target::apply(command, written.url_source, &settings.without_environment()))
-            .transpose()?;
+        let command = resolve_command(written, &settings)?;
         let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
         let (socket, host) = place(&settings)?;
         let host = if socket.is_some() { Host::DEFAULT } else { host };
@@ -270,7 +279,7 @@ impl Config {
             (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
         })?;
         let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
-        let port = settings.port("port", PORT_DEFAULT)?;
+        let port = settings.port("port", if written.scope == Scope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let (limits, memory, is_scaled) = resolve_limits(&settings, cores, machine)?;
@@ -298,7 +307,7 @@ impl Config {
             data_dir: settings.path("data-dir")?.unwrap_or_else(|| PathBuf::from("./aep-relay-data")),
             database_url,
             device_policy: settings.path("device-policy")?,
-            any_session_type: settings.parsed("session-types", "standard or open", open_or_standard)?.unwrap_or(false),
+            any_session_type: settings.either("session-types", "standard", "open")?,
             push_url,
             push_topic: settings.parsed("push-topic", "the iOS app's bundle id, such as com.example.app", bundle_id)?,
             log: log.unwrap_or_else(|| "info".to_owned()),
@@ -363,6 +372,21 @@ impl Config {
         warnings
     }
 
+    /// Returns a warning if the relay uses the default host inside a container, where published ports cannot reach it.
+    pub(crate) fn container_warning(&self) -> Option<&'static str> {
+        let is_default = self.command.is_none() && !self.is_set("host") && !self.is_set("listen");
+        let in_container = ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
+            || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists());
+        (is_default && in_container).then_some(
+            "listening on 127.0.0.1 inside a container; to accept connections from outside it, set AEP_HOST=0.0.0.0",
+        )
+    }
+
+    /// Whether a flag, a variable or the file sets the setting with this name.
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.listed.iter().any(|setting| setting.name == name && setting.source != Source::Default)
+    }
+
     /// Returns a warning if `setting` was given as a flag that other settings make ineffective.
     fn unused_flag(&self, setting: &ListedSetting) -> Option<String> {
         let row = rows().find(|row| row.flag == setting.name && setting.source == Source::Flag)?;
@@ -416,6 +440,18 @@ impl Config {
     }
 }
 
+/// Completes the subcommand's arguments that depend on the environment or on settings.
+fn resolve_command(written: &CommandLine, settings: &Settings<'_>) -> Result<Option<CliCommand>, ConfigError> {
+    let Some(mut command) = written.command().cloned() else { return Ok(None) };
+    if let CliCommand::Backup(directory) = &mut command {
+        let value = directory.to_string_lossy().into_owned();
+        *directory = settings.path_of(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
+    }
+    #[cfg(feature = "client")]
+    let command = command::target::apply(command, written.url_source, &settings.without_environment())?;
+    Ok(Some(command))
+}
+
 /// Every bound, the memory that they should fit, and whether some are smaller than by default for that.
 fn resolve_limits(
     settings: &Settings<'_>,
@@ -428,7 +464,8 @@ fn resolve_limits(
     let memory = settings.bytes("memory", available, 1..=BYTES_MAX, "")?;
     let bounds = |share| bounds(settings, [sessions, devices], cores, machine, memory, share);
     let (limits, is_scaled) = fitting(memory, cores, bounds)?;
-    Ok((limits, memory, is_scaled))
+    let strict_validation = settings.either("validate", "compatible", "strict")?;
+    Ok((Limits { strict_validation, ..limits }, memory, is_scaled))
 }
 
 /// Reads the Unix socket, if one is set, and the host.
@@ -440,20 +477,13 @@ fn place(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError
 
 fn hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {
     let hosts = settings.parsed("hosts", Hosts::ACCEPTED, Hosts::parse)?;
-    Ok(hosts.map(|hosts| hosts.and(&host.to_string()).and(&host.ip().to_string())))
+    let name = settings.given("host").map_or_else(|| host.to_string(), |setting| setting.value);
+    Ok(hosts.map(|hosts| hosts.and(name.trim()).and(&host.ip().to_string())))
 }
 
 fn bundle_id(text: &str) -> Option<String> {
     let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     (is_valid && (1..=255).contains(&text.len())).then(|| text.to_owned())
-}
-
-fn open_or_standard(text: &str) -> Option<bool> {
-    match text.to_ascii_lowercase().as_str() {
-        "open" => Some(true),
-        "standard" => Some(false),
-        _ => None,
-    }
 }
 
 /// The bounds by the largest share of their defaults with which they fit that memory, or by none of them; and whether

@@ -56,15 +56,16 @@ impl Steerable for Helm {
 /// Opens the port, which may have been opened for it, and serves what there is to tell of the relay at that address.
 pub(super) fn start(
     admin: &AdminSettings,
-    given: Option<TcpListener>,
+    given: Vec<TcpListener>,
     config: &Config,
     address: &ListenAddress,
     metrics: &Metrics,
     steering: Helm,
 ) -> Result<Engine, StartError> {
-    let port = given.map_or(Port::At(admin.address.clone()), Port::Given);
+    let mut given = given.into_iter();
+    let port = given.next().map_or(Port::At(admin.address.clone()), Port::Given);
     let engine = EngineConfig { port, cores: 1, limits: limits(admin), is_watched: false };
-    let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?;
+    let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(given)?;
     let watched = Arc::new(WatchedRelay {
         pid: std::process::id(),
         cores: config.cores,

@@ -3,30 +3,62 @@
 //! It speaks systemd's protocol; without its variables in the environment nothing here does anything.
 
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
 
+use crate::ops::config::{AdminSettings, Config};
+
 /// The name of the admin listener's socket; the relay's may have any other.
 const ADMIN_SOCKET: &str = "admin";
 
-/// Ports that were opened for the process: the relay's, and the admin listener's.
-pub(super) fn sockets() -> io::Result<[Option<TcpListener>; 2]> {
+/// Takes every socket that the service manager passed. Returns the relay's and the admin listener's.
+pub(super) fn sockets() -> Result<[Vec<TcpListener>; 2], String> {
     let names = sd_notify::listen_fds_with_names().map(|sockets| sockets.map(|(_, name)| name).collect::<Vec<_>>());
-    let admin = names.unwrap_or_default().iter().position(|name| name == ADMIN_SOCKET);
+    let names = names.unwrap_or_default();
     let mut sockets = ListenFd::from_env();
-    let main = (0..sockets.len()).find(|place| Some(*place) != admin);
-    let mut take = |place: Option<usize>| {
-        let Some(place) = place else { return io::Result::Ok(None) };
-        sockets.take_tcp_listener(place).or_else(|_| {
-            let in_file_system = sockets.take_unix_listener(place)?;
-            Ok(in_file_system.map(|listener| OwnedFd::from(listener).into()))
-        })
+    let (mut main, mut admin) = (Vec::new(), Vec::new());
+    for index in 0..sockets.len() {
+        let socket = sockets.take_tcp_listener(index).or_else(|_| {
+            io::Result::Ok(sockets.take_unix_listener(index)?.map(|listener| OwnedFd::from(listener).into()))
+        });
+        let socket = socket.map_err(|error| {
+            format!("cannot use a socket from the service manager: {error}; use only ListenStream=")
+        })?;
+        let is_admin = names.get(index).is_some_and(|name| name == ADMIN_SOCKET);
+        if is_admin { admin.extend(socket) } else { main.extend(socket) }
+    }
+    Ok([main, admin])
+}
+
+/// Returns the address of one of these sockets that other machines can reach.
+pub(super) fn public_address(sockets: &[TcpListener]) -> Option<SocketAddr> {
+    sockets.iter().flat_map(TcpListener::local_addr).find(|address| !address.ip().to_canonical().is_loopback())
+}
+
+/// Applies the rules for `AEP_ADMIN` to the admin sockets that the service manager passed: a public address needs a
+/// token, and each address is an allowed `Host`.
+pub(super) fn admin_settings(config: &Config, sockets: &[TcpListener]) -> Result<Option<AdminSettings>, String> {
+    let Some(mut admin) = config.admin.clone() else {
+        if !sockets.is_empty() {
+            tracing::warn!(
+                "the admin socket from the service manager is not served; set AEP_ADMIN or disable the socket"
+            );
+        }
+        return Ok(None);
     };
-    Ok([take(main)?, take(admin)?])
+    if let Some(address) = public_address(sockets).filter(|_| config.admin_token.is_none()) {
+        return Err(format!(
+            "the admin socket {address} is open to the network; set AEP_ADMIN_TOKEN or use a loopback address"
+        ));
+    }
+    for address in sockets.iter().flat_map(TcpListener::local_addr) {
+        admin.hosts = admin.hosts.and(&address.ip().to_string());
+    }
+    Ok(Some(admin))
 }
 
 /// Clients are served.
@@ -69,6 +101,6 @@ pub(super) fn watches() -> bool {
 
 fn tell(what: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(what) {
-        tracing::warn!(%error, "the service manager cannot be told");
+        tracing::warn!(%error, "cannot notify the service manager; check NOTIFY_SOCKET");
     }
 }

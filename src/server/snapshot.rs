@@ -12,6 +12,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use crc32fast::Hasher;
@@ -26,39 +27,43 @@ const FIRST_LINE: &[u8] = b"{\"aep-relay-snapshot\":1}\n";
 const LAST_BYTES: u64 = 256;
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Takes in what the last process has left, if it has. What cannot be used stays where it is.
+/// Restores the snapshot, if there is one, and leaves an unusable one in place. `preflight.rs` has checked that the
+/// path is not a pipe, which could block forever.
 pub(super) fn load(path: &Path, relays: &mut [Relay]) {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
-    // Anything else, such as a pipe, could hold up the start for ever.
-    let is_file =
-        fs::metadata(path).and_then(|found| if found.is_file() { Ok(()) } else { Err(fault("it is no file")) });
-    let loaded = is_file.and_then(|()| File::open(path)).and_then(|file| read(file, &mut owners));
+    let loaded = File::open(path).and_then(|file| read(file, &mut owners));
     match loaded {
         Ok(SnapshotCounts { sessions, events }) => {
-            info!(sessions, events, "taken over from the process before");
+            info!(sessions, events, "snapshot restored");
             if let Err(error) = fs::rename(path, beside(path, "read")) {
-                warn!(%error, "AEP_SNAPSHOT cannot be renamed: the next process will take it, too");
+                warn!(%error, "cannot rename the snapshot; after a crash it would be restored again");
             }
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => warn!(%error, path = %path.display(), "AEP_SNAPSHOT is not used: the relay starts empty"),
+        Err(error) => {
+            warn!(%error, path = %path.display(), "AEP_SNAPSHOT is not used: the relay starts empty and replaces the file at shutdown")
+        }
     }
 }
 
-/// Leaves what all cores hold to the next process.
-pub(super) fn save(path: &Path, mut directories: Vec<Directory>) {
-    match write(path, &mut directories) {
-        Ok(SnapshotCounts { sessions, events }) => info!(sessions, events, "left to the next process"),
+/// Writes the replay buffers of all cores and logs the result. Returns whether it succeeded.
+pub(super) fn save(path: &Path, mut directories: Vec<Directory>) -> bool {
+    let written = write(path, &mut directories);
+    match &written {
+        Ok(SnapshotCounts { sessions, events }) => info!(sessions, events, "snapshot saved"),
         Err(error) => {
-            error!(%error, path = %path.display(), "AEP_SNAPSHOT cannot be written: the next process starts empty");
+            error!(%error, path = %path.display(), "cannot write AEP_SNAPSHOT: the replay buffers are lost");
         }
     }
+    written.is_ok()
 }
 
 fn write(path: &Path, directories: &mut [Directory]) -> io::Result<SnapshotCounts> {
     let unfinished = beside(path, "new");
-    let mut out =
-        Summing { inner: BufWriter::with_capacity(BUFFER_BYTES, File::create(&unfinished)?), sum: Hasher::new() };
+    // A file left by an interrupted write would keep its old mode.
+    let _missing = fs::remove_file(&unfinished);
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    let mut out = Summing { inner: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Hasher::new() };
     out.write_all(FIRST_LINE)?;
     let counts = snapshot::write(directories, &mut out)?;
     let Summing { mut inner, sum } = out;
@@ -75,7 +80,8 @@ fn read(mut file: File, owners: &mut [&mut Owner]) -> io::Result<SnapshotCounts>
     let mut last = Vec::new();
     file.read_to_end(&mut last)?;
     let ends = last.pop() == Some(b'\n');
-    let last = last.rsplit(|byte| *byte == b'\n').next().filter(|_| ends).ok_or_else(|| fault("it is cut off"))?;
+    let last =
+        last.rsplit(|byte| *byte == b'\n').next().filter(|_| ends).ok_or_else(|| fault("the file is truncated"))?;
     let content = len - 1 - last.len() as u64;
     file.seek(SeekFrom::Start(0))?;
     let mut sum = Summing { inner: io::sink(), sum: Hasher::new() };
@@ -83,13 +89,13 @@ fn read(mut file: File, owners: &mut [&mut Owner]) -> io::Result<SnapshotCounts>
     let mut first = Vec::new();
     reader.read_until(b'\n', &mut first)?;
     if first != FIRST_LINE {
-        return Err(fault("it is of another version, or none"));
+        return Err(fault("the file is not a snapshot in a known format"));
     }
     sum.write_all(&first)?;
-    io::copy(&mut reader.by_ref().take(content - first.len() as u64), &mut sum)?;
+    io::copy(&mut reader.by_ref().take(content.saturating_sub(first.len() as u64)), &mut sum)?;
     let crc32 = format!("\"crc32\":\"{:08x}\"}}", sum.sum.finalize());
     if !last.ends_with(crc32.as_bytes()) {
-        return Err(fault("its sum is wrong"));
+        return Err(fault("the checksum does not match"));
     }
     reader.seek(SeekFrom::Start(first.len() as u64))?;
     snapshot::read(&mut reader.take(content - first.len() as u64), owners)

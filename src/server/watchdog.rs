@@ -25,7 +25,10 @@ pub(super) fn start(engine: EngineHandle, metrics: Metrics, cores: usize, vitals
                 lives.then(|| metrics.core(core).turns.value())
             };
             for core in watchdog.look(&vitals, look) {
-                tracing::error!(core, "a core hangs in one turn");
+                tracing::error!(
+                    core,
+                    "a core hangs: its event loop makes no progress; restart the relay if it persists"
+                );
             }
             let hanging: Vec<usize> = vitals.hanging().collect();
             (0..cores).for_each(|core| metrics.core(core).hanging_cores.set(hanging.contains(&core).into()));

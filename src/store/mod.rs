@@ -7,6 +7,7 @@
 //! An answer comes once for all that a core committed up to a ticket. Questions see what was committed before them.
 
 pub mod accounts;
+pub(crate) mod backup;
 mod database;
 mod directory;
 mod error;

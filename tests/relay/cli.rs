@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use crate::support::*;
+
 /// Runs the relay to its end. Only for invocations that must not serve: with a free port they would run on.
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
@@ -24,9 +26,9 @@ fn refused(arguments: &[&str], environment: &[(&str, &str)]) -> String {
 }
 
 /// A file that is gone when the test is.
-struct TokenFile(PathBuf);
+struct TempFile(PathBuf);
 
-impl TokenFile {
+impl TempFile {
     fn holding(name: &str, content: &[u8]) -> Self {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
         fs::write(&path, content).unwrap();
@@ -38,7 +40,7 @@ impl TokenFile {
     }
 }
 
-impl Drop for TokenFile {
+impl Drop for TempFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
@@ -82,7 +84,7 @@ fn a_bad_value_is_one_line_that_names_setting_value_and_what_is_accepted() {
         ("AEP_ORIGINS", "good.example", "scheme://host"),
         ("AEP_HOSTS", "http://relay.example", "names or addresses"),
         ("AEP_LOG", "a=b=c", "filter directives"),
-        ("AEP_METRICS", "yes", "on or off"),
+        ("AEP_METRICS", "maybe", "on or off"),
     ] {
         let line = refused(&[], &[(variable, value)]);
         assert!(line.starts_with(&format!("aep-relay: {variable} is {value:?}; accepted: ")), "{line}");
@@ -124,7 +126,7 @@ fn a_port_that_is_taken_is_named() {
 #[test]
 fn an_unknown_or_incomplete_flag_is_one_line_too() {
     let line = refused(&["--prot", "1"], &[]);
-    assert!(line.contains("'--prot'") && line.contains("is '--port' meant?"), "{line}");
+    assert!(line.contains("'--prot'") && line.contains("did you mean '--port'?"), "{line}");
     assert!(refused(&["stray"], &[]).contains("'stray'"));
     assert!(refused(&["--port"], &[]).contains("--port"));
     assert!(refused(&["--buffer", "--port"], &[]).contains("--buffer"));
@@ -147,14 +149,17 @@ fn a_token_file_must_hold_exactly_one_usable_token() {
     for (name, content) in [
         ("empty", &b""[..]),
         ("blank", b"\n"),
-        ("two-lines", b"hunter2\n\n"),
-        ("spaces", b" hunter2"),
+        ("two-lines", b"hunter2\nhunter3\n"),
+        ("spaces", b"hunter2 hunter3"),
         ("binary", b"hunter2\xff"),
         ("too-long", &[b'h'; 1025]),
     ] {
-        let file = TokenFile::holding(name, content);
+        let file = TempFile::holding(name, content);
         let line = refused(&["--token-file", file.path()], &[]);
-        assert!(line.starts_with("aep-relay: --token-file is ") && line.contains("no usable token"), "{line}");
+        assert!(
+            line.starts_with("aep-relay: --token-file is ") && line.contains("a file that holds 1 to 1024"),
+            "{line}"
+        );
         assert!(!line.contains("hunter2"), "{line}");
         let line = refused(&[], &[("AEP_TOKEN_FILE", file.path())]);
         assert!(line.starts_with("aep-relay: AEP_TOKEN_FILE is "), "{line}");
@@ -163,13 +168,19 @@ fn a_token_file_must_hold_exactly_one_usable_token() {
     assert!(line.contains("\"/nonexistent/token\": No such file"), "{line}");
 }
 
-/// A good token is past the point where a bad one is refused: the next fault is the one reported.
 #[test]
-fn a_token_file_may_end_in_one_line_end() {
-    for (name, content) in [("bare", &b"hunter2"[..]), ("lf", b"hunter2\n"), ("crlf", b"hunter2\r\n")] {
-        let file = TokenFile::holding(name, content);
-        let line = refused(&["--token-file", file.path(), "--max-batch=0"], &[("AEP_TOKEN", "also set")]);
-        assert!(line.starts_with("aep-relay: --max-batch is "), "{line}");
+fn configuration_and_token_files_work_as_windows_saves_them() {
+    let encodings: [fn(String) -> Vec<u8>; 2] =
+        [String::into_bytes, |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect()];
+    for encode in encodings {
+        let token = TempFile::holding("windows-token", &encode("\u{feff}hunter2 \r\n\r\n".to_owned()));
+        let file =
+            TempFile::holding("windows.toml", &encode(format!("\u{feff}token-file = {:?}\r\n\r\n", token.path())));
+        let relay = Relay::start(|options| {
+            options.env("AEP_CONFIG", format!("{}\r", file.path()));
+        });
+        assert_eq!(relay.get("/metrics").status, 401);
+        assert_eq!(relay.request("GET", "/metrics", &[("Authorization", "Bearer hunter2")], b"").status, 200);
     }
 }
 
@@ -183,8 +194,8 @@ fn a_misspelt_variable_is_warned_of_by_name_alone() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();
     let line = |text: &str| said.lines().find(|line| line.contains(text)).unwrap_or_else(|| panic!("{said}"));
-    assert!(line("AEP_TOEKN is no setting and is ignored; is AEP_TOKEN meant?").contains("WARN"), "{said}");
-    assert!(line("not settings of the relay, and ignored: AEP_SOURCE").contains("INFO"), "{said}");
+    assert!(line("ignoring unknown variable AEP_TOEKN; did you mean AEP_TOKEN?").contains("WARN"), "{said}");
+    assert!(line("ignoring variables that are not relay settings: AEP_SOURCE").contains("INFO"), "{said}");
     assert!(!said.contains("hunter"), "{said}");
 }
 
@@ -204,7 +215,7 @@ fn a_variable_that_is_no_unicode_is_refused_not_ignored() {
 
 #[test]
 fn a_wrong_file_ends_the_start_and_the_check_with_the_same_line() {
-    let file = TokenFile::holding("wrong.toml", b"buffer = 5\nmax-conections = 10\n");
+    let file = TempFile::holding("wrong.toml", b"buffer = 5\nmax-conections = 10\n");
     let expected =
         format!("aep-relay: {}:2: unknown setting max-conections; did you mean max-connections?", file.path());
     assert_eq!(refused(&["--config", file.path()], &[]), expected);
@@ -213,7 +224,7 @@ fn a_wrong_file_ends_the_start_and_the_check_with_the_same_line() {
 
 #[test]
 fn a_checked_file_is_told_with_the_source_of_each_setting_and_without_secrets() {
-    let file = TokenFile::holding("right.toml", b"buffer = 5\nmax-batch = 5\n");
+    let file = TempFile::holding("right.toml", b"buffer = 5\nmax-batch = 5\n");
     let output =
         run(&["check-config", file.path(), "--host=0.0.0.0"], &[("AEP_MAX_BATCH", "7"), ("AEP_TOKEN", "hunter2")]);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -229,4 +240,140 @@ fn a_checked_file_is_told_with_the_source_of_each_setting_and_without_secrets() 
         assert!(rows.iter().any(|said| said.starts_with(&row)), "{row:?}\n{said}");
     }
     assert!(!said.contains("hunter2"));
+}
+
+#[track_caller]
+fn printed(arguments: &[&str], environment: &[(&str, &str)]) -> String {
+    let output = run(arguments, environment);
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn short_help_fits_in_60_lines_with_three_examples() {
+    let help = printed(&["-h"], &[]);
+    assert!(help.lines().count() <= 60, "{help}");
+    assert!(help.contains("--port") && !help.contains("--max-scalars"), "{help}");
+    assert_eq!(help.lines().filter(|line| line.starts_with("  aep-relay ")).count(), 3, "{help}");
+    assert_eq!(printed(&["help"], &[]), printed(&["--help"], &[]));
+}
+
+#[test]
+fn the_help_of_every_subcommand_has_an_example() {
+    let (mut paths, mut checked, mut missing) = (vec![String::new()], 0, Vec::new());
+    while let Some(path) = paths.pop() {
+        let words: Vec<&str> = path.split_whitespace().collect();
+        let help = printed(&[&["help"], &words[..]].concat(), &[]);
+        for help in [&help, &printed(&[&words[..], &["-h"]].concat(), &[])] {
+            if !help.split_once("Example").is_some_and(|(_, examples)| examples.contains(&format!("aep-relay{path}"))) {
+                missing.push(path.clone());
+            }
+        }
+        let listed = help.lines().skip_while(|line| *line != "Commands:").take_while(|line| !line.is_empty());
+        let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        paths.extend(names.filter(|name| !["", "help"].contains(name)).map(|name| format!("{path} {name}")));
+        checked += 1;
+    }
+    assert!(checked > 15 && missing.is_empty(), "of {checked} commands, these have no example: {missing:?}");
+}
+
+#[test]
+fn startup_and_check_config_refuse_unusable_files_alike() {
+    let file = TempFile::holding("plain-file", b"not JSON");
+    let (missing, data) = (format!("{}-missing/file", file.path()), format!("{}-data", file.path()));
+    for (variable, value, reason) in [
+        ("AEP_DATA_DIR", file.path(), "Not a directory"),
+        ("AEP_DATA_DIR", &format!("{}/below", file.path()), "Not a directory"),
+        ("AEP_SNAPSHOT", &missing, "No such file"),
+        ("AEP_SNAPSHOT", env!("CARGO_TARGET_TMPDIR"), "is a directory"),
+        ("AEP_DEVICE_POLICY", file.path(), "minimumVersion"),
+        ("AEP_DEVICE_POLICY", &missing, "No such file"),
+        ("AEP_DATABASE_URL", "postgres://ada:hunter2@127.0.0.1:port/relay", "port"),
+        ("AEP_LISTEN", &format!("unix:{missing}"), &missing),
+    ] {
+        let environment = [("AEP_PORT", "0"), ("AEP_DEVICES", "on"), ("AEP_DATA_DIR", &data), (variable, value)];
+        let checked = refused(&["check-config"], &environment);
+        assert!(!Path::new(&data).exists(), "check-config creates nothing");
+        let started = run(&[], &environment);
+        let _missing = fs::remove_dir_all(&data);
+        assert!(!started.status.success() && started.stdout.is_empty(), "{started:?}");
+        for message in [checked, String::from_utf8(started.stderr).unwrap()] {
+            assert!(message.contains(reason) && !message.contains("hunter2"), "{variable}: {message}");
+        }
+    }
+    let unused = printed(&["check-config"], &[("AEP_DATA_DIR", file.path())]);
+    assert!(unused.contains("warning: cannot use "), "{unused}");
+}
+
+#[test]
+fn a_tilde_is_the_home_directory_unless_data_is_already_stored_under_that_name() {
+    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("tilde-{}", std::process::id()));
+    fs::create_dir_all(root.join("~/old")).unwrap();
+    for (setting, expected) in [("~/data", "home/data"), ("~/old", "~/old")] {
+        let _relay = Relay::start(|options| {
+            options.before(&format!("cd {root:?}")).env("HOME", root.join("home").display());
+            options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", setting);
+        });
+        assert!(root.join(expected).join("delivery.db").exists(), "{setting}");
+    }
+    fs::remove_dir_all(root).unwrap();
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn drain_stops_the_relay_that_the_admin_flag_names() {
+    let [(first, first_url), (mut second, second_url)] = [(); 2].map(|()| {
+        let relay = Relay::start(|options| {
+            options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator");
+        });
+        wait_until("the admin address is printed", || relay.stdout().ends_with('\n'));
+        let url = relay.stdout().trim_end().strip_prefix("admin on ").unwrap().to_owned();
+        (relay, url)
+    });
+    let environment = [("AEP_ADMIN_URL", first_url.as_str()), ("AEP_ADMIN_TOKEN", "operator")];
+    let port = second_url.rsplit(':').next().unwrap();
+    assert!(refused(&["drain", "--admin", port, "--admin-url", &first_url], &environment).contains("both name"));
+    assert!(refused(&["drain", "--port", port], &environment).contains("--port does not apply"));
+    assert!(refused(&["--drain-spread=5", "drain"], &environment).contains("--drain-spread does not apply"));
+    printed(&["drain", "--admin", port], &environment);
+    assert!(second.exit_status().success());
+    assert_eq!(first.post(event("s", 1).build()).status, 202);
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn client_commands_do_not_validate_server_settings() {
+    let relay = Relay::plain();
+    let sent = event("s", 1).build();
+    relay.publish(&[&sent]);
+    let file = TempFile::holding("server.toml", b"buffer = 0\nadmin-token-file = '/nonexistent'");
+    let link = format!("tcp://{}", relay.address());
+    let environment = [("AEP_PORT", link.as_str()), ("AEP_DATABASE_URL", "x"), ("AEP_CONFIG", file.path())];
+    let url = format!("http://{}", relay.address());
+    assert_eq!(printed(&["tail", "--url", &url, "--from=all", "-n1"], &environment).trim_end(), sent);
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn the_demo_uses_loopback_and_a_fresh_token_whatever_the_environment() {
+    let tokens = ["TERM", "HUP"].map(|signal| {
+        let mut demo = Relay::start(|options| {
+            options.before("set -- demo").env("AEP_HOST", "127.0.0.2").env("AEP_CONFIG", "/nonexistent").token("own");
+        });
+        wait_until("the instructions are printed", || demo.stdout().contains("Ctrl-C"));
+        let (stdout, prefix) = (demo.stdout(), format!("http://127.0.0.1:{}/#token=", demo.address().port()));
+        let token = stdout
+            .split_whitespace()
+            .find_map(|word| word.strip_prefix(&prefix)?.split('&').next())
+            .unwrap()
+            .to_owned();
+        assert_eq!(demo.get("/metrics").status, 401);
+        let url = format!("http://{}", demo.address());
+        let event = printed(&["tail", "--url", &url, "--from=all", "-n1"], &[("AEP_TOKEN", &token)]);
+        assert!(event.to_lowercase().contains("simulated"), "{event}");
+        demo.signal(signal);
+        assert!(demo.exit_status().success());
+        token
+    });
+    assert_ne!(tokens[0], tokens[1]);
 }

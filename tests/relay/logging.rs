@@ -155,7 +155,7 @@ fn each_end_and_each_refusal_says_who_and_why_and_nothing_that_is_secret() {
     stream.send(request);
     assert_eq!(stream.response_head().status, 200);
     drop(stream);
-    let end = line(&relay, &["connection over", &peer]);
+    let end = line(&relay, &["connection closed", &peer]);
     let read = format!("bytes_in={} ", request.len());
     for part in ["kind=\"sse\"", "request=\"GET /stream\"", "reason=\"peer\"", &read] {
         assert!(end.contains(part), "{part} in {end}");
@@ -165,12 +165,12 @@ fn each_end_and_each_refusal_says_who_and_why_and_nothing_that_is_secret() {
     // The relay closes first, so that the system has forgotten the address at the end.
     let (_, refused) = Http::exchange(&relay, "GET /nowhere?secret HTTP/1.1\r\nHost: r\r\nConnection: close\r\n\r\n");
     refused.expect_refusal(404, "not-found");
-    line(&relay, &["connection over", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""]);
+    line(&relay, &["connection closed", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""]);
     let mut emitter = Ws::hello(&relay, "emitter", r#"coder \"7\"\n"#);
     emitter.text(r#"{"type":"subscribe","id":"s"}"#);
     line(&relay, &["DEBUG", "message refused", "conn=", "code=\"unauthorized\""]);
     emitter.close();
-    line(&relay, &["connection over", "kind=\"websocket\"", r#"agent="coder \"7\"\n""#]);
+    line(&relay, &["connection closed", "kind=\"websocket\"", r#"agent="coder \"7\"\n""#]);
     let log = relay.stderr();
     for secret in ["sesame", "private", "secret", "from=all"] {
         assert!(!log.contains(secret), "{secret} in {log}");
@@ -191,12 +191,15 @@ fn of_a_slow_consumer_one_line_says_who_it_was_and_how_far_behind() {
         relay.publish(&[event("s", seq).kind("tool.failed").severity("error").data(&text).build()]);
         relay.metric("slow_consumers", "") > 0
     });
-    let cut = line(&relay, &["INFO", "slow consumer cut", "peer=127.0.0.1:", "kind=\"websocket\"", "agent=\"sleepy\""]);
+    let cut = line(
+        &relay,
+        &["INFO", "slow consumer disconnected", "peer=127.0.0.1:", "kind=\"websocket\"", "agent=\"sleepy\""],
+    );
     assert!(cut.contains(r#"filter="{\"type\":\"tool.*\",\"session\":\"s\"}""#), "{cut}");
     for number in ["queued_bytes=", "behind_ms=", "quiet_ms="] {
         assert!(cut.contains(number), "{number} in {cut}");
     }
-    assert_eq!(relay.stderr().matches("slow consumer cut").count(), 1);
+    assert_eq!(relay.stderr().matches("slow consumer disconnected").count(), 1);
 }
 
 #[test]
@@ -221,4 +224,34 @@ fn a_log_of_objects_tells_the_start_the_signal_and_one_drain() {
     assert_eq!(of("SIGTERM received")["level"], "INFO");
     assert_eq!(of("draining")["connections"], 1);
     assert_eq!(messages.last(), Some(&"drained"));
+}
+
+#[test]
+fn only_an_explicit_level_silences_the_log() {
+    for (filter, expected) in [
+        ("aep-relay=debug", [true, true]),
+        ("WARN, aep-relay::server=DEBUG", [true, true]),
+        ("relay=debug", [true, false]),
+        ("warn", [false, false]),
+        ("off", [false, false]),
+    ] {
+        // The port is taken, so the process ends after its first log lines.
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = taken.local_addr().unwrap().port();
+        let output = Options::default().env("AEP_LOG", filter).env("AEP_PORT", port).command().output().unwrap();
+        let log = String::from_utf8(output.stderr).unwrap();
+        assert!(log.contains("cannot listen"), "{log}");
+        assert_eq!([" INFO ", " DEBUG "].map(|level| log.contains(level)), expected, "{filter}: {log}");
+    }
+}
+
+#[test]
+fn the_default_host_in_a_container_causes_a_warning() {
+    for (host, is_expected) in [("", true), ("127.0.0.1", false)] {
+        let relay = Relay::start(|options| {
+            options.env("container", "podman").env("AEP_HOST", host);
+        });
+        wait_until("startup is logged", || relay.stderr().contains(" started"));
+        assert_eq!(relay.stderr().contains("set AEP_HOST=0.0.0.0"), is_expected);
+    }
 }

@@ -73,6 +73,9 @@ const BOUNDS: &[Case] = &[
     ("max-body", r#""1MiB""#, "300", |relay| {
         relay.post(event("s", 1).text("note", &"x".repeat(300)).build()).status == 413
     }),
+    ("validate", r#""compatible""#, r#""Strict""#, |relay| {
+        relay.post(event("s", 1).text("time", "yesterday").build()).status == 400
+    }),
     ("max-batch", "2", "1", |relay| {
         relay.post_lines([event("s", 1).build(), event("s", 2).build()].join("\n")).status == 413
     }),
@@ -150,7 +153,7 @@ fn each_time_holds_from_the_reload_on() {
 fn more_is_logged_from_the_reload_on() {
     let reloading = Reloading::start("log", "log = \"info\"");
     let relay = &reloading.relay;
-    let over = " DEBUG aep_relay::engine::connections::trails: connection over";
+    let over = " DEBUG aep_relay::engine::connections::trails: connection closed";
     reloading.reload("log = \"debug\"");
     relay.health();
     wait_until(over, || relay.stderr().contains(over));
@@ -180,6 +183,22 @@ fn another_token_is_asked_for_and_who_came_with_the_former_one_goes_on() {
     assert_eq!(relay.request("POST", "/events", &fields, sent.as_bytes()).status, 202);
     stream.expect(&[sent]);
     tokens.iter().for_each(|file| fs::remove_file(file).unwrap());
+}
+
+#[test]
+fn a_reload_cannot_turn_authentication_off() {
+    let token = path("kept-token");
+    fs::write(&token, "sesame").unwrap();
+    let settings = format!("token-file = {token:?}");
+    let reloading = Reloading::start("open", &settings);
+    fs::write(&token, "\n").unwrap();
+    for (settings, reason) in [("", "would turn authentication off"), (&settings, "the file is empty")] {
+        reloading.reload(settings);
+        wait_until(reason, || reloading.relay.stderr().contains(reason));
+        assert_eq!(reloading.relay.post(event("s", 1).build()).status, 401);
+        assert_eq!(status(&reloading.relay, "/stream?live=0", &[("Authorization", "Bearer sesame")]), 200);
+    }
+    fs::remove_file(token).unwrap();
 }
 
 #[test]
@@ -274,7 +293,7 @@ fn what_a_reload_changes_is_tested_documented_and_told_by_the_check() {
     let tested = BOUNDS.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
     assert_eq!(reloadable, tested.collect());
     let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md")).unwrap();
-    let table = readme.split_once("### Reload\n").unwrap().1.split_once("\n## ").unwrap().0;
+    let table = readme.split_once("## Reload\n").unwrap().1.split_once("\n## ").unwrap().0;
     let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
     let told: BTreeSet<&str> = rows.flat_map(|cell| cell.split("`, `")).map(|name| name.trim_matches('`')).collect();
     assert_eq!(told, reloadable.into_iter().filter(|name| *name != "token").collect());

@@ -3,7 +3,9 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::net::UnixDatagram;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -98,7 +100,15 @@ fn what_cannot_be_used_is_left_alone() {
     let whole = fs::read(snapshot.path()).unwrap();
     let mut changed = whole.clone();
     changed[40] ^= 1;
-    for broken in [&whole[..whole.len() - 1], &whole[..whole.len() / 2], &changed, b"", b"\n", b"{}\n"] {
+    for broken in [
+        &whole[..whole.len() - 1],
+        &whole[..whole.len() / 2],
+        &changed,
+        b"",
+        b"\n",
+        b"{}\n",
+        b"{\"aep-relay-snapshot\":1}\n",
+    ] {
         fs::write(snapshot.path(), broken).unwrap();
         let mut relay = snapshot.relay(|_| {});
         assert_eq!(relay.count("sessions"), 0);
@@ -111,11 +121,36 @@ fn what_cannot_be_used_is_left_alone() {
 }
 
 #[test]
-fn what_is_no_file_holds_up_no_start() {
+fn a_pipe_as_snapshot_is_refused_without_blocking() {
     let snapshot = Snapshot::new("pipe");
     assert!(Command::new("mkfifo").arg(snapshot.path()).status().unwrap().success());
-    let relay = snapshot.relay(|_| {});
-    wait_until("it says so", || relay.stderr().contains("it is no file"));
+    let output = Options::default().env("AEP_SNAPSHOT", snapshot.path().display()).command().output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("another type of file"), "{output:?}");
+}
+
+#[test]
+fn a_snapshot_is_private_and_a_failed_write_gives_exit_status_1() {
+    let snapshot = Snapshot::new("private");
+    fs::write(snapshot.0.join("relay.snapshot.new"), "from an interrupted write").unwrap();
+    let mut relay = snapshot.relay(|options| {
+        options.before("umask 022");
+    });
+    assert!(relay.term().success());
+    assert_eq!(fs::metadata(snapshot.path()).unwrap().permissions().mode() & 0o777, 0o600);
+    let mut relay = snapshot.relay(|_| {});
+    fs::remove_dir_all(&snapshot.0).unwrap();
+    assert_eq!(relay.term().code(), Some(1));
+}
+
+#[test]
+fn a_snapshot_can_be_in_a_data_directory_that_startup_creates() {
+    let snapshot = Snapshot::new("created");
+    fs::remove_dir(&snapshot.0).unwrap();
+    let mut relay = snapshot.relay(|options| {
+        options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", snapshot.0.display());
+    });
+    assert!(relay.term().success() && snapshot.path().exists());
 }
 
 #[test]
@@ -259,4 +294,38 @@ fn a_service_manager_is_told_of_start_reload_and_end() {
     assert!(relay.term().success());
     expect("STOPPING=1");
     fs::remove_file(path).unwrap();
+}
+
+#[test]
+fn every_socket_from_the_service_manager_is_served() {
+    fn status_line(mut stream: impl Read + Write, target: &str) -> String {
+        let mut line = String::new();
+        let _reported_as_empty =
+            write!(stream, "GET {target} HTTP/1.0\r\n\r\n").and_then(|()| BufReader::new(stream).read_line(&mut line));
+        line
+    }
+    let directory = Snapshot::new("sockets");
+    for (name, target) in [("main", "/healthz"), ("admin", "/livez")] {
+        let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let tcp = ports.each_ref().map(|port| TcpStream::connect(port.local_addr().unwrap()).unwrap());
+        let socket = UnixListener::bind(directory.0.join(name)).unwrap();
+        let mut options = Options::default();
+        options.env("AEP_ADMIN", 0).env("LISTEN_FDS", 3).env("LISTEN_FDNAMES", [name; 3].join(":"));
+        // The standard streams carry the sockets to the shell, which renumbers them as systemd would.
+        options.before("exec 3<&0 4<&1 5<&2 </dev/null >/dev/null 2>&1; export LISTEN_PID=$$");
+        let [first, second] = ports.map(OwnedFd::from);
+        let mut relay = options.command().stdin(first).stdout(second).stderr(OwnedFd::from(socket)).spawn().unwrap();
+        let mut answers = Vec::new();
+        for stream in tcp {
+            stream.set_read_timeout(Some(DEADLINE)).unwrap();
+            answers.push(status_line(stream, target));
+        }
+        // Unlike the others, this client connects after startup.
+        let unix = UnixStream::connect(directory.0.join(name)).unwrap();
+        unix.set_read_timeout(Some(DEADLINE)).unwrap();
+        answers.push(status_line(unix, target));
+        relay.kill().unwrap();
+        relay.wait().unwrap();
+        assert!(answers.iter().all(|line| line.contains(" 200 ")), "{name}: {answers:?}");
+    }
 }

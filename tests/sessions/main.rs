@@ -15,6 +15,7 @@
 mod support;
 
 mod admin;
+mod backup;
 mod client;
 mod commands;
 mod crashes;

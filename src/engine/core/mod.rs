@@ -51,7 +51,7 @@ const EVENTS_MAX: usize = 1024;
 pub(in crate::engine) struct Parts<M> {
     pub(in crate::engine) core: CoreId,
     pub(in crate::engine) poll: Poll,
-    pub(in crate::engine) listener: TcpListener,
+    pub(in crate::engine) listeners: Vec<TcpListener>,
     pub(in crate::engine) process: Arc<Process>,
     pub(in crate::engine) mailbox: Mailbox<M>,
     pub(in crate::engine) migration: Migration,
@@ -78,8 +78,8 @@ pub(in crate::engine) struct Core<S: Service> {
 
 impl<S: Service> Core<S> {
     pub(in crate::engine) fn new(parts: Parts<S::Mail>, service: S) -> io::Result<Self> {
-        let Parts { core, poll, listener, process, mailbox, migration, metrics, clock, is_watched } = parts;
-        let acceptor = Acceptor::new(listener, poll.registry(), process.is_port_given)?;
+        let Parts { core, poll, listeners, process, mailbox, migration, metrics, clock, is_watched } = parts;
+        let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_given)?;
         let (wheel, output) = (TimerWheel::new(), Output::default());
         let means = Means {
             clock,

@@ -4,7 +4,9 @@ pub(super) mod scope;
 #[cfg(feature = "client")]
 pub(super) mod target;
 
-use clap::{Arg, ArgMatches, Command};
+use std::path::PathBuf;
+
+use clap::{Arg, ArgMatches, Command, value_parser};
 
 use super::accounts::{self, AccountCommand};
 #[cfg(feature = "client")]
@@ -34,12 +36,24 @@ pub enum CliCommand {
     /// To write files that go with the relay.
     #[cfg(feature = "client")]
     Generate(GenerateCommand),
+    /// Copy the databases to this directory.
+    Backup(PathBuf),
+    /// Run a local relay with simulated agents.
+    #[cfg(feature = "client")]
+    Demo,
 }
 
 impl CliCommand {
     /// The command that was written, if one was.
     pub(super) fn read(mut matches: ArgMatches) -> Option<Self> {
         let (noun, mut matches) = matches.remove_subcommand()?;
+        if noun == "backup" {
+            return matches.remove_one("directory").map(Self::Backup);
+        }
+        #[cfg(feature = "client")]
+        if noun == "demo" {
+            return Some(Self::Demo);
+        }
         if noun == CHECK_CONFIG {
             return Some(Self::CheckConfig(matches.remove_one("file")));
         }
@@ -68,11 +82,16 @@ pub(super) fn commands() -> impl Iterator<Item = (Command, Scope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
     {
+        all.push((demo(), Scope::Demo));
         all.extend(client::commands().map(|command| (command, Scope::Client)));
         all.extend(operator::commands().map(|command| (command, Scope::Operator)));
         all.push((generate::command(), Scope::Generate));
     }
-    all.extend([(check_config(), Scope::Server), (dead_letters::command(), Scope::DeadLetters)]);
+    all.extend([
+        (check_config(), Scope::Server),
+        (backup(), Scope::Backup),
+        (dead_letters::command(), Scope::DeadLetters),
+    ]);
     all.extend(accounts::commands().map(|command| (command, Scope::Accounts)));
     all.into_iter()
 }
@@ -88,4 +107,25 @@ fn check_config() -> Command {
              flag. Run it as the user that runs the relay. Exit status: 0 if the configuration is usable, 2 if not.\n\n\
              Example:\n  aep-relay check-config /etc/aep-relay/config.toml",
         )
+}
+
+fn backup() -> Command {
+    let directory = Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf));
+    Command::new("backup")
+        .about("Copy the databases to a directory, even while the relay runs")
+        .arg(directory.help("Directory for the copy. It is created if needed and must not contain a database"))
+        .after_help(
+            "Copies delivery.db and accounts.db. The copy is a complete data directory: pass it as --data-dir to \
+             inspect or restore it. Accounts in PostgreSQL are not included. Exit status: 0 on success, 1 on failure.\n\n\
+             Example:\n  aep-relay backup /var/backups/aep-relay/$(date +%F) --data-dir /var/lib/aep-relay",
+        )
+}
+
+#[cfg(feature = "client")]
+fn demo() -> Command {
+    Command::new("demo").about("Try the relay in a browser, with simulated agents").after_help(
+        "Starts a relay on 127.0.0.1 with a generated token and prints a URL that opens the watch page. One simulated \
+         agent asks for permission and reacts to your answer. Nothing is stored. Press Ctrl-C to stop.\n\n\
+         Examples:\n  aep-relay demo\n  aep-relay demo --port 9000",
+    )
 }

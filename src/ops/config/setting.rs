@@ -178,12 +178,18 @@ impl<'a> Settings<'a> {
         Ok(self.parsed(flag, "on or off, true or false, yes or no, 1 or 0", parse_switch)?.unwrap_or(default))
     }
 
+    /// Reads a setting that is one of two words. Returns whether it is `other` rather than `default`.
+    pub(super) fn either(&self, flag: &str, default: &str, other: &str) -> Result<bool, ConfigError> {
+        let parse = |text: &str| [default, other].into_iter().find(|word| word.eq_ignore_ascii_case(text));
+        Ok(self.parsed(flag, &format!("{default} or {other}"), parse)? == Some(other))
+    }
+
     pub(super) fn path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
         self.given(flag).map(|setting| self.path_of(&setting)).transpose()
     }
 
     /// Parses a path and expands a leading `~`, which a shell leaves alone in files, in quotes and after `--flag=`.
-    fn path_of(&self, setting: &Setting) -> Result<PathBuf, ConfigError> {
+    pub(super) fn path_of(&self, setting: &Setting) -> Result<PathBuf, ConfigError> {
         let text = &setting.value;
         if text.is_empty() || text.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER) {
             return Err(ConfigError::value(setting, "a UTF-8 path without control characters"));

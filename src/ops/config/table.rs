@@ -90,7 +90,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "host",
         chapter: "Listening",
-        help: "IP address to listen on: IPv4, IPv6 or localhost",
+        help: "IP address or host name to listen on",
         default: Some("default 127.0.0.1"),
         reloadable: false,
         kind: SettingKind::Own("ADDRESS"),
@@ -189,6 +189,14 @@ const TABLE: &[SettingRow] = &[
             bound: |limits| &mut limits.from_positions_max,
             other: |limits| limits.sessions_max,
         },
+    },
+    SettingRow {
+        flag: "validate",
+        chapter: "Requests",
+        help: "How activity events are validated: compatible accepts what the reference relay accepts, strict enforces the specification",
+        default: Some("default compatible"),
+        reloadable: true,
+        kind: SettingKind::Own("MODE"),
     },
     SettingRow {
         flag: "max-body",

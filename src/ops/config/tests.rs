@@ -196,7 +196,8 @@ fn addresses_of_both_families_and_localhost_are_hosts() {
         assert_eq!(config.address().to_string(), address);
         assert_eq!(config.host.to_string(), shown);
     }
-    for text in ["example.com", "127.0.0.1:80", "[127.0.0.1]", "::1]", "256.0.0.1", ":: 1"] {
+    assert_eq!(Host::look_up("localhost"), Some(Ipv4Addr::LOCALHOST.into()));
+    for text in ["0", "0x0", "127.0.0.1:80", "[127.0.0.1]", "::1]", "256.0.0.1", ":: 1"] {
         assert!(refused(&[], &[("AEP_HOST", text)]).contains("accepted: an IPv4 or IPv6 address"), "{text}");
     }
 }
@@ -468,4 +469,72 @@ fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
     let unset = reloaded(&short, "session-max-open = 5", "").unwrap_err();
     assert_eq!(unset, "session-max-open was changed, which needs a restart");
     assert_eq!(reloaded(&short, "buffer = 10000", "").unwrap().1, Vec::<&str>::new(), "it is the default");
+}
+
+#[test]
+fn every_switch_accepts_the_usual_words_in_any_case() {
+    for (words, expected) in [(["ON", "True", "yes\r", " 1"], true), (["Off", "FALSE", "No", "0"], false)] {
+        for word in words {
+            let environment = ["AEP_METRICS", "AEP_PAGE", "AEP_SESSIONS", "AEP_DEVICES"].map(|name| (name, word));
+            let Config { metrics, page, limits, .. } = resolve_with(&[], &environment).unwrap();
+            assert_eq!([metrics, page, limits.sessions, limits.devices.on], [expected; 4], "{word}");
+        }
+    }
+}
+
+#[test]
+fn values_are_accepted_as_people_type_them() {
+    let file = TomlFile::holding("typed", "idle-time = '5m'\nlog-format = 'JSON'\nhosts = ['a.example', 'b.example']");
+    let arguments = ["--config", file.path(), "--head-time", "20s", "--memory", "1GB", "--data-dir", "sessions"];
+    let config = resolve_with(&arguments, &[("AEP_TOKEN", "\u{feff}hunter2\r\n")]).unwrap();
+    assert_eq!([config.limits.head_time.as_secs(), config.limits.keep_alive_time.as_secs()], [20, 300]);
+    assert_eq!((config.memory, config.log_format), (1_000_000_000, LogFormat::Json));
+    assert_eq!((config.command, config.data_dir), (None, "sessions".into()));
+    assert_eq!(config.token, Token::parse(b"hunter2"));
+    assert!(config.hosts.unwrap().include(b"b.example"));
+}
+
+#[test]
+fn a_blank_secret_is_refused_rather_than_treated_as_unset() {
+    for name in ["AEP_TOKEN", "AEP_TOKEN_FILE", "AEP_ADMIN_TOKEN", "AEP_CONFIG"] {
+        assert!(refused(&[], &[(name, "\r\n")]).starts_with(name));
+    }
+}
+
+#[test]
+fn a_tilde_that_cannot_be_expanded_is_refused() {
+    assert!(refused(&["--snapshot=~/s"], &[]).contains("HOME is not set"));
+    assert!(refused(&["backup", "~ada/copy"], &[("HOME", "/home/ada")]).contains("~USER"));
+}
+
+#[test]
+fn a_flag_without_effect_causes_a_warning() {
+    let warnings = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().warnings();
+    assert_eq!(warnings(&["--listen=unix:/a", "--port=1"]), ["--port has no effect with --listen"]);
+    assert_eq!(warnings(&["--device-rate=1"]), ["--device-rate has no effect without --devices"]);
+    assert!(warnings(&["--device-rate=1", "--devices", "--data-dir=x", "--sessions=off"]).is_empty());
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn commands_connect_to_the_address_in_flags_or_the_file() {
+    let file = TomlFile::holding("target", "host = '::'\nport = 1\nadmin = 'unix:/admin'");
+    for (arguments, expected) in [
+        (&["tail"][..], "http://[::1]:1"),
+        (&["tail", "--host=0.0.0.0", "--port=2"], "http://127.0.0.1:2"),
+        (&["tail", "--listen=unix:/relay"], "unix:/relay"),
+        (&["tail", "--url=http://relay"], "http://relay"),
+        (&["check", "http://relay"], "http://relay"),
+        (&["check", "--url=http://relay"], "http://relay"),
+        (&["drain"], "unix:/admin"),
+        (&["--admin=3", "drain"], "http://127.0.0.1:3"),
+    ] {
+        let url = match resolve_with(arguments, &[("AEP_CONFIG", file.path()), ("AEP_PORT", "x")]).unwrap().command {
+            Some(CliCommand::Client(command)) => command.url,
+            Some(CliCommand::Operator(command)) => command.url,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(url.to_string(), expected, "{arguments:?}");
+    }
+    assert!(refused(&["tail", "--port=1", "--listen=unix:/relay"], &[]).contains("both name"));
 }

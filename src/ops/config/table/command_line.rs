@@ -202,7 +202,7 @@ impl SettingRow {
     fn argument_in(&self, scope: Scope) -> Arg {
         let arg = self.argument().help_heading("Settings");
         match (scope, self.flag) {
-            (Scope::Client, "host") => arg.help("Connect to this IP address instead of a URL"),
+            (Scope::Client, "host") => arg.help("Connect to this host instead of a URL"),
             (Scope::Client, "port") => arg.help("Connect to this port instead of a URL"),
             (Scope::Client, "listen") => arg.help("Connect to this Unix socket instead of a URL"),
             (Scope::Operator, "admin") => arg.help("Connect to this admin port or address instead of a URL"),

@@ -1,0 +1,27 @@
+//! `aep-relay demo`: runs a relay on the loopback address with a generated token and simulated agents.
+
+use std::process::ExitCode;
+
+use uuid::Uuid;
+
+use crate::ops::auth::Token;
+use crate::ops::config::Config;
+use crate::ops::relay_url::RelayUrl;
+use crate::server;
+
+/// Serves until a signal arrives. `config` has the default host, because the command reads no setting for it.
+pub(super) fn run(mut config: Config) -> ExitCode {
+    // 122 random bits from the operating system, in characters that need no escaping in a URL.
+    let secret = Uuid::new_v4().simple().to_string();
+    let token = Token::parse(secret.as_bytes()).expect("32 hex digits are a valid token");
+    config.token = Some(token.clone());
+    server::run_with_log(config, |address| {
+        let url = RelayUrl::of_listener(&address.to_string());
+        // Browsers do not send the fragment of a URL, so the token appears in no request log.
+        Ok(format!(
+            "\nSimulated agents are running. Open the watch page:\n\n  {url}/#token={secret}&session=demo-coder\n\n\
+             Or follow their events in another terminal:\n\n  AEP_TOKEN={secret} aep-relay tail --url {url}\n\n\
+             Press Ctrl-C to stop. Nothing is stored.\n"
+        ))
+    })
+}

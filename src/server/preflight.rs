@@ -1,0 +1,91 @@
+//! Checks the paths in the configuration before they are needed. Startup and `check-config` both run these checks,
+//! which leave nothing behind.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::SocketAddr;
+use std::path::{self, Path};
+
+use uuid::Uuid;
+
+use crate::base::listen_address::ListenAddress;
+use crate::ops::config::Config;
+use crate::store::backup::{ACCOUNTS_FILE, DELIVERY_FILE};
+
+/// Checks the data directory and the snapshot path. Returns a warning if the directory is unusable but not needed.
+pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
+    let warning = if databases(config).next().is_some() {
+        check_data_directory(config)?;
+        None
+    } else {
+        config.is_set("data-dir").then(|| check_data_directory(config)).and_then(Result::err)
+    };
+    if let Some(path) = &config.snapshot {
+        let checked = check_file(config, path, fs::FileType::is_file);
+        checked
+            .map_err(|error| unusable("AEP_SNAPSHOT", path, &error, "name a regular file in a writable directory"))?;
+    }
+    Ok(warning)
+}
+
+/// Checks that the Unix sockets can be created. At startup, binding them is the check.
+pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
+    let admin = config.admin.as_ref().map(|admin| ("AEP_ADMIN", admin.address.clone()));
+    for (setting, address) in [("AEP_LISTEN", config.address())].into_iter().chain(admin) {
+        let ListenAddress::Unix(path) = address else { continue };
+        let checked = SocketAddr::from_pathname(&path).and_then(|_| check_file(config, &path, FileTypeExt::is_socket));
+        checked.map_err(|error| unusable(setting, &path, &error, "name a socket in a writable directory"))?;
+    }
+    Ok(())
+}
+
+/// Returns the databases that the relay will open in the data directory.
+fn databases(config: &Config) -> impl Iterator<Item = &'static str> {
+    let has_accounts = config.limits.devices.on && config.database_url.is_none();
+    config.limits.sessions.then_some(DELIVERY_FILE).into_iter().chain(has_accounts.then_some(ACCOUNTS_FILE))
+}
+
+fn check_data_directory(config: &Config) -> Result<(), String> {
+    let directory = &config.data_dir;
+    // Startup creates the missing part of the path.
+    let is_missing = |path: &Path| fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    let existing = directory.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."));
+    check_writable(existing)
+        .map_err(|error| unusable("AEP_DATA_DIR", directory, &error, "name a writable directory"))?;
+    for path in databases(config).map(|name| directory.join(name)).filter(|path| !is_missing(path)) {
+        let opened = File::options().read(true).write(true).open(&path);
+        opened.map_err(|error| unusable("AEP_DATA_DIR", &path, &error, "check the file's owner and permissions"))?;
+    }
+    Ok(())
+}
+
+/// Checks that a file can be created at `path`, replacing nothing but a file of the expected type.
+fn check_file(config: &Config, path: &Path, is_expected: fn(&fs::FileType) -> bool) -> io::Result<()> {
+    let path = path::absolute(path)?;
+    let data_directory = path::absolute(&config.data_dir)?;
+    let is_created_at_startup =
+        |path: &Path| databases(config).next().is_some() && data_directory.starts_with(path) && !path.exists();
+    if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") || is_created_at_startup(&path) {
+        return Err(io::Error::other("it is a directory"));
+    }
+    if fs::metadata(&path).is_ok_and(|found| !is_expected(&found.file_type())) {
+        return Err(io::Error::other("it is another type of file"));
+    }
+    path.parent().filter(|parent| !is_created_at_startup(parent)).map_or(Ok(()), check_writable)
+}
+
+/// Creates and removes a file, because permission bits do not reveal ACLs or read-only mounts.
+fn check_writable(directory: &Path) -> io::Result<()> {
+    let probe = directory.join(format!(".aep-relay-check-{}", Uuid::new_v4()));
+    match File::create_new(&probe) {
+        Ok(_) => fs::remove_file(probe),
+        // The relay must start on a full disk, so that acknowledgements can free space.
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn unusable(setting: &str, path: &Path, error: &io::Error, advice: &str) -> String {
+    format!("cannot use {} ({setting}): {error}; {advice}", path.display())
+}

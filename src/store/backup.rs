@@ -1,0 +1,85 @@
+//! Copies the SQLite databases of a data directory, whether or not a relay is using them.
+//!
+//! `VACUUM INTO` reads one consistent snapshot and does not block the writer. SQLite's backup API instead restarts at
+//! every write by another process, so it may never finish on a busy relay.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{self, Path, PathBuf};
+use std::time::Duration;
+
+use rusqlite::{Connection, OpenFlags};
+
+use super::LOCK;
+use super::directory::DataDirectory;
+
+/// The session transport's database in a data directory.
+pub(crate) const DELIVERY_FILE: &str = "delivery.db";
+/// The device relay's database in a data directory.
+pub(crate) const ACCOUNTS_FILE: &str = "accounts.db";
+
+/// How long to wait for a database that is locked, as during recovery after a crash.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Copies the databases in `source` to `target`, which becomes a data directory. Returns the paths of the copies.
+///
+/// The copies get their final names only after all of them are complete and on disk.
+pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
+    let names = databases_in(source)?;
+    check_unused(target)?;
+    // The lock keeps relays and other backups out of the target. Offline commands also expect its file.
+    let _lock = DataDirectory::make(target, LOCK)?;
+    check_unused(target)?;
+    let partial = |name: &str| target.join(format!("{name}.partial"));
+    let remove_partial = || names.iter().for_each(|name| drop(fs::remove_file(partial(name))));
+    remove_partial();
+    for name in &names {
+        let database = source.join(name);
+        vacuum_into(&database, &partial(name)).map_err(|error| {
+            remove_partial();
+            format!("cannot copy {} to {}: {error}; no backup was made", database.display(), target.display())
+        })?;
+    }
+    let renamed = names.iter().try_for_each(|name| fs::rename(partial(name), target.join(name)));
+    renamed
+        .and_then(|()| File::open(target)?.sync_all())
+        .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use it", target.display()))?;
+    Ok(names.iter().map(|name| target.join(name)).collect())
+}
+
+fn databases_in(source: &Path) -> Result<Vec<&'static str>, String> {
+    let unreadable = |error| format!("cannot read {}: {error}; check --data-dir and its permissions", source.display());
+    let mut names = Vec::new();
+    for name in [DELIVERY_FILE, ACCOUNTS_FILE] {
+        names.extend(source.join(name).try_exists().map_err(unreadable)?.then_some(name));
+    }
+    if names.is_empty() {
+        return Err(format!(
+            "no database to back up in {}; set --data-dir to the relay's data directory",
+            source.display()
+        ));
+    }
+    Ok(names)
+}
+
+/// Refuses a target that holds a database, or a leftover journal that SQLite would apply to the copy.
+fn check_unused(target: &Path) -> Result<(), String> {
+    let files = |name| ["", "-wal", "-journal"].map(|suffix| target.join(format!("{name}{suffix}")));
+    match [DELIVERY_FILE, ACCOUNTS_FILE].into_iter().flat_map(files).find(|path| path.exists()) {
+        Some(path) => Err(format!("{} already exists; back up to a new directory", path.display())),
+        None => Ok(()),
+    }
+}
+
+fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
+    // SQLite would read a relative path that starts with `file:` as a URI.
+    let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
+    // SQLite accepts an empty file and keeps its mode.
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&copy)?;
+    let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    connection.busy_timeout(BUSY_TIMEOUT)?;
+    connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or_else(|| io::Error::other("the path is not UTF-8"))?])?;
+    Ok(file.sync_all()?)
+}
