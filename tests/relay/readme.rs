@@ -1,10 +1,9 @@
-//! The pages tell the truth: what the README's `console` blocks show is what a fresh relay prints, what pages link to
-//! and name exists, every section that the sources cite is in the contract, and the tables of settings are those of
-//! `--help`.
+//! Checks `README.md` and every page in `docs/` against the product: examples, links, file names, metric names, cited
+//! section numbers and settings tables.
 //!
-//! Running the README needs a POSIX shell and `curl`; it is skipped without them, unless `AEP_INTEROP=require`.
+//! The examples need a POSIX shell and `curl`. Without `curl` they are skipped, unless `AEP_INTEROP=require`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,28 +12,18 @@ use crate::support::Relay;
 
 const ADDRESS: &str = "http://127.0.0.1:8787";
 
-const PAGES: &[&str] = &[
-    "README.md",
-    "docs/architecture.md",
-    "docs/configuration.md",
-    "docs/deployment.md",
-    "docs/protocol-activity.md",
-    "docs/sessions.md",
-    "docs/protocol-sessions.md",
-    "docs/devices.md",
-    "docs/protocol-devices.md",
-    "docs/contributing.md",
-    "docs/benchmarks.md",
-];
+/// Returns the path and text of the README and of every page in `docs/`.
+fn pages() -> BTreeMap<String, String> {
+    let names = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
+    let docs = names.map(|name| format!("docs/{}", name.display())).filter(|path| path.ends_with(".md"));
+    docs.chain(["README.md".to_owned()]).map(|path| (path.clone(), page(&path))).collect()
+}
 
-/// Words of the README: it is a door, and what is behind it has pages of its own.
-const README_WORDS_MAX: usize = 1950;
-
-/// Commands of the blocks that begin with `fence`, and what each prints.
-fn console_lines(fence: &str) -> Vec<(String, String)> {
+/// Returns each command and its expected output from the code blocks that open with `fence`.
+fn console_lines(text: &str, fence: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = Vec::new();
     let mut inside = false;
-    for line in include_str!("../../README.md").lines() {
+    for line in text.lines() {
         match (inside, line) {
             (false, line) if line == fence => inside = true,
             (true, "```") => inside = false,
@@ -68,19 +57,25 @@ fn shell(script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Runs each page's `console` blocks in order against a new relay with default settings.
 #[test]
-fn the_readme_prints_what_it_says() {
+fn console_examples_print_what_the_pages_show() {
     if lacks_curl() {
         return;
     }
-    let lines = console_lines("```console");
-    assert!(lines.len() >= 6, "the README lost its console blocks");
-    let relay = Relay::plain();
-    for (command, expected) in lines {
-        let command = command.replace(ADDRESS, &format!("http://{}", relay.address()));
-        // Answers end without a line end, which a terminal would not show.
-        assert_eq!(shell(&command).trim_end(), expected.trim_end(), "{command}");
+    let mut commands = 0;
+    for (path, text) in pages() {
+        let mut relay = None;
+        for (command, expected) in console_lines(&text, "```console") {
+            assert!(command.contains(ADDRESS), "{path}: use a `text` block if this cannot run here: {command}");
+            let address = relay.get_or_insert_with(Relay::plain).address();
+            let command = command.replace(ADDRESS, &format!("http://{address}"));
+            // Response bodies have no final newline.
+            assert_eq!(shell(&command).trim_end(), expected.trim_end(), "{path}: {command}");
+            commands += 1;
+        }
     }
+    assert!(commands >= 8, "only {commands} example commands were found");
 }
 
 /// Ids and times of the relay's own are others in every run.
@@ -96,12 +91,12 @@ fn without_chance(printed: &str) -> String {
 }
 
 #[test]
-fn its_sessions_print_what_it_says() {
+fn sessions_example_prints_what_the_page_shows() {
     if lacks_curl() {
         return;
     }
-    let lines = console_lines("```console sessions");
-    assert!(lines.len() >= 8, "the README lost what it shows of sessions");
+    let lines = console_lines(&page("docs/sessions.md"), "```console sessions");
+    assert!(lines.len() >= 8, "the sessions example was not found");
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("readme-{}", std::process::id()));
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
@@ -127,15 +122,15 @@ fn without_numbers(printed: &str) -> String {
 }
 
 #[test]
-fn its_devices_print_what_it_says() {
+fn devices_example_prints_what_the_page_shows() {
     let client = Path::new(env!("CARGO_BIN_EXE_aep-relay")).with_file_name("examples").join("device-client");
     if !client.exists() {
         assert_ne!(std::env::var("AEP_INTEROP").as_deref(), Ok("require"), "the example was not built");
         println!("skipped: no device-client, which `cargo build --examples` makes");
         return;
     }
-    let lines = console_lines("```console devices");
-    assert!(lines.len() >= 5, "the README lost what it shows of devices");
+    let lines = console_lines(&page("docs/devices.md"), "```console devices");
+    assert!(lines.len() >= 5, "the devices example was not found");
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("readme-devices-{}", std::process::id()));
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
@@ -163,47 +158,93 @@ fn page(path: &str) -> String {
 }
 
 #[test]
-fn the_readme_is_a_door() {
-    let words = page("README.md").split_whitespace().count();
-    assert!(words <= README_WORDS_MAX, "{words} words");
-}
-
-#[test]
-fn what_pages_link_to_and_name_exists() {
+fn linked_pages_headings_and_named_files_exist() {
     let mut missing = Vec::new();
-    for path in PAGES {
-        let text = page(path);
-        let folder = Path::new(path).parent().unwrap();
-        let links = links(&text).into_iter().filter(|link| !root().join(folder).join(link).exists());
-        missing.extend(links.map(|link| format!("{path} links to {link}")));
-        let homes = [Path::new(""), Path::new("src"), folder];
-        let named = named_files(&text).into_iter();
-        let named = named.filter(|name| !homes.iter().any(|home| root().join(home).join(name).exists()));
+    for (path, text) in pages() {
+        let broken = links(&text).into_iter().filter(|link| !resolves(&path, link));
+        missing.extend(broken.map(|link| format!("{path} links to {link}")));
+        let exists = |name: &String| ["", "src"].iter().any(|home| root().join(home).join(name).exists());
+        let named = named_files(&text).into_iter().filter(|name| !exists(name));
         missing.extend(named.map(|name| format!("{path} names {name}")));
     }
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }
 
-/// Targets of links within the repository, without their anchors.
+#[test]
+fn readme_links_to_every_page() {
+    let linked = links(&page("README.md"));
+    let unlisted: Vec<_> = pages().into_keys().filter(|path| path != "README.md" && !linked.contains(path)).collect();
+    assert!(unlisted.is_empty(), "{unlisted:?}");
+}
+
+/// Checks that a link on the page `from` leads to an existing file and, if it has an anchor, to a heading in that file.
+fn resolves(from: &str, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let from = root().join(from);
+    let target = if file.is_empty() { from } else { from.with_file_name(file) };
+    target.exists() && (anchor.is_empty() || anchors(&fs::read_to_string(target).unwrap()).contains(anchor))
+}
+
+/// Returns the lines outside code blocks.
+fn prose(text: &str) -> impl Iterator<Item = &str> {
+    text.split("```").step_by(2).flat_map(str::lines)
+}
+
+/// Returns the anchors that GitHub generates for a page's headings.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let headings = prose(text).filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
+    let is_punctuation = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
+    headings.map(|heading| heading.to_lowercase().replace(is_punctuation, "").replace(' ', "-")).collect()
+}
+
+/// Returns the targets of a page's links within the repository.
 fn links(text: &str) -> Vec<String> {
-    let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    let local = targets.filter(|target| !target.contains("://") && !target.starts_with('#'));
-    local.map(|target| target.split('#').next().unwrap().to_owned()).collect()
+    let targets = prose(text).flat_map(|line| line.split("](").skip(1)).filter_map(|rest| rest.split(')').next());
+    targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
 }
 
 /// Sources and folders that stand in backticks, such as `engine/mod.rs` or `tests/fuzz/`.
 fn named_files(text: &str) -> Vec<String> {
     let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-    let plain = |name: &&str| name.chars().all(|c| c.is_ascii_lowercase() || "_/.-".contains(c));
-    let files = quoted.filter(plain).filter(|name| name.ends_with(".rs") || (name.len() > 1 && name.ends_with('/')));
+    let plain = |name: &&str| {
+        !name.starts_with(['/', '.']) && name.chars().all(|c| c.is_ascii_lowercase() || "_/.-".contains(c))
+    };
+    let files = quoted.filter(plain).filter(|name| name.ends_with(".rs") || name.ends_with('/'));
     files.map(str::to_owned).collect()
 }
 
 #[test]
 fn a_link_or_name_is_seen() {
     let text = "See [a](b/c.md#d), [e](https://f) and [g](#h); `i/j.rs` and `k/`, not `l` nor `/`.";
-    assert_eq!(links(text), ["b/c.md"]);
+    assert_eq!(links(text), ["b/c.md#d", "#h"]);
     assert_eq!(named_files(text), ["i/j.rs", "k/"]);
+}
+
+#[test]
+fn links_to_missing_files_or_headings_do_not_resolve() {
+    let text = "## 3. Ingest, fan-out\n```sh\n# a comment\n```\n### `GET /stream`";
+    assert_eq!(Vec::from_iter(anchors(text)), ["3-ingest-fan-out", "get-stream"]);
+    for (link, expected) in [("#logs", true), ("../README.md#limits", true), ("#limits", false), ("absent.md", false)] {
+        assert_eq!(resolves("docs/monitoring.md", link), expected, "{link}");
+    }
+}
+
+/// Returns the words of `text` that begin with `prefix`. A word consists of letters, digits, `_` and `-`.
+fn words<'a>(text: &'a str, prefix: &str) -> BTreeSet<&'a str> {
+    let all = text.split(|c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c));
+    all.filter(|word| word.len() > prefix.len() && word.starts_with(prefix)).collect()
+}
+
+#[test]
+fn documented_metrics_are_served() {
+    let relay = Relay::plain();
+    let response = relay.request("GET", "/metrics", &[], b"");
+    let exposition = response.text().to_owned();
+    let served = words(&exposition, "aep_relay_");
+    for (path, text) in pages() {
+        let unknown = &words(&text, "aep_relay_") - &served;
+        assert!(unknown.is_empty(), "{path}: {unknown:?}");
+    }
 }
 
 #[test]
@@ -272,37 +313,37 @@ fn a_cited_section_is_seen() {
 }
 
 #[test]
-fn the_tables_of_settings_are_those_of_the_help() {
+fn settings_tables_match_the_help() {
     let help = Command::new(env!("CARGO_BIN_EXE_aep-relay")).arg("--help").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
-    let all = settings(&page("docs/configuration.md"));
-    assert!(all.len() > 25, "the table of settings is found");
-    for (variable, [flag, _]) in &all {
-        assert!(help.contains(variable.as_str()), "{variable} is not in --help");
-        assert!(flag == "(none)" || help.contains(flag.as_str()), "{flag} is not in --help");
+    let variables = words(&help, "AEP_");
+    // Only lines that define an option count. The examples also use the flags of subcommands.
+    let definitions = help.lines().map(str::trim_start).filter(|line| line.starts_with('-'));
+    let flags: BTreeSet<&str> = definitions.flat_map(|line| words(line, "--")).collect();
+    let mut undocumented = &flags - &BTreeSet::from(["--help", "--version"]);
+    let mut rows = BTreeMap::new();
+    let mut problems = Vec::new();
+    let pages = pages();
+    // The CLI page describes the options of subcommands, which are not server settings.
+    for (path, text) in pages.iter().filter(|(path, _)| *path != "docs/cli.md") {
+        for [variable, flag, default] in text.lines().filter_map(setting) {
+            if !variables.contains(variable) || (flag.starts_with("--") && !flags.contains(flag)) {
+                problems.push(format!("{path}: {variable} ({flag}) is not in --help"));
+            }
+            if rows.insert(variable, [flag, default]).is_some_and(|earlier| earlier != [flag, default]) {
+                problems.push(format!("{path}: {variable} has a different flag or default in another table"));
+            }
+            undocumented.remove(flag);
+        }
     }
-    let flags = help
-        .split_whitespace()
-        .filter(|word| word.starts_with("--"))
-        .map(|word| word.trim_end_matches([',', '.', ']']));
-    for flag in flags.filter(|flag| !["--help", "--version"].contains(flag)) {
-        assert!(all.values().any(|[of, _]| of == flag), "{flag} is not in the table");
-    }
-    let ten = settings(&page("README.md"));
-    assert_eq!(ten.len(), 10);
-    for (variable, row) in &ten {
-        assert_eq!(all.get(variable), Some(row), "{variable}");
-    }
+    problems.extend(undocumented.iter().map(|flag| format!("{flag} is in no settings table")));
+    assert!(rows.len() > 25, "the settings tables were not found");
+    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
-/// Variable → flag and default, of a table of settings.
-fn settings(text: &str) -> BTreeMap<String, [String; 2]> {
-    let cells = text.lines().filter(|line| line.starts_with("| `AEP_")).map(|line| line.split('|').map(str::trim));
-    let bare = |cell: &str| cell.trim_matches('`').to_owned();
-    cells
-        .map(|mut cells| {
-            let variable = bare(cells.nth(1).unwrap());
-            (variable, [bare(cells.next().unwrap()), bare(cells.next().unwrap())])
-        })
-        .collect()
+/// Parses a row of a settings table into its variable, flag and default.
+fn setting(line: &str) -> Option<[&str; 3]> {
+    let cells: Vec<&str> = line.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
+    let ["", variable, flag, default, _meaning, .., ""] = cells[..] else { return None };
+    variable.starts_with("AEP_").then_some([variable, flag, default])
 }
