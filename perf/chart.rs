@@ -36,13 +36,12 @@ const FIGURE: &str = "server_cpu_us_per_delivery";
 const TITLE: &str = "Server CPU per delivery";
 const SUBTITLE: &str = "relative to the bare loop, which only writes to sockets";
 /// Servers in the order of their bars.
-const SERVERS: [(&str, &str); 6] = [
+const SERVERS: [(&str, &str); 5] = [
     ("bare", "bare loop"),
     ("relay", "aep-relay"),
     ("nats", "nats-server"),
     ("nchan", "nginx + nchan"),
-    ("node-shared", "Node, shared text"),
-    ("node", "Node relay"),
+    ("reference", "reference relay"),
 ];
 
 /// Narrow, so that its words can be read on a phone. Pixels, as all that follows.
@@ -102,7 +101,7 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
     let charts = charts(&document);
     if charts.is_empty() {
         return Err(format!(
-            "{}: nothing to draw; only the single and batch scenarios have charts",
+            "{}: nothing to draw; a chart needs a single-* or batch-* scenario that includes the bare server",
             arguments.from.display()
         ));
     }
@@ -262,7 +261,7 @@ mod tests {
                 "batch-sse-70": {"relay": measured(0.2, [0.9, 1.0, 1.1])},
                 "single-sse-5000": {"relay": measured(5.8, [1.0, 1.05, 1.2]), "bare": measured(5.5, [1.0; 3]),
                                     "nchan": {FIGURE: null}},
-                "single-sse-70": {"node": measured(12.0, [2.0, 2.5, 3.0])},
+                "single-sse-70": {"reference": measured(12.0, [2.0, 2.5, 3.0])},
                 "ingest": {"relay": {}},
             },
         });

@@ -7,6 +7,8 @@
 mod devices;
 #[path = "aep_load/proxy.rs"]
 mod proxy;
+#[path = "aep_load/reference.rs"]
+mod reference;
 #[path = "aep_load/sessions.rs"]
 mod sessions;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]

@@ -75,7 +75,8 @@ pub(crate) enum Kind {
     /// An AEP relay
     Aep,
     /// The AEP reference relay, which runs on Node.js
-    Node,
+    #[value(alias = "node")]
+    Reference,
     /// A baseline server (aep-bare or aep-forward), which has no filters or hello handshake
     Bare,
     /// nginx with nchan: one channel, `/pub/load` and `/sub/load`

@@ -103,6 +103,7 @@ impl<'a> Rig<'a> {
         replay: bool,
     ) -> Result<(Fleet, Span, Option<Failure>), Failure> {
         let wanted = self.shared.open.load(Ordering::SeqCst) + plans.len() as u64;
+        self.target.prepare_streams()?;
         let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
         let before = self.before();
         let fleet = Fleet::start(&self.target, &self.shared, plans, self.consumer_threads(), ramp)?;

@@ -14,7 +14,7 @@ use aep_relay::base::listen_address::{ListenAddress, unix_path};
 use super::arguments::{Kind, Publishing};
 use super::check::Follows;
 use super::decode::Decoder;
-use super::decode::event_stream::{Dialect, EventStream};
+use super::decode::event_stream::{Dialect, EventStream, MARKER_SESSION};
 use super::decode::http::HeadReader;
 use super::decode::nats::Nats;
 use super::decode::websocket::{WebSocket, push_text};
@@ -26,6 +26,8 @@ use super::failure::Failure;
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Any 16 bytes will do: the key only shows that the answer was made for the request.
 const WEBSOCKET_KEY: &str = "YWVwLWxvYWQtd2Vic29jaw==";
+/// The reference relay rejects a publish request without this header.
+const VERSION_HEADER: &str = "AEP-Version: 0.1\r\n";
 
 /// A server to load.
 #[derive(Debug)]
@@ -95,7 +97,7 @@ impl Target {
 
     /// Whether it speaks the relay's contract: hello, subscribe, filters, resume.
     pub(crate) fn is_relay(&self) -> bool {
-        matches!(self.kind, Kind::Aep | Kind::Node)
+        matches!(self.kind, Kind::Aep | Kind::Reference)
     }
 
     /// Asks the server whether it is there, lets us in, and is what we take it for.
@@ -116,12 +118,34 @@ impl Target {
                     other => other,
                 })?;
             }
-            Kind::Aep | Kind::Node => {
+            Kind::Aep | Kind::Reference => {
                 self.ask("GET /healthz", "/healthz", "\"ok\":true")?;
                 self.discovery()?;
             }
         }
         Ok(())
+    }
+
+    /// Makes the reference relay confirm new SSE subscriptions. Does nothing for other servers.
+    ///
+    /// The reference sends no bytes on a stream, not even headers, until it has something to deliver. This publishes
+    /// an event with `seq` 2 in [`MARKER_SESSION`]. Each stream resumes that session from 0 and so gets a gap notice
+    /// immediately, whatever its filter.
+    pub(crate) fn prepare_streams(&self) -> Result<(), Failure> {
+        if self.kind != Kind::Reference {
+            return Ok(());
+        }
+        let event = serde_json::json!({
+            "aep": "0.1", "id": "marker", "type": "run.started", "time": "2026-01-01T00:00:00Z",
+            "source": "aep://aep-load", "agent": "aep-load", "session": MARKER_SESSION, "seq": 2,
+        })
+        .to_string();
+        let fields = format!(
+            "{VERSION_HEADER}Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n",
+            event.len()
+        );
+        let request = [self.request("POST", "/events", &fields), event.into_bytes()].concat();
+        self.exchange("POST /events", &request, "").map(|_| ())
     }
 
     /// Events the server says it keeps of a session, if it says so.
@@ -199,8 +223,12 @@ impl Target {
         let mut answer = Vec::new();
         stream.take(1 << 20).read_to_end(&mut answer).map_err(absent)?;
         let stranger = || Failure::Stranger(format!("{} sent an unexpected response to {request}", self.authority));
-        let (head, body) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(stranger)?;
-        let body = String::from_utf8_lossy(body);
+        let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(stranger)?;
+        let (mut framing, mut body) = (head.body().map_err(|_| stranger())?, Vec::new());
+        while !rest.is_empty() && !framing.is_done() {
+            body.extend_from_slice(framing.next(&mut rest).map_err(|_| stranger())?);
+        }
+        let body = String::from_utf8_lossy(&body);
         match head.status {
             200..=202 if body.contains(expected) => Ok(body.into_owned()),
             200..=202 | 404 => Err(stranger()),
@@ -227,7 +255,8 @@ impl Target {
             Kind::Nchan => "/sub/load".to_owned(),
             Kind::Sessions => session_path(subscription.session.unwrap_or_default()),
             Kind::Bare => format!("/stream{}", if subscription.from.is_some() { "?from=all" } else { "" }),
-            _ => subscription.path(),
+            Kind::Reference => subscription.path(Some(MARKER_SESSION)),
+            _ => subscription.path(None),
         };
         let request = self.request("GET", &path, "Accept: text/event-stream\r\n");
         let dialect = match self.kind {
@@ -243,7 +272,7 @@ impl Target {
         match (self.kind, publishing) {
             (Kind::Nats, _) => Ok(Some((self.nats_opening("PING\r\n"), Decoder::Nats(Nats::default())))),
             (_, Publishing::Http) => Ok(None),
-            (Kind::Aep | Kind::Node, Publishing::Ws) => {
+            (Kind::Aep | Kind::Reference, Publishing::Ws) => {
                 let greeting = vec![hello("emitter"), PING.to_owned()];
                 let decoder = Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, 1));
                 Ok(Some((self.upgrade("/socket", ""), decoder)))
@@ -318,7 +347,8 @@ impl Target {
     }
 
     fn push_post(&self, out: &mut Vec<u8>, path: &str, kind: &str, bytes: usize) {
-        let fields = format!("Content-Type: {kind}\r\nContent-Length: {bytes}\r\n");
+        let version = if self.is_relay() { VERSION_HEADER } else { "" };
+        let fields = format!("{version}Content-Type: {kind}\r\nContent-Length: {bytes}\r\n");
         out.extend_from_slice(&self.request("POST", path, &fields));
     }
 
@@ -371,10 +401,10 @@ fn hello(role: &str) -> String {
 }
 
 impl Subscription<'_> {
-    /// Target of the request for an event stream.
-    fn path(&self) -> String {
+    /// Returns the request target for an SSE stream. The stream also resumes the `marker` session, if one is given.
+    fn path(&self, marker: Option<&str>) -> String {
         let filter = self.filters.first().filter(|filter| *filter != "{}");
-        let parameters = [("filter", filter.cloned()), ("from", self.positions_json())];
+        let parameters = [("filter", filter.cloned()), ("from", self.positions_json(marker))];
         let query: Vec<String> = parameters
             .into_iter()
             .filter_map(|(name, value)| value.map(|value| format!("{name}={}", percent_encoded(&value))))
@@ -384,7 +414,7 @@ impl Subscription<'_> {
 
     /// hello and one subscribe per filter, and how many of them are answered with `subscribed`.
     fn greeting(&self) -> (Vec<String>, usize) {
-        let from = self.positions_json().map_or(String::new(), |from| format!(",\"from\":{from}"));
+        let from = self.positions_json(None).map_or(String::new(), |from| format!(",\"from\":{from}"));
         let subscribe = |(index, filter): (usize, &String)| {
             format!(r#"{{"type":"subscribe","id":"{index}","filter":{filter}{from}}}"#)
         };
@@ -392,10 +422,12 @@ impl Subscription<'_> {
         (greeting.collect(), self.filters.len())
     }
 
-    fn positions_json(&self) -> Option<String> {
-        let position = |&(session, seq)| format!(r#"{{"session":"{}","seq":{seq}}}"#, session_name(self.run, session));
-        let positions: Vec<String> = self.from.as_ref()?.iter().map(position).collect();
-        Some(format!("[{}]", positions.join(",")))
+    fn positions_json(&self, marker: Option<&str>) -> Option<String> {
+        let position = |session: &str, seq: u64| format!(r#"{{"session":"{session}","seq":{seq}}}"#);
+        let followed =
+            self.from.iter().flatten().map(|&(session, seq)| position(&session_name(self.run, session), seq));
+        let positions: Vec<String> = marker.map(|session| position(session, 0)).into_iter().chain(followed).collect();
+        (!positions.is_empty()).then(|| format!("[{}]", positions.join(",")))
     }
 }
 
@@ -427,11 +459,11 @@ mod tests {
     #[test]
     fn a_stream_is_asked_for_with_filter_and_positions() {
         let everything = ["{}".to_owned()];
-        assert_eq!(subscription(&everything).path(), "/stream");
+        assert_eq!(subscription(&everything).path(None), "/stream");
         let filters = [r#"{"session":"a b"}"#.to_owned()];
         let subscription = Subscription { from: Some(vec![(2, 7)]), ..subscription(&filters) };
         assert_eq!(
-            subscription.path(),
+            subscription.path(None),
             "/stream?filter=%7B%22session%22%3A%22a%20b%22%7D\
              &from=%5B%7B%22session%22%3A%22load-00000001-2%22%2C%22seq%22%3A7%7D%5D"
         );

@@ -9,6 +9,9 @@ use memchr::{memchr, memmem};
 use super::http::{Body, Head, HeadReader};
 use super::{Fault, Hear, Labels, MESSAGE_BYTES_MAX, Said, beginning};
 
+/// A session whose gap notice stands in for `: open`, which the reference relay does not send.
+pub(crate) const MARKER_SESSION: &str = "aep-load-marker";
+
 /// The decoder of one event stream.
 #[derive(Debug)]
 pub(crate) struct EventStream {
@@ -227,6 +230,7 @@ fn on_comment(dialect: Dialect, comment: &[u8], on: Hear<'_>) -> bool {
             Ok(count) => on(Said::Shed(count)),
             Err(_) => return false,
         },
+        ("replay-exhausted", gap) if gap.starts_with(MARKER_SESSION) => on(Said::Open),
         ("replay-exhausted", _) => on(Said::Exhausted),
         ("shutting-down", "") => on(Said::Goodbye("shutting-down")),
         ("ping" | "replay-complete", "") => {}

@@ -124,7 +124,8 @@ fn on_text(text: &[u8], awaited: &mut usize, on: Hear<'_>) -> Result<(), Fault> 
     let strange = || Fault::new(format!("an unrecognized WebSocket message: {}", beginning(text)));
     let frame: serde_json::Value = serde_json::from_slice(text).map_err(|_| strange())?;
     match frame["type"].as_str().unwrap_or_default() {
-        "hello" => {}
+        // The reference relay sends `ping` as a heartbeat and needs no reply.
+        "hello" | "ping" => {}
         "subscribed" if *awaited > 0 => {
             *awaited -= 1;
             if *awaited == 0 {

@@ -1,0 +1,62 @@
+//! Runs the load generator against the real reference relay, which `tests/reference/install` downloads.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use super::{aep_load, run};
+
+struct Reference {
+    process: Child,
+    address: SocketAddr,
+}
+
+impl Reference {
+    /// Starts the reference relay on a free loopback port, or returns `None` if it is not installed.
+    #[allow(clippy::print_stdout, reason = "a skipped test says so")]
+    fn start() -> Option<Self> {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference/tests/fixtures/relay");
+        if !directory.join("node_modules/ws").is_dir() {
+            assert_ne!(std::env::var("AEP_INTEROP").as_deref(), Ok("require"), "run tests/reference/install");
+            println!("skipped: no reference relay; run tests/reference/install");
+            return None;
+        }
+        // The reference does not report which port it bound, so it cannot be given port 0.
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let mut node = Command::new("node");
+        node.arg(directory.join("server.cjs")).env_remove("AEP_TOKEN").stdout(Stdio::piped());
+        node.env("AEP_HOST", "127.0.0.1").env("AEP_PORT", address.port().to_string());
+        let mut reference = Self { process: node.spawn().unwrap(), address };
+        let mut line = String::new();
+        BufReader::new(reference.process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        assert!(line.contains("listening"), "the reference relay did not start: {line}");
+        Some(reference)
+    }
+}
+
+impl Drop for Reference {
+    fn drop(&mut self) {
+        let _already_exited = self.process.kill();
+        let _status = self.process.wait();
+    }
+}
+
+#[test]
+fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
+    let Some(reference) = Reference::start() else { return };
+    for (kind, scenario, delivered) in [
+        ("reference", "fanout --events 100 --batch 50 --window 50", 400),
+        ("reference", "resume --preload 30 --cut-every 20 --events 50 --window 5", 320),
+        ("node", "fanout --events 20 --window 1 --filter one --publish ws", 20),
+    ] {
+        let arguments: Vec<&str> = scenario.split(' ').chain(["--consumers", "4", "--binding", "mix"]).collect();
+        let (status, report, stderr) = run(&mut aep_load(&arguments, reference.address, kind));
+        assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
+        assert_eq!(report["figures"]["delivered"], delivered, "{scenario}");
+        assert!(report["figures"]["replay_exhausted"].is_null(), "the marker session's gap must not be counted");
+    }
+    // The buffer size comes from the discovery document, which the reference sends in chunks.
+    let (_, _, stderr) = run(&mut aep_load(&["resume", "--preload", "10001"], reference.address, "reference"));
+    assert!(stderr.contains("at most 10000 events"), "{stderr}");
+}
