@@ -49,9 +49,13 @@ fn main() -> ExitCode {
 
 fn measure(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
     let connection = open(&arguments.directory)?;
-    let mut save = connection.prepare("INSERT INTO event VALUES (1, ?1, ?2, 'at_least_once', ?3, NULL, 0, ?4)")?;
+    let mut save = connection.prepare(
+        "INSERT INTO event (session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable, posted)
+         VALUES (1, ?1, ?2, 'at_least_once', ?3, NULL, 0, ?4)",
+    )?;
     let mut track = connection
-        .prepare("INSERT INTO pending VALUES (1, ?1, 1, ?2, ?1 - 1, 1, ?3, NULL, NULL, NULL, NULL, NULL, NULL)")?;
+        .prepare("INSERT INTO pending (session, sequence, subscription, event_id, previous_sequence, attempts, last_attempt_at_ms)
+         VALUES (1, ?1, 1, ?2, ?1 - 1, 1, ?3)")?;
     let mut settle =
         connection.prepare("DELETE FROM pending WHERE session = 1 AND sequence = ?1 AND subscription = 1")?;
     let mut drop = connection.prepare("DELETE FROM event WHERE session = 1 AND sequence = ?1")?;
