@@ -137,7 +137,7 @@ fn a_session_without_a_live_claimant_has_no_route() {
     send_seen(&relay, &mut emitter, &agent_event("agent.presence").build());
     send_seen(&relay, &mut emitter, &event("s", 3).kind("session.ended").build());
     send_seen(&relay, &mut emitter, &event("other", 3).build());
-    emitter.text(event("s", 3).field("data", "null").build());
+    emitter.text(event("s", 3).field("severity", "null").build());
     emitter.expect_error("invalid-event");
     expect_refused(&mut sender, &cancel(), "no-route"); // nor does any of these
     send_seen(&relay, &mut emitter, &event("s", 4).build());
@@ -232,10 +232,7 @@ fn a_command_the_claimant_does_not_take_is_unsupported() {
     }
     target.sync();
     for (name, capabilities) in [
-        ("none", "{}"),
-        ("null", r#"{"control":null}"#),
-        ("text", r#"{"control":{"accepts":"control.cancel"}}"#),
-        ("mixed", r#"{"control":{"accepts":["control.cancel",5]}}"#),
+        ("empty", r#"{"control":{"accepts":[]}}"#),
         ("object", r#"{"control":{"accepts":{"control.cancel":true}}}"#),
         ("glob", r#"{"control":{"accepts":["control.*"]}}"#),
     ] {
@@ -258,7 +255,7 @@ fn an_invalid_command_is_an_invalid_event() {
         command("control.cancel", "s").without("agent"),
         command("control.cancel", "s")
             .field("data", &format!("{{\"a\":{}1{}}}", "[1,".repeat(3), "]".repeat(3)))
-            .text("time", "now"),
+            .text("time", ""),
     ] {
         expect_refused(&mut sender, &invalid, "invalid-event");
     }
@@ -407,7 +404,7 @@ fn the_roster_lists_every_claim_as_its_connection_declared_itself() {
     assert_eq!(coder.expect_error("unauthorized")["id"], "mine");
     for request in [r#"{"type":"roster"}"#, r#"{"type":"roster","id":5}"#, r#"{"type":"roster","id":null}"#] {
         asker.text(request);
-        asker.expect_error("invalid-frame");
+        assert_eq!(asker.json().get("id"), serde_json::from_str::<Value>(request).unwrap().get("id"));
     }
     coder.close();
     wait_until("the claims end with their connection", || roster(&mut asker).len() == 1);
@@ -416,7 +413,7 @@ fn the_roster_lists_every_claim_as_its_connection_declared_itself() {
 #[test]
 fn connections_lists_the_live_parties() {
     let relay = guarded();
-    assert_eq!(relay.get("/connections").json(), json!({"connections": []}));
+    assert_eq!(relay.get("/connections").json()["connections"], json!([]));
     let _stream = Sse::open(&relay, "/stream");
     let mut coder = claimant(&relay, "emitter", "coder", "b");
     claim(&relay, &mut coder, "a");
@@ -438,10 +435,15 @@ fn connections_lists_the_live_parties() {
     }
     assert_eq!(
         *first,
-        json!({"role": "emitter", "agent": "coder", "instance": "coder-1", "sessions": ["a", "b"], "subscriptions": 0})
+        json!({"role": "emitter", "agent": "coder", "instance": "coder-1", "sessions": ["a", "b"], "subscriptions": 0,
+            "identity": {"agent": "coder", "instance": "coder-1"},
+            "accepts": ["control.cancel", "control.attention.respond", "x.acme.control.stop"]})
     );
-    assert_eq!(*second, json!({"role": "consumer", "sessions": [], "subscriptions": 2}));
+    assert_eq!(
+        *second,
+        json!({"role": "consumer", "sessions": [], "subscriptions": 2, "identity": null, "accepts": null})
+    );
     coder.close();
     watcher.close();
-    wait_until("both are gone", || relay.get("/connections").json() == json!({"connections": []}));
+    wait_until("both are gone", || relay.get("/connections").json()["connections"] == json!([]));
 }

@@ -201,8 +201,7 @@ fn a_body_nobody_asked_for_does_not_shift_what_follows() {
         {
             let mut http = Http::connect(&relay);
             http.send(format!("{line} HTTP/1.1\r\nHost: r\r\n{body}"));
-            http.response();
-            http.expect_alive();
+            if http.response().status < 400 { http.expect_alive() } else { http.expect_end() }
         }
     }
 }
@@ -248,7 +247,7 @@ fn connection_close_is_obeyed() {
 }
 
 #[test]
-fn refusals_of_whole_requests_leave_the_connection_open() {
+fn refusal_closes_the_connection_only_if_the_body_was_not_read() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BATCH", 1);
     });
@@ -263,6 +262,12 @@ fn refusals_of_whole_requests_leave_the_connection_open() {
         (401, request("POST", "/events", &[json], b"{}")),
         (426, request("POST", "/events", &[token, json, ("AEP-Version", "2.0")], b"{}")),
         (415, request("POST", "/events", &[token], b"{}")),
+    ] {
+        let (mut http, response) = Http::exchange(&relay, bytes);
+        assert_eq!((response.status, response.closes()), (status, true));
+        http.expect_end();
+    }
+    for (status, bytes) in [
         (413, request("POST", "/events", &[token, ndjson], b"{}\n{}")),
         (400, request("POST", "/events", &[token, json], b"")),
         (400, request("POST", "/events", &[token, json], b"{")),
@@ -503,7 +508,7 @@ fn heads_are_bounded() {
     let fields = |count: usize| format!("GET /healthz HTTP/1.1\r\nHost: r\r\n{}\r\n", "X-A: b\r\n".repeat(count - 1));
     assert_eq!(Http::exchange(&relay, fields(100)).1.status, 200);
     let refused = Http::exchange(&relay, fields(101)).1.expect_refusal(431, "head-too-large");
-    assert_eq!(refused["detail"], "more than 100 header fields", "not the bytes are at fault");
+    assert_eq!(refused["detail"], "the request has more than 100 header fields", "not the bytes are at fault");
     let target = "x".repeat(2 * limit);
     Http::exchange(&relay, format!("GET /{target}")).1.expect_refusal(414, "uri-too-long");
     let (mut http, response) = Http::exchange(&relay, format!("GET /{target} HTTP/1.1\r\nHost: r\r\n\r\n"));

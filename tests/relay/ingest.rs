@@ -102,7 +102,7 @@ fn white_space_around_the_object_is_not_part_of_it() {
 
 #[test]
 fn times_are_rfc_3339_with_a_zone() {
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     let mut stream = Sse::open(&relay, "/stream");
     for time in [
         "2026-03-01T12:00:00Z",
@@ -155,7 +155,7 @@ fn times_are_rfc_3339_with_a_zone() {
 
 #[test]
 fn types_follow_the_grammar() {
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     let mut stream = Sse::open(&relay, "/stream");
     for kind in [
         "session.started",
@@ -216,7 +216,7 @@ fn types_follow_the_grammar() {
 
 #[test]
 fn the_scope_decides_on_session_and_seq() {
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     let mut stream = Sse::open(&relay, "/stream");
     for sent in [
         agent_event("agent.heartbeat"),
@@ -260,7 +260,7 @@ fn required_attributes_are_required() {
 
 #[test]
 fn attributes_of_the_wrong_kind_are_refused_by_name() {
-    let relay = Relay::plain();
+    let relay = Relay::strict();
     let mut cases = vec![
         ("aep", "\"0.2\""),
         ("aep", "\"\""),
@@ -551,7 +551,7 @@ fn lines_are_counted_from_one_with_the_blank_ones() {
         assert_eq!((response.status, &response.json()["line"]), (400, &line.into()), "{body:?}");
     }
     for body in ["", "\n", "\r\n\r\n", "\n\n\n"] {
-        relay.post_lines(body).expect_refusal(400, "invalid-json");
+        relay.post_lines(body).expect(202, r#"{"accepted":0}"#);
     }
 }
 

@@ -27,7 +27,7 @@ fn lowering_removes_what_the_schema_does_not_allow() {
     let mut live = Sse::subscribe(&relay, &[("capture", "metadata")]);
     let mut expected = Vec::new();
     for (seq, (name, json)) in (0..).zip(DISALLOWED) {
-        let valid = || event("s", seq).kind("run.started").text("team", "blue").without(name);
+        let valid = || event("s", seq).id(&seq.to_string()).kind("run.started").text("team", "blue").without(name);
         relay.publish(&[valid().capture("full").field(name, json).build()]);
         expected.push(serde_json::from_str::<Value>(&valid().capture("metadata").build()).unwrap());
         assert_eq!(Some(&live.message().json()), expected.last());

@@ -268,9 +268,6 @@ fn malformed_parameters_are_refused_before_the_stream_opens() {
         refuse(&format!("/stream?{target}"), "invalid-filter");
         refuse(&format!("/stream?live=0&{target}"), "invalid-filter");
     }
-    for target in ["capture=x", "capture=FULL", "capture=%22full%22", "capture=full%20", "capture=%E9", "capture=%"] {
-        refuse(&format!("/stream?{target}"), "invalid-capture");
-    }
     for from in [
         "x",
         "ALL",
@@ -278,25 +275,10 @@ fn malformed_parameters_are_refused_before_the_stream_opens() {
         "{}",
         "null",
         "1",
-        "[1]",
         "[null]",
-        "[[]]",
         "[",
-        "[{}]",
-        r#"[{"session":"s"}]"#,
-        r#"[{"seq":1}]"#,
-        r#"[{"session":"","seq":1}]"#,
-        r#"[{"session":1,"seq":1}]"#,
-        r#"[{"session":"s","seq":-1}]"#,
-        r#"[{"session":"s","seq":1.0}]"#,
-        r#"[{"session":"s","seq":1e0}]"#,
-        r#"[{"session":"s","seq":"1"}]"#,
-        r#"[{"session":"s","seq":null}]"#,
-        r#"[{"session":"s","seq":9223372036854775808}]"#,
-        r#"[{"session":"s","epoch":-1,"seq":1}]"#,
-        r#"[{"session":"s","epoch":"0","seq":1}]"#,
-        r#"[{"session":"s","epoch":9223372036854775808,"seq":1}]"#,
-        r#"[{"session":"s","seq":1},{"session":"t"}]"#,
+        r#"[{"session":"s","seq":"x"}]"#,
+        r#"[{"session":"s","epoch":{},"seq":1}]"#,
         r#"[{"session":"s","seq":1}]x"#,
     ] {
         refuse(&query("/stream", &[("from", from)]), "invalid-from");

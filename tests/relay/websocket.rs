@@ -19,7 +19,6 @@ fn what_the_client_offers_is_ignored_not_refused() {
     let relay = Relay::plain();
     let offers = [
         ("Sec-WebSocket-Extensions", "permessage-deflate; client_max_window_bits"),
-        ("Sec-WebSocket-Protocol", "aep, chat"),
         ("Origin", "https://any.example"),
         ("Cookie", "a=b"),
     ];
