@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use uuid::Uuid;
 
+use super::client::start_demo_agents;
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::relay_url::RelayUrl;
@@ -17,6 +18,7 @@ pub(super) fn run(mut config: Config) -> ExitCode {
     config.token = Some(token.clone());
     server::run_with_log(config, |address| {
         let url = RelayUrl::of_listener(&address.to_string());
+        start_demo_agents(&url, &token).map_err(|error| format!("cannot start the simulated agents: {error}"))?;
         // Browsers do not send the fragment of a URL, so the token appears in no request log.
         Ok(format!(
             "\nSimulated agents are running. Open the watch page:\n\n  {url}/#token={secret}&session=demo-coder\n\n\

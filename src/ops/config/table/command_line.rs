@@ -73,6 +73,8 @@ impl CommandLine {
         let parser = if arguments.iter().any(|argument| argument == "-h") { brief(command()) } else { command() };
         complete_switches(&mut arguments, &parser);
         let mut matches = parser.try_get_matches_from(arguments)?;
+        #[cfg(feature = "client")]
+        crate::ops::config::client::validate(&matches)?;
         let mut flags: HashMap<_, _> =
             rows().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
         let name = matches.subcommand_name().unwrap_or_default();
