@@ -557,6 +557,9 @@ pub trait Outbox {
     /// then the socket has [`crate::limits::CLOSE_TIME`] to take that. `ending` is the reason that log and metrics
     /// name.
     fn cut(&mut self, conn: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending);
+    /// Turns the timeout for a peer that accepts no data off (`true`) or back on. Use it only while the service
+    /// has other evidence that the peer is alive.
+    fn tolerate_stalls(&mut self, _conn: ConnId, _tolerate: bool) {}
 
     /// Stores framed bytes once for this core; see [`Run`].
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run;

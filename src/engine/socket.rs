@@ -7,6 +7,7 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
+use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
@@ -43,6 +44,14 @@ impl Socket {
     /// the file system an address.
     pub(super) fn peer(&self) -> Option<SocketAddr> {
         self.0.peer_addr().ok()
+    }
+
+    /// Sets how long the kernel waits for the peer to accept data before it fails the connection.
+    pub(super) fn set_stall_timeout(&self, timeout: Option<Duration>) {
+        #[cfg(target_os = "linux")]
+        let _not_tcp = socket2::SockRef::from(&self.0).set_tcp_user_timeout(timeout);
+        #[cfg(not(target_os = "linux"))]
+        let _unsupported = timeout;
     }
 
     /// Reads what is there, at most as much as fits.

@@ -91,6 +91,8 @@ pub(in crate::engine) struct Flags {
     pub(in crate::engine) counted: bool,
     /// The service waits for its queue to run empty.
     pub(in crate::engine) tell_drained: bool,
+    /// The service knows that the peer is alive, so a queue that does not shrink is no reason to disconnect it.
+    pub(in crate::engine) may_stall: bool,
 }
 
 impl Connection {

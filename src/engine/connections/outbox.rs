@@ -19,7 +19,7 @@ use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
     Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
-use crate::limits::Room;
+use crate::limits::{PEER_SILENCE_MAX, Room};
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 
 /// What a service is called with: everything of its core but the service itself and the poll.
@@ -118,6 +118,13 @@ impl<M: Mail> Outbox for Context<M> {
     fn cut(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         if let Some(mut conn) = open(self, id) {
             conn.cut(last, close, ending);
+        }
+    }
+
+    fn tolerate_stalls(&mut self, id: ConnId, tolerate: bool) {
+        if let Some(mut conn) = open(self, id) {
+            conn.flags.may_stall = tolerate;
+            conn.socket.set_stall_timeout((!tolerate).then_some(PEER_SILENCE_MAX));
         }
     }
 

@@ -191,7 +191,7 @@ fn on_event_stream_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     let Some(mut conn) = hosted.find(id) else { return };
     // Over the network the kernel ends who takes nothing of what waits for it. In the file system nobody does.
     let stuck_since = conn.progress_at.max(conn.behind_since).max(awake_since);
-    if !conn.queue.is_empty() && stuck_since.after(PEER_SILENCE_MAX).is_due(now) {
+    if !conn.queue.is_empty() && !conn.flags.may_stall && stuck_since.after(PEER_SILENCE_MAX).is_due(now) {
         conn.end(Ending::Silent);
         return;
     }
