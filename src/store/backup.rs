@@ -5,7 +5,6 @@
 
 use std::error::Error;
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{self, Path, PathBuf};
 use std::time::Duration;
@@ -78,8 +77,9 @@ fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     let (database, copy) = (path::absolute(database)?, path::absolute(copy)?);
     // SQLite accepts an empty file and keeps its mode.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&copy)?;
-    let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
+    let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
-    connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or_else(|| io::Error::other("the path is not UTF-8"))?])?;
+    connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or("the path is not UTF-8")?])?;
     Ok(file.sync_all()?)
 }

@@ -67,6 +67,7 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
     printed(&copy, &["key", "revoke", key.lines().next().unwrap()]);
     printed(&copy, &["device", "list", "ada"]);
     printed(&copy, &["backup", copy.join("again").to_str().unwrap()]);
+    assert!(!copy.join("accounts.db-shm").exists(), "a backup leaves nothing in its source");
 
     server.crash_into(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", copy.display());

@@ -53,9 +53,10 @@ impl ConfigError {
         Self(format!("{} is {:?}; accepted: {accepted}", setting.name, setting.value))
     }
 
-    /// What is wrong in that line of a file, which is named as the operator named it.
+    /// Reports an error at a line of a file. Unprintable characters are escaped, but quotes are not.
     pub(super) fn in_file(path: &str, line: usize, fault: &str) -> Self {
-        Self(format!("{}:{line}: {}", path.escape_debug(), fault.escape_debug()))
+        let fault = fault.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
+        Self(format!("{}:{line}: {fault}", path.escape_debug()))
     }
 
     /// A refusal that says nothing of the value.
