@@ -233,6 +233,8 @@ fn a_folder_has_no_more_siblings_than_one_holds_in_mind() {
             siblings.entry(module.join("/")).or_default().insert(name);
         }
     }
+    // The crate roots and the build script are not modules.
+    siblings.entry(String::new()).or_default().retain(|name| !["build", "lib", "main"].contains(&name.as_str()));
     let many = siblings.iter().filter(|(_, of)| of.len() > SIBLINGS_MAX);
     report(many.map(|(folder, of)| format!("{folder}: {} siblings, at most {SIBLINGS_MAX}", of.len())));
 }

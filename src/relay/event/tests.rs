@@ -258,7 +258,7 @@ fn byte_order_mark_nul_utf8_and_depth_are_named() {
         (text.replace("\"@\"", "\0").into_bytes(), JsonFaultKind::Nul, "NUL"),
         (format!("{text}\0").into_bytes(), JsonFaultKind::Nul, "NUL"),
         (text.bytes().map(|b| if b == b'@' { 0xFF } else { b }).collect(), JsonFaultKind::InvalidUtf8, "UTF-8"),
-        (format!("{text}{text}").into_bytes(), JsonFaultKind::Trailing, "behind"),
+        (format!("{text}{text}").into_bytes(), JsonFaultKind::Trailing, "after"),
         (b" ".to_vec(), JsonFaultKind::Empty, "no JSON value"),
     ] {
         let mut parser = parser();

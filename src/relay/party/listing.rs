@@ -313,7 +313,7 @@ mod tests {
         assert_eq!((roster.as_str(), truncated), (expected.join(",").as_str(), false));
         let (connections, truncated) = entries(&all, List::Connections, usize::MAX / 2, usize::MAX / 2);
         let expected = [("a0", r#""s0","s1""#), ("a1", ""), ("a2", r#""s0""#)].map(|(agent, sessions)| {
-            format!(r#"{{"role":"both","agent":"{agent}","sessions":[{sessions}],"subscriptions":2,"since":"T"}}"#)
+            format!(r#"{{"role":"both","agent":"{agent}","identity":{{"agent":"{agent}"}},"accepts":null,"sessions":[{sessions}],"subscriptions":2,"since":"T"}}"#)
         });
         assert_eq!((connections.as_str(), truncated), (expected.join(",").as_str(), false));
 
