@@ -155,3 +155,57 @@ fn tail_shows_events_whose_attributes_violate_the_schema() {
         }
     }
 }
+
+/// A running demo, and the events that a `tail` of it has printed.
+struct Demo {
+    cli: Cli,
+    tail: Program,
+    events: Vec<Value>,
+    _relay: Program,
+}
+
+impl Demo {
+    fn start() -> Self {
+        let mut relay = Program::start(Command::new(BINARY).env_clear().arg("demo"));
+        let line = std::iter::repeat_with(|| relay.line()).find(|line| line.contains("#token=")).unwrap();
+        let (url, fragment) = line.trim().split_once("/#token=").unwrap();
+        let cli = Cli { url: url.to_owned(), token: fragment.split('&').next().unwrap().to_owned() };
+        Self { tail: cli.start("tail --from=all"), cli, events: Vec::new(), _relay: relay }
+    }
+
+    /// Waits for an event and returns its id.
+    fn expect(&mut self, session: &str, kind: &str) -> String {
+        loop {
+            if let Some(event) = self.events.iter().find(|event| event["session"] == session && event["type"] == kind) {
+                return event["id"].as_str().unwrap().to_owned();
+            }
+            assert!(self.events.len() < 100, "no {kind} in {session}: {:?}", self.events);
+            self.events.push(serde_json::from_str(&self.tail.line()).unwrap());
+        }
+    }
+}
+
+#[test]
+fn the_demo_agents_react_to_commands_and_match_the_schemas() {
+    let mut demos = [
+        ("respond --subject=ID --option=allow", ["tool.completed", "run.finished"]),
+        ("respond --subject=ID --option=deny", ["tool.denied", "run.finished"]),
+        ("cancel", ["run.cancelled", "session.ended"]),
+    ]
+    .map(|(command, reactions)| {
+        let mut demo = Demo::start();
+        let question = demo.expect("demo-coder", "attention.requested");
+        let ack = demo.cli.start("send demo-coder respond --subject=unknown --option=allow").line();
+        assert!(ack.contains("control.rejected"), "{ack}");
+        demo.cli.start(&format!("send demo-coder {}", command.replace("ID", &question))).rest();
+        demo.expect("demo-coder", "attention.resolved");
+        for kind in reactions {
+            demo.expect("demo-coder", kind);
+        }
+        demo
+    });
+    for session in ["demo-tester", "demo-researcher"] {
+        demos[0].expect(session, "run.finished");
+    }
+    assert_valid(&demos.iter().flat_map(|demo| &demo.events).map(Value::to_string).collect::<Vec<_>>());
+}

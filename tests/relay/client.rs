@@ -447,6 +447,9 @@ fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
         ("send s respond --subject=q", 1, "the answer is missing"),
         (r#"send s respond --subject=q --data={"answer":"yes"}"#, 1, "must be an object"),
         ("send s respond --option=allow", 1, "pass --subject"),
+        ("send s cancel --option=allow", 2, "apply only to `respond`"),
+        ("tail --from=all --from=s:0:1", 2, "not both"),
+        ("check unix:/nonexistent/a --url=unix:/nonexistent/b", 2, "given twice"),
         ("pub - --session=s", 2, "cannot be used with"),
         (r#"tail --agent=a --filter={"agent":"b"}"#, 1, "both select by agent"),
     ] {

@@ -193,3 +193,12 @@ fn a_wrong_token_no_listener_and_wrong_arguments_are_told_in_a_line() {
     }
     assert_eq!(watched.relay.get("/events").status, 200, "it was not drained");
 }
+
+#[test]
+fn drain_with_the_admin_flag_stops_that_relay_and_not_the_one_in_the_environment() {
+    let (in_environment, mut named) = (Watched::start(), Watched::start());
+    let port = named.url.rsplit(':').next().unwrap();
+    assert_eq!(in_environment.printed(&["drain", "--admin", port, "--spread=0s"])[0]["draining"], true);
+    assert!(named.relay.exit_status().success());
+    assert_eq!(in_environment.relay.get("/events").status, 200);
+}

@@ -85,7 +85,8 @@ impl RelayLink {
             request = request.header("authorization", authorization);
         }
         if !kind.is_empty() {
-            request = request.header("content-type", kind);
+            // The reference relay refuses a POST without `AEP-Version`.
+            request = request.header("content-type", kind).header("aep-version", "0.1");
         }
         let request = request.body(body).map_err(|error| LinkFault::Away(error.to_string()))?;
         let request = self.agent.configure_request(request).timeout_per_read(Some(silence)).build();

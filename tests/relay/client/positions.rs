@@ -94,3 +94,10 @@ fn events_with_unusual_ids_sessions_and_positions_are_printed_once() {
     assert_eq!((&next["epoch"], &next["seq"]), (&1000.into(), &3.into()));
     fs::remove_file(path).unwrap();
 }
+
+#[test]
+fn a_first_run_that_waits_for_the_relay_misses_nothing() {
+    let path = file("waiting");
+    through_restarts(1, &["tail", "--positions", path.to_str().unwrap()]);
+    fs::remove_file(path).unwrap();
+}

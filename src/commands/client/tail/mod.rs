@@ -55,7 +55,7 @@ pub(super) fn run(
     // Since when there is nobody, and whether there ever was.
     let (mut lost, mut was_there): (Option<Instant>, bool) = (None, false);
     loop {
-        let skipped = if skips_history { asked.replay(link).and_then(|all| follower.skip(all)) } else { Ok(()) };
+        let skipped = if skips_history { skip_history(link, &asked, &mut follower, lost) } else { Ok(()) };
         skips_history &= skipped.is_err();
         let (why, retry) = match skipped.and_then(|()| connect(link, &asked, follower.sessions(), everything, lost)) {
             Ok(feeds) => {
@@ -86,6 +86,18 @@ pub(super) fn run(
         }
         backoff.pause(retry);
     }
+}
+
+/// Records the positions of the existing sessions. A relay that started while `tail` was waiting for it has only new
+/// events, so nothing is skipped.
+fn skip_history(
+    link: &RelayLink,
+    asked: &TailSubscription,
+    follower: &mut Follower<'_>,
+    lost: Option<Instant>,
+) -> Result<(), LinkFault> {
+    let history = asked.replay(link)?;
+    if lost.is_some_and(|since| has_started(link, since)) { Ok(()) } else { follower.skip(history) }
 }
 
 /// What is said when there is a relay again, and whether what was missed of new sessions is read back.
