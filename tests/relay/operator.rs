@@ -202,3 +202,16 @@ fn drain_with_the_admin_flag_stops_that_relay_and_not_the_one_in_the_environment
     assert!(named.relay.exit_status().success());
     assert_eq!(in_environment.relay.get("/events").status, 200);
 }
+
+#[test]
+fn sessions_with_unusual_names_are_listed_as_valid_json() {
+    let watched = Watched::start();
+    let mut emitter = Ws::hello(&watched.relay, "emitter", "coder");
+    for name in [r#""""#, r#""\ud800""#, r#""a\n\"\u0000""#] {
+        emitter.text(event("s", 0).field("session", name).field("epoch", "null").build());
+    }
+    emitter.sync();
+    assert_eq!(watched.printed(&["sessions"]).len(), 3);
+    assert_eq!(watched.printed(&["connections", "--kind=websocket"]).len(), 1);
+    assert_eq!(watched.printed(&["roster", &format!("--url=http://{}", watched.relay.address())]).len(), 3);
+}

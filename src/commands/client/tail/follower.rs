@@ -69,6 +69,12 @@ impl<'a> Follower<'a> {
         self.left
     }
 
+    /// Flushes the output, then saves the positions.
+    pub(super) fn save(&mut self) -> io::Result<()> {
+        self.out.flush()?;
+        self.sessions.save()
+    }
+
     /// Halves the number of positions sent in `from`. Returns false if none was being sent.
     pub(super) fn resume_fewer(&mut self) -> bool {
         self.sessions.resume_fewer()
@@ -113,8 +119,7 @@ impl<'a> Follower<'a> {
                     break;
                 }
             }
-            self.out.flush()?;
-            self.sessions.save()?;
+            self.save()?;
             drop(whole);
             if self.left == 0 {
                 return Ok(Parting::Enough);

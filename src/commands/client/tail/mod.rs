@@ -56,7 +56,11 @@ pub(super) fn run(
     let (mut lost, mut was_there): (Option<Instant>, bool) = (None, false);
     loop {
         let skipped = if skips_history { skip_history(link, &asked, &mut follower, lost) } else { Ok(()) };
-        skips_history &= skipped.is_err();
+        if skips_history && skipped.is_ok() {
+            skips_history = false;
+            // Subscribing can take long, and the starting point must survive an interrupt during that time.
+            follower.save()?;
+        }
         let (why, retry) = match skipped.and_then(|()| connect(link, &asked, follower.sessions(), everything, lost)) {
             Ok(feeds) => {
                 if let Some(lost) = lost {
