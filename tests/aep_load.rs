@@ -446,3 +446,23 @@ fn what_was_compared_is_drawn_again_without_measuring() {
     std::fs::remove_file(&path).unwrap();
     assert_eq!(picture, include_str!("../perf/results/1000-consumers/compare.svg"), "perf/compare --redraw");
 }
+
+#[test]
+fn connections_are_spread_over_several_targets() {
+    let relays = [Relay::plain(), Relay::plain()];
+    let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
+    let load = |scenario: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
+        run(command.args(scenario.split(' ')).args(["--target", &targets, "--patience", "20s"]).env_remove("AEP_TOKEN"))
+    };
+    for scenario in ["ingest --publishers 2 --events 20", "connect --consumers 4 --threads 4 --hold 1ms"] {
+        let (status, _, stderr) = load(scenario);
+        assert_eq!(status, Some(0), "{stderr}");
+    }
+    for relay in &relays {
+        assert!(relay.metric("events_in", "") > 0);
+        assert_eq!(relay.metric("requests", "endpoint=\"stream\""), 2);
+    }
+    let (status, _, stderr) = load("sessions");
+    assert!(status == Some(2) && stderr.contains("give one URL"), "{stderr}");
+}

@@ -40,7 +40,8 @@ pub(crate) struct Arguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct Common {
-    /// Server to test: http://HOST:PORT or unix:/PATH
+    /// Server to test: http://HOST:PORT or unix:/PATH. For a cluster, separate the URLs with commas; connections are
+    /// spread over them, and a consumer moves to the next one each time it reconnects
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:8787")]
     pub(crate) target: String,
     /// Type of server to test

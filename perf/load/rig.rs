@@ -59,11 +59,11 @@ impl Before {
 impl<'a> Rig<'a> {
     /// A run against the target of `common`, which is asked first whether it is there.
     pub(crate) fn new(common: &'a Common, sessions: u32) -> Result<Self, Failure> {
-        let target = Target::new(&common.target, common.kind)?;
+        let target = Target::list(&common.target, common.kind)?;
         if let Some(pid) = process::first_absent(&common.pid) {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
-        target.preflight()?;
+        target.servers().try_for_each(Target::preflight)?;
         // Different for every run on this machine, so that a relay that remembers is not confused.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let run = (since.as_nanos() >> 10) as u32;

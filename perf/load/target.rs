@@ -7,6 +7,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aep_relay::base::listen_address::{ListenAddress, unix_path};
@@ -37,6 +38,10 @@ pub(crate) struct Target {
     /// `host:port`, as written; through a socket in the file system, this machine.
     authority: String,
     token: Option<String>,
+    /// The remaining servers, if `--target` lists several.
+    others: Vec<Self>,
+    /// Number of consumers that have been assigned a server, across all threads.
+    assigned: AtomicUsize,
 }
 
 /// A consumer, as far as the server is told.
@@ -54,7 +59,33 @@ pub(crate) struct Subscription<'a> {
 }
 
 impl Target {
-    /// From `--target` and `--kind`; the token comes from `AEP_TOKEN`.
+    /// Parses a `--target` that may be a comma-separated list. A Unix socket path is never split.
+    pub(crate) fn list(urls: &str, kind: Kind) -> Result<Self, Failure> {
+        match urls.split_once(',') {
+            Some((first, rest)) if kind != Kind::Sessions && unix_path(urls).is_none() => {
+                let others = rest.split(',').map(|url| Self::new(url.trim(), kind)).collect::<Result<_, _>>()?;
+                Ok(Self { others, ..Self::new(first.trim(), kind)? })
+            }
+            _ => Self::new(urls, kind),
+        }
+    }
+
+    /// Returns all listed servers, starting with this one.
+    pub(crate) fn servers(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.others)
+    }
+
+    /// Returns the server at `index` in the list, wrapping around at its end.
+    pub(crate) fn server(&self, index: usize) -> &Self {
+        self.servers().nth(index % (self.others.len() + 1)).unwrap_or(self)
+    }
+
+    /// Returns the index of the server on which a new consumer starts, in rotation.
+    pub(crate) fn assign(&self) -> usize {
+        self.assigned.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Parses the address of one server. The token comes from `AEP_TOKEN`.
     pub(crate) fn new(url: &str, kind: Kind) -> Result<Self, Failure> {
         let usage = |what: String| Failure::Usage(format!("--target: {what}"));
         let token = std::env::var("AEP_TOKEN").ok().filter(|token| !token.is_empty());
@@ -64,7 +95,12 @@ impl Target {
                 address: ListenAddress::Unix(path.into()),
                 authority: "localhost".to_owned(),
                 token,
+                others: Vec::new(),
+                assigned: AtomicUsize::new(0),
             });
+        }
+        if url.contains(',') {
+            return Err(usage("this scenario tests a single server; give one URL".into()));
         }
         let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("nats://")).unwrap_or(url);
         let authority = rest.trim_end_matches('/').to_owned();
@@ -76,7 +112,7 @@ impl Target {
             .map_err(|error| usage(format!("cannot resolve {url} as http://HOST:PORT: {error}")))?
             .next()
             .ok_or_else(|| usage(format!("{url} has no address")))?;
-        Ok(Self { kind, address: address.into(), authority, token })
+        Ok(Self { kind, address: address.into(), authority, token, others: Vec::new(), assigned: AtomicUsize::new(0) })
     }
 
     /// A connection that blocks.

@@ -17,6 +17,8 @@ pub(crate) struct Consumer {
     pub(crate) plan: Plan,
     pub(crate) check: Check,
     link: Option<Link>,
+    /// Index of the current server among the targets.
+    server: usize,
     /// It was subscribed before: a new connection resumes.
     pub(crate) was_open: bool,
     /// Events until the next cut.
@@ -29,11 +31,13 @@ impl Consumer {
     pub(crate) fn new(plan: Plan) -> Self {
         let check = Check::new(plan.follows);
         let until_cut = plan.cut_every.unwrap_or(u64::MAX);
-        Self { plan, check, link: None, was_open: false, until_cut, began: 0 }
+        Self { plan, check, link: None, server: 0, was_open: false, until_cut, began: 0 }
     }
 
-    /// Begins a connection.
+    /// Starts connecting. With several targets, each reconnect goes to the next one.
     pub(crate) fn connect(&mut self, target: &Target, run: u32, now: u64, registry: &Registry, token: Token) -> Turn {
+        self.server = if self.was_open { self.server + 1 } else { target.assign() };
+        let target = target.server(self.server);
         let from = (self.was_open || self.plan.from_beginning).then(|| self.check.positions().collect());
         let (out, decoder) = target.consumer(&Subscription {
             websocket: self.plan.websocket,
@@ -82,9 +86,9 @@ impl Consumer {
         buffer: &mut [u8],
         on: &mut dyn FnMut(&mut Check, Said<'_>),
     ) -> Turn {
-        let Self { link: Some(link), check, plan, was_open, .. } = self else { return Turn::On };
+        let Self { link: Some(link), check, plan, was_open, server, .. } = self else { return Turn::On };
         let lost = |error: io::Error| {
-            if *was_open { Turn::Ended(error.to_string()) } else { Turn::Failed(absent(target, error)) }
+            if *was_open { Turn::Ended(error.to_string()) } else { Turn::Failed(absent(target.server(*server), error)) }
         };
         if plan.stalls && link.open {
             return link.flush().map_or_else(lost, |()| Turn::On);

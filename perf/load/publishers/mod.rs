@@ -278,7 +278,12 @@ impl Press {
             self.author.write(&mut written.text, written.session, seq, stamp);
             self.bytes += written.text.len() as u64;
         }
-        let answers = self.target.push_batch(publisher.out(), self.publishing, self.shared.run, &self.written);
+        let answers = self.target.server(publisher.server).push_batch(
+            publisher.out(),
+            self.publishing,
+            self.shared.run,
+            &self.written,
+        );
         publisher.on_sent(now, batch, answers, interval);
         match publisher.flush() {
             Ok(()) => Ok(()),

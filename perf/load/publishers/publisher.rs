@@ -19,6 +19,8 @@ const BUFFER_BYTES: usize = 16 << 10;
 #[derive(Debug)]
 pub(crate) struct Publisher {
     stream: TcpStream,
+    /// Index of its server among the targets.
+    pub(crate) server: usize,
     answers: Answers,
     /// Bytes to send, and how many of them are gone.
     out: Vec<u8>,
@@ -70,6 +72,7 @@ impl Publisher {
         token: Token,
         now: u64,
     ) -> Result<Self, Failure> {
+        let target = target.server(token.0);
         let (out, answers, awaited) = match target.emitter(publishing)? {
             None => (Vec::new(), Answers::Http(HttpAnswers::default()), 0),
             // The opening ends in a request for a sign that it was read.
@@ -82,6 +85,7 @@ impl Publisher {
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE).map_err(local)?;
         Ok(Self {
             stream,
+            server: token.0,
             answers,
             out,
             sent: 0,
