@@ -163,8 +163,10 @@ fn linked_pages_headings_and_named_files_exist() {
     for (path, text) in pages() {
         let broken = links(&text).into_iter().filter(|link| !resolves(&path, link));
         missing.extend(broken.map(|link| format!("{path} links to {link}")));
-        let exists = |name: &String| ["", "src"].iter().any(|home| root().join(home).join(name).exists());
-        let named = named_files(&text).into_iter().filter(|name| !exists(name));
+        // A page such as `docs/sessions-internals.md` may give paths relative to its module, `src/sessions`.
+        let module = format!("src/{}", path.split(['/', '-', '.']).nth(1).unwrap());
+        let exists = |name: &String| ["", "src", &module].iter().any(|home| root().join(home).join(name).exists());
+        let named = named_files(&text).into_iter().filter(|name| !name.starts_with("target/") && !exists(name));
         missing.extend(named.map(|name| format!("{path} names {name}")));
     }
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
