@@ -40,7 +40,6 @@ use crate::ops::shutdown;
 use crate::ops::vitals::LifePhase;
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
-use crate::store::push::PushEnd;
 use admin::ADMIN;
 use devices::{ACCOUNTS, DeviceCores, PUSH};
 use ending::Ending;
@@ -114,7 +113,7 @@ struct Running {
     reloading: Arc<Reloading>,
     /// Ends when the cores have, with everything written.
     store: Option<JoinHandle<()>>,
-    push: Option<PushEnd>,
+    push: Option<devices::DevicesEnd>,
     admin: Option<Engine>,
     ending: Arc<Ending>,
     left: Left,
@@ -138,7 +137,11 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
     let reloading = Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone());
     let reloading = Arc::new(reloading);
     let admin = admin.as_ref().map(|admin| {
-        let steering = admin::Helm { ending: Arc::clone(&ending), reloading: Arc::clone(&reloading) };
+        let steering = admin::Helm {
+            ending: Arc::clone(&ending),
+            reloading: Arc::clone(&reloading),
+            accounts: devices.as_ref().map(DeviceCores::accounts),
+        };
         admin::start(admin, given_to_admin, &config, bound.address(), &metrics, steering)
     });
     let admin = admin.transpose()?;

@@ -76,10 +76,10 @@ impl Action {
     /// Reads the body, and does what needs no core to be asked.
     pub(super) fn read(self, body: &[u8], watched: &WatchedRelay) -> Result<ActionStep, Response> {
         let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
-        let document = json::scan(body).map_err(|_| refused("body: a JSON object"))?;
+        let document = json::scan(body).map_err(|_| refused("body: must be a JSON object"))?;
         let members = document.root;
         if members.kind != Kind::Object {
-            return Err(refused("body: a JSON object"));
+            return Err(refused("body: must be a JSON object"));
         }
         match self.kind {
             ActionKind::DisconnectOne => {
@@ -90,10 +90,10 @@ impl Action {
                 let kind = word("kind").map(|kind| kind_of(&kind)).transpose()?;
                 let text = word("q").filter(|text| !text.is_empty());
                 if kind.is_none() && text.is_none() {
-                    return Err(refused("kind or q: whom to disconnect"));
+                    return Err(refused("kind or q: set at least one to select the connections"));
                 }
                 let max = members.member("max").map_or(Some(usize::MAX), |max| max.text.parse().ok());
-                let max = max.filter(|max| *max > 0).ok_or_else(|| refused("max: a count"))?;
+                let max = max.filter(|max| *max > 0).ok_or_else(|| refused("max: must be a positive integer"))?;
                 let which = Selection { kind, text, ..Selection::default() };
                 Ok(ActionStep::Disconnect(CoreList::disconnecting(which, max, watched.cores)))
             }
@@ -109,10 +109,10 @@ impl Action {
                 let ready = match members.member("ready").map(|ready| ready.kind) {
                     Some(Kind::True) => true,
                     Some(Kind::False) => false,
-                    _ => return Err(refused("ready: true or false")),
+                    _ => return Err(refused("ready: must be true or false")),
                 };
                 if watched.vitals.phase() == LifePhase::Draining && ready {
-                    watched.note_action(AdminAction::Ready, "while the process drains", AdminOutcome::Refused);
+                    watched.note_action(AdminAction::Ready, "true, during shutdown", AdminOutcome::Refused);
                     return Err(json_response(409, Vec::new(), &b"{\"error\":\"draining\"}"[..]));
                 }
                 watched.vitals.want(ready);
@@ -128,14 +128,14 @@ impl Action {
 fn seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Response> {
     let Some(member) = members.member(name) else { return Ok(None) };
     let seconds = member.text.parse().ok().filter(|seconds| range.contains(seconds));
-    let rule = || refused(format!("{name}: {} to {}", range.start(), range.end()));
+    let rule = || refused(format!("{name}: must be an integer from {} to {}", range.start(), range.end()));
     seconds.map(Some).ok_or_else(rule)
 }
 
 /// `{"filter","for_s"}`: so that nobody forgets a log that says much, it does so for an hour at most.
 fn log_for_a_while(members: Value<'_>, watched: &WatchedRelay) -> Result<ActionStep, Response> {
     let filter = members.member("filter").and_then(Value::string).filter(|filter| log::is_filter(filter));
-    let filter = filter.ok_or_else(|| refused(format!("filter: {}", log::FILTER_ACCEPTED)))?;
+    let filter = filter.ok_or_else(|| refused(format!("filter: must be {}", log::FILTER_ACCEPTED)))?;
     let seconds = seconds(members, "for_s", 1..=LOG_SECONDS_MAX)?.unwrap_or(LOG_SECONDS);
     watched.note_action(AdminAction::Log, &filter, AdminOutcome::Done);
     watched.steering.log_through(Some(&filter));

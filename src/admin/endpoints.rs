@@ -1,4 +1,4 @@
-//! The paths of the admin listener. What changes something takes `POST` and a configured token.
+//! The paths of the admin listener. Changes and the account API require a configured token.
 
 use crate::ops::metrics;
 use crate::protocol::routes::{Auth, Path};
@@ -30,6 +30,34 @@ pub enum AdminEndpoint {
     Tail,
     /// `POST …`
     Act(ActionKind),
+    /// The device relay's account API.
+    Accounts(AccountRoute),
+}
+
+/// A request to the account API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AccountRoute {
+    /// `GET /accounts`
+    List,
+    /// `POST /accounts`
+    Add,
+    /// `DELETE /accounts/{name}`
+    Delete,
+    /// `GET /accounts/{name}/tokens`
+    ListTokens,
+    /// `POST /accounts/{name}/tokens`
+    IssueToken,
+    /// `GET /accounts/{name}/keys`
+    ListKeys,
+    /// `POST /accounts/{name}/keys`
+    IssueKey,
+    /// `DELETE /accounts/{name}/credentials`
+    RevokeAll,
+    /// `DELETE /tokens/{id}`
+    RevokeToken,
+    /// `DELETE /keys/{id}`
+    RevokeKey,
 }
 
 /// A file of the page.
@@ -80,6 +108,16 @@ macro_rules! post {
     };
 }
 
+macro_rules! accounts {
+    ($pattern:literal, $($method:literal => $route:ident),+) => {
+        Path {
+            pattern: $pattern,
+            label: metrics::Endpoint::Other,
+            methods: &[$(($method, Auth::TokenOrForbidden, AdminEndpoint::Accounts(AccountRoute::$route))),+],
+        }
+    };
+}
+
 pub(super) const PATHS: &[Path<AdminEndpoint>] = &[
     get!("/", Open, AdminEndpoint::Page(PageFile::Html), Health),
     get!("/page.css", Open, AdminEndpoint::Page(PageFile::Css), Health),
@@ -100,4 +138,11 @@ pub(super) const PATHS: &[Path<AdminEndpoint>] = &[
     post!("/ready", Ready),
     post!("/reload", Reload),
     post!("/log", Log),
+    accounts!("/accounts", "GET" => List, "POST" => Add),
+    accounts!("/accounts/{}", "DELETE" => Delete),
+    accounts!("/accounts/{}/tokens", "GET" => ListTokens, "POST" => IssueToken),
+    accounts!("/accounts/{}/keys", "GET" => ListKeys, "POST" => IssueKey),
+    accounts!("/accounts/{}/credentials", "DELETE" => RevokeAll),
+    accounts!("/tokens/{}", "DELETE" => RevokeToken),
+    accounts!("/keys/{}", "DELETE" => RevokeKey),
 ];

@@ -87,14 +87,15 @@ impl CoreList {
             Some("queue") => Some(Ranking::Queue),
             Some("lag") => Some(Ranking::Lag),
             Some("out") => Some(Ranking::Out),
-            Some(_) => return Err(refused("sort: queue, lag or out")),
+            Some(_) => return Err(refused("sort: must be queue, lag or out")),
         };
         let which = Selection { only: None, kind, most, text: text(target, "q")? };
         let order = if most.is_some() { ListKind::Top } else { ListKind::Page };
         let mut listing = Self::new(order, which, limit(target)?, cores);
         if let Some(after) = text(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
-            (listing.core, listing.from) = place.ok_or_else(|| refused("after: what next was"))?;
+            (listing.core, listing.from) =
+                place.ok_or_else(|| refused("after: must be the value of next from the previous page"))?;
         }
         Ok(listing)
     }
@@ -106,9 +107,7 @@ impl CoreList {
 
     /// `GET /sessions/{name}`, encoded as in any path.
     pub(super) fn session(name: &str, cores: usize) -> Result<Self, Response> {
-        // What a form has for a space stands for itself in a path.
-        let name = name.replace('+', "%2B");
-        let name = form_decode(&name).map_err(|_| refused("session: broken encoding"))?.into_owned();
+        let name = path_segment(name)?;
         let which = Selection { text: Some(name), ..Selection::default() };
         Ok(Self::new(ListKind::Session, which, 1, cores))
     }
@@ -250,22 +249,33 @@ impl CoreList {
 
 /// The kind of connection of that name.
 pub(super) fn kind_of(word: &str) -> Result<ConnectionKind, Response> {
-    ConnectionKind::members().find(|kind| kind.word() == word).ok_or_else(|| refused("kind: http, sse or websocket"))
+    ConnectionKind::members()
+        .find(|kind| kind.word() == word)
+        .ok_or_else(|| refused("kind: must be http, sse or websocket"))
 }
 
-/// A parameter, unless it is empty.
-fn text(target: Target<'_>, name: &'static str) -> Result<Option<String>, Response> {
+/// Decodes a percent-encoded path segment.
+pub(super) fn path_segment(segment: &str) -> Result<String, Response> {
+    // Unlike in a query, `+` does not mean a space.
+    form_decode(&segment.replace('+', "%2B"))
+        .map(Cow::into_owned)
+        .map_err(|_| refused("path: invalid percent-encoding"))
+}
+
+/// Returns a query parameter, unless it is empty.
+pub(super) fn text(target: Target<'_>, name: &'static str) -> Result<Option<String>, Response> {
     match target.first(name) {
         None => Ok(None),
         Some(Ok(text)) => Ok(Some(text.into_owned()).filter(|text| !text.is_empty())),
-        Some(Err(_)) => Err(refused(format!("{name}: broken encoding"))),
+        Some(Err(_)) => Err(refused(format!("{name}: invalid percent-encoding"))),
     }
 }
 
-fn limit(target: Target<'_>) -> Result<usize, Response> {
+/// Returns the requested page size, which is at least 1.
+pub(super) fn limit(target: Target<'_>) -> Result<usize, Response> {
     let Some(limit) = text(target, "limit")? else { return Ok(ENTRIES) };
     let limit = limit.parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
-    limit.ok_or_else(|| refused(format!("limit: 1 to {ENTRIES_MAX}")))
+    limit.ok_or_else(|| refused(format!("limit: must be an integer from 1 to {ENTRIES_MAX}")))
 }
 
 /// 400 with what may stand there.

@@ -1,13 +1,14 @@
-//! The admin listener: how the process is, who is connected, and what an operator may do about it.
+//! The admin listener: health checks, live state, operator actions and the account API (`docs/admin-api.md`).
 //!
-//! It is an engine of its own, with one core on a port of its own, and [`AdminListener`] is the only protocol behind
-//! its gateway. So it has places and descriptors that no client can take, answers while the relay's cores are full,
-//! drain or hang, and is not there at all unless it is asked for. It reads the counters that every core keeps anyway;
-//! for what only a core knows it asks that core ([`watch`](crate::gateway::watch)), one after the other, a slice each.
+//! It is a separate engine with one core and its own port, and [`AdminListener`] is its only protocol. Clients cannot
+//! use up its connections, so it responds even while the relay is overloaded, draining or hung. It is off by default.
+//! It reads the cores' counters directly. For other state it queries one core at a time, in small slices
+//! ([`watch`](crate::gateway::watch)).
 //!
-//! Invariants: what it says names no payload and no secret; every list is bounded; nothing it does waits for a core, or
-//! keeps one from its turns; who does not read what it streams misses some of it and is then let go.
+//! Invariants: lists are bounded and contain no payloads or secrets; no request blocks this thread or a core; a client
+//! that does not read its stream misses messages and is then disconnected.
 
+mod accounts;
 mod action;
 pub mod endpoints;
 mod history;
@@ -31,12 +32,14 @@ use crate::protocol::by_conn::ByConn;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
 use crate::protocol::{Protocol, Refused, Request, binding};
+use crate::store::accounts::handle::AccountsHandle;
 use crate::wire::http1::StreamFraming;
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
+use accounts::AccountCall;
 use action::Action;
-use endpoints::{AdminEndpoint, PATHS};
+use endpoints::{AccountRoute, AdminEndpoint, PATHS};
 use history::History;
 use listing::{CoreList, Step};
 use tail::Tail;
@@ -87,6 +90,10 @@ pub struct AdminListener {
     listings: ByConn<CoreList>,
     /// What is to be done when the body has come.
     actions: ByConn<Action>,
+    /// The account database, if the device relay is on.
+    accounts: Option<AccountsHandle>,
+    /// Account requests whose body is being read.
+    account_calls: ByConn<AccountCall>,
     history: History,
     /// Who is told every second how the process is.
     viewers: Vec<(ConnId, StreamFraming)>,
@@ -105,12 +112,28 @@ impl AdminListener {
             watched,
             listings: ByConn::default(),
             actions: ByConn::default(),
+            accounts: None,
+            account_calls: ByConn::default(),
             history,
             viewers: Vec::new(),
             tails: ByConn::default(),
             next_second: Deadline(0),
             log_until: None,
         }
+    }
+
+    /// Enables the account API.
+    pub(crate) fn with_accounts(self, accounts: Option<AccountsHandle>) -> Self {
+        Self { accounts, ..self }
+    }
+
+    /// Starts a request to the account API.
+    fn call_accounts(&mut self, conn: ConnId, route: AccountRoute, request: &Request<'_>) -> Result<Verdict, Response> {
+        let call = AccountCall::new(route, request)?;
+        if matches!(route, AccountRoute::Add | AccountRoute::IssueToken | AccountRoute::IssueKey) {
+            return Ok(read_json(request, || self.account_calls.insert(conn, call)));
+        }
+        call.submit(Vec::new(), conn, self.accounts.as_ref(), &self.watched).map(|()| Verdict::Later)
     }
 
     /// Goes on with a list, or answers.
@@ -164,7 +187,7 @@ impl AdminListener {
             tell(AdminMail::Answer(conn, action::reloaded(outcome)));
         };
         if spawn("admin-reload", work).is_err() {
-            let refusal = Refusal::new(HttpCode::Busy, "there is no thread for it");
+            let refusal = Refusal::new(HttpCode::Busy, "cannot start a thread; retry later");
             out.respond(conn, refusal.response(refusal::come_back_later()));
         }
     }
@@ -179,12 +202,11 @@ impl AdminListener {
 
     fn open_tail(&mut self, out: &mut dyn Outbox, conn: ConnId, request: &Request<'_>) -> Result<(), Response> {
         if self.tails.iter().count() >= TAILS_MAX {
-            return Err(
-                Refusal::new(HttpCode::Busy, "others watch events already").response(refusal::come_back_later())
-            );
+            return Err(Refusal::new(HttpCode::Busy, "too many /tail streams are open; close one and retry")
+                .response(refusal::come_back_later()));
         }
         let tail = Tail::start(&self.watched, conn, request).map_err(|_| {
-            Refusal::new(HttpCode::Busy, "there is no thread for it").response(refusal::come_back_later())
+            Refusal::new(HttpCode::Busy, "cannot start a thread; retry later").response(refusal::come_back_later())
         })?;
         out.open_event_stream(conn, binding::event_stream(GROUP, b": \n\n", HEARTBEAT));
         self.tails.insert(conn, tail);
@@ -218,6 +240,16 @@ impl AdminListener {
             out.cut(conn, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
         }
     }
+}
+
+/// Reads the body if it is declared as JSON, after calling `remember` to store what it is for.
+fn read_json<T>(request: &Request<'_>, remember: impl FnOnce() -> T) -> Verdict {
+    if !action::is_json(request.head) {
+        let refusal = Refusal::new(HttpCode::UnsupportedMediaType, "content-type: must be application/json");
+        return Verdict::Respond(refusal.response(Vec::new()));
+    }
+    remember();
+    Verdict::ReadBody { tag: 0, bytes_max: BODY_BYTES_MAX }
 }
 
 impl Protocol for AdminListener {
@@ -263,12 +295,10 @@ impl Protocol for AdminListener {
                 };
             }
             AdminEndpoint::Act(kind) => {
-                if !action::is_json(request.head) {
-                    let refusal = Refusal::new(HttpCode::UnsupportedMediaType, "content-type: application/json");
-                    return Verdict::Respond(refusal.response(Vec::new()));
-                }
-                self.actions.insert(conn, Action::new(kind, request.segment));
-                return Verdict::ReadBody { tag: 0, bytes_max: BODY_BYTES_MAX };
+                return read_json(request, || self.actions.insert(conn, Action::new(kind, request.segment)));
+            }
+            AdminEndpoint::Accounts(route) => {
+                return self.call_accounts(conn, route, request).unwrap_or_else(Verdict::Respond);
             }
             AdminEndpoint::Connections => CoreList::connections(request.target, watched.cores),
             AdminEndpoint::Connection => CoreList::connection(request.segment.unwrap_or_default(), watched.cores),
@@ -294,6 +324,10 @@ impl Protocol for AdminListener {
     fn on_body(&mut self, out: &mut dyn Post<AdminMail>, conn: ConnId, _: u32, body: Vec<u8>) {
         if let Some(action) = self.actions.remove(conn) {
             self.act(out.outbox(), conn, action, &body);
+        } else if let Some(call) = self.account_calls.remove(conn)
+            && let Err(response) = call.submit(body, conn, self.accounts.as_ref(), &self.watched)
+        {
+            out.outbox().respond(conn, response);
         }
     }
 
@@ -341,6 +375,7 @@ impl Protocol for AdminListener {
     fn on_gone(&mut self, _: &mut dyn Post<AdminMail>, conn: ConnId, _: Ending) {
         self.listings.remove(conn);
         self.actions.remove(conn);
+        self.account_calls.remove(conn);
         self.tails.remove(conn);
         self.viewers.retain(|(viewer, _)| *viewer != conn);
     }

@@ -94,7 +94,7 @@ impl WatchedRelay {
 
     /// An operator has done something, or was not let.
     pub(super) fn note_action(&self, action: AdminAction, what: &str, outcome: AdminOutcome) {
-        info!(action = action.word(), what, outcome = outcome.word(), "asked for by an operator");
+        info!(action = action.word(), what, outcome = outcome.word(), "admin API request");
         self.own_metrics.admin_actions.increment(AdminLabels { action, outcome });
     }
 }

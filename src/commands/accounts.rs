@@ -1,90 +1,155 @@
-//! The commands for accounts, `aep-relay account …`, `token …`, `key …` and `device …` (contract §1).
+//! The account commands: `aep-relay account`, `token`, `key` and `device`.
 //!
-//! They open the database themselves, whether or not a relay uses it; one that does looks for what they ended.
+//! They open the database directly, whether or not a relay is using it. A running relay polls for revocations.
 
 use std::error::Error;
-use std::io::Write;
+use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::table::TextTable;
-use crate::ops::config::{AccountCommand, Config, DatabaseUrl};
+use crate::ops::config::{AccountCommand, Config, DatabaseUrl, Source};
 use crate::store::accounts::ids::CredentialId;
+use crate::store::accounts::management::{
+    CredentialRow, LIFETIME_SECONDS, ListRange, Management, ManagementResult, check_name,
+};
 use crate::store::accounts::rows::{DeviceRow, Scopes};
 use crate::store::accounts::{AccountsConfig, AccountsDatabase, AccountsLimits};
 
-/// Bytes of an account's name.
-const NAME_BYTES_MAX: usize = 256;
-
 const DEVICE_HEAD: [&str; 6] = ["ID", "TYPE", "STATUS", "LAST SEEN", "RELAY", "NAME"];
+const NO_ACCOUNT: &str = "no such account; see `aep-relay account list`";
+/// Rows per query. Short transactions do not hold up a running relay.
+const PAGE_ROWS: usize = 1000;
 
-/// Does what is asked, and writes what there is to tell.
+/// Runs a command and prints its result.
 pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let range = ListRange { after: String::new(), limit: PAGE_ROWS };
+    let is_token = matches!(command, AccountCommand::RevokeToken(_) | AccountCommand::ListTokens(_));
+    let operation = match command.clone() {
+        AccountCommand::Add(name) => check_name(&name).map(|()| Management::AddAccount(name))?,
+        AccountCommand::List => Management::ListAccounts(range),
+        AccountCommand::Delete(name) => Management::DeleteAccount(name),
+        AccountCommand::RevokeAll(name) => Management::RevokeAll(name),
+        AccountCommand::IssueToken(account) => issue(account, None, None)?,
+        AccountCommand::IssueKey { account, scopes } => issue(account, Some(&scopes), None)?,
+        AccountCommand::IssueExpiring { account, scopes, lifetime } => {
+            issue(account, scopes.as_deref(), Some(lifetime))?
+        }
+        AccountCommand::ListTokens(account) | AccountCommand::ListKeys(account) => {
+            Management::ListCredentials { account, is_token, range }
+        }
+        AccountCommand::RevokeToken(id) | AccountCommand::RevokeKey(id) => {
+            Management::Revoke { credential: CredentialId::parse(id.trim()).unwrap_or(CredentialId::NIL), is_token }
+        }
+        AccountCommand::ListDevices(account) => {
+            let mut accounts = open(config, false)?;
+            let user = accounts.account(&account)?.ok_or(NO_ACCOUNT)?;
+            let devices = accounts.devices(user)?;
+            out.write_all(TextTable::new(DEVICE_HEAD).page(devices.into_iter().map(cells)).as_bytes())?;
+            return Ok(out.flush()?);
+        }
+    };
+    perform(&mut open(config, matches!(command, AccountCommand::Add(_)))?, operation, out)?;
+    Ok(out.flush()?)
+}
+
+fn issue(account: String, scopes: Option<&[String]>, lifetime: Option<Duration>) -> Result<Management, &'static str> {
+    if lifetime.is_some_and(|lifetime| !LIFETIME_SECONDS.contains(&lifetime.as_secs())) {
+        return Err("--expires-in must be between 1 second and 100 years");
+    }
+    let scopes = scopes.map(|words| Scopes::of_words(words).ok_or("--scopes must list read, rpc or write"));
+    Ok(Management::Issue { account, scopes: scopes.transpose()?, lifetime })
+}
+
+/// Opens the account database. A missing SQLite file usually means a wrong or forgotten `--data-dir`.
+fn open(config: &Config, may_create: bool) -> Result<AccountsDatabase, Box<dyn Error>> {
     let accounts = AccountsConfig {
         data_dir: config.data_dir.clone(),
         database_url: config.database_url.as_ref().map(DatabaseUrl::secret).map(str::to_owned),
         policy: None,
-        limits: AccountsLimits::default(),
+        // A migration, or the deletion of a large account, may take longer than a relay would wait.
+        limits: AccountsLimits { validation_time: Duration::from_secs(30), ..AccountsLimits::default() },
     };
-    match command {
-        AccountCommand::Add(name) => {
-            if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
-                return Err("a name has 1 to 256 bytes, and no control characters".into());
+    let file = accounts.file();
+    let is_missing = accounts.database_url.is_none() && matches!(file.try_exists(), Ok(false));
+    let advice = "to manage a relay's accounts, pass its --data-dir or set its AEP_DATABASE_URL";
+    if is_missing && !may_create {
+        return Err(format!("{} does not exist; {advice}", file.display()).into());
+    }
+    let database = accounts.administer()?;
+    let is_default =
+        config.settings().iter().any(|setting| setting.name == "data-dir" && setting.source == Source::Default);
+    if is_missing && is_default {
+        let _unread = writeln!(io::stderr(), "aep-relay: created a new database, {}; {advice}", file.display());
+    }
+    Ok(database)
+}
+
+/// Runs an operation and prints its result. A list is fetched page by page.
+fn perform(
+    accounts: &mut AccountsDatabase,
+    mut operation: Management,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
+    let mut account_table = TextTable::new(["ID", "NAME"]);
+    let mut credential_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES"]);
+    loop {
+        let (last, text) = match accounts.manage(&operation)? {
+            ManagementResult::NoSuchAccount => return Err(NO_ACCOUNT.into()),
+            ManagementResult::NameTaken => return Err("an account with this name already exists".into()),
+            ManagementResult::NoSuchCredential => {
+                let noun = if matches!(operation, Management::Revoke { is_token: true, .. }) { "token" } else { "key" };
+                return Err(format!("no such {noun}; use an id from `aep-relay {noun} list NAME`").into());
             }
-            accounts.administer()?.add_account(name)?.ok_or("there is an account of that name")?;
-            Ok(())
-        }
-        AccountCommand::IssueToken(account) => issue(&mut accounts.administer()?, account, None, out),
-        AccountCommand::IssueKey { account, scopes } => {
-            let has = |scope: &str| scopes.iter().any(|given| given == scope);
-            let scopes = Scopes { rpc: has("rpc"), read: has("read"), write: has("write") };
-            issue(&mut accounts.administer()?, account, Some(scopes), out)
-        }
-        AccountCommand::RevokeToken(id) => {
-            revoke(&mut accounts.administer()?, id, true)?.then_some(()).ok_or_else(|| "no such token".into())
-        }
-        AccountCommand::RevokeKey(id) => {
-            revoke(&mut accounts.administer()?, id, false)?.then_some(()).ok_or_else(|| "no such key".into())
-        }
-        AccountCommand::ListDevices(account) => {
-            let mut accounts = accounts.administer()?;
-            let user = accounts.account(account)?.ok_or("no such account")?;
-            let devices = accounts.devices(user)?;
-            out.write_all(TextTable::new(DEVICE_HEAD).page(devices.into_iter().map(cells)).as_bytes())?;
-            Ok(out.flush()?)
+            ManagementResult::Issued(CredentialRow { id, .. }, secret) => {
+                // A closed pipe is an error here, because the secret is lost.
+                let printed = writeln!(out, "{id}\n{secret}").and_then(|()| out.flush());
+                return Ok(
+                    printed.map_err(|error| format!("{id} was issued and cannot be printed: {error}; revoke it"))?
+                );
+            }
+            ManagementResult::Revoked(count) => (None, format!("revoked {count}\n")),
+            ManagementResult::Accounts(rows) => (
+                rows.get(PAGE_ROWS - 1).map(|(_, name)| name.clone()),
+                account_table.page(rows.into_iter().map(|(id, name)| [id.to_string(), name])),
+            ),
+            ManagementResult::Credentials(rows) => (
+                rows.get(PAGE_ROWS - 1).map(|row| row.id.to_string()),
+                credential_table.page(rows.iter().map(credential_cells)),
+            ),
+            ManagementResult::Done | ManagementResult::Account(..) | ManagementResult::PushTokens(_) => return Ok(()),
+        };
+        out.write_all(text.as_bytes())?;
+        match (&mut operation, last) {
+            (Management::ListAccounts(range) | Management::ListCredentials { range, .. }, Some(last)) => {
+                range.after = last
+            }
+            _ => return Ok(()),
         }
     }
 }
 
-/// Prints a new token's or key's id, and below it the secret.
-fn issue(
-    accounts: &mut AccountsDatabase,
-    account: &str,
-    scopes: Option<Scopes>,
-    out: &mut dyn Write,
-) -> Result<(), Box<dyn Error>> {
-    let user = accounts.account(account)?.ok_or("no such account")?;
-    let (credential, secret) = accounts.issue(user, scopes)?;
-    let printed = writeln!(out, "{credential}\n{secret}").and_then(|()| out.flush());
-    // Nobody has it then, be it that nobody reads on.
-    Ok(printed.map_err(|error| format!("{credential} was issued and cannot be printed: {error}"))?)
+fn credential_cells(row: &CredentialRow) -> [String; 4] {
+    let time =
+        |at_ms: Option<i64>, absent: &str| at_ms.map_or_else(|| absent.to_owned(), |at| date(at.cast_unsigned()));
+    [
+        row.id.to_string(),
+        row.scopes.words().join(","),
+        time(row.issued_at_ms, "unknown"),
+        time(row.expires_at_ms, "never"),
+    ]
 }
 
-fn revoke(accounts: &mut AccountsDatabase, id: &str, is_token: bool) -> Result<bool, Box<dyn Error>> {
-    let Some(credential) = CredentialId::parse(id) else { return Ok(false) };
-    Ok(accounts.end(credential, is_token)?)
+fn date(at_ms: u64) -> String {
+    // RFC 3339 ends with the year 9999.
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms.min(253_402_300_799_999))).to_string()
 }
 
 fn cells(device: DeviceRow) -> [String; DEVICE_HEAD.len()] {
-    let seen = |at_ms: u64| {
-        // Beyond the year 9999 there is no such text.
-        let time = Duration::from_millis(at_ms.min(253_402_300_799_999));
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + time).to_string()
-    };
     [
         device.id.to_string(),
         device.kind.word().to_owned(),
         device.presence.word().to_owned(),
-        device.last_seen_at_ms.map_or_else(|| "never".to_owned(), seen),
+        device.last_seen_at_ms.map_or_else(|| "never".to_owned(), date),
         if device.relay_enabled { "on" } else { "off" }.to_owned(),
         device.name,
     ]

@@ -142,7 +142,7 @@ impl UncheckedRequest {
     /// The refusal: 403, 400 or 404.
     pub fn check(&self, bearer: &Bearer) -> Result<AccountQuestion, Response> {
         if !self.endpoint.permits(bearer) {
-            let detail = "the API key lacks the scope, or a user has to be signed in";
+            let detail = "this API key is not allowed here; use a user token, or a key with the required scope";
             return Err(Refusal::new(AccountCode::Forbidden, detail).response(Vec::new()));
         }
         let user = bearer.user;
@@ -152,16 +152,17 @@ impl UncheckedRequest {
             DeviceEndpoint::Logout => Ok(AccountQuestion::Revoke(bearer.credential)),
             DeviceEndpoint::Forget => Ok(AccountQuestion::ForgetDevice { user, device: device()? }),
             DeviceEndpoint::Save => {
-                let (device, kind, name) = self.read("id, type and name", |body| {
-                    let kind = DeviceKind::of_word(&body.string("type")?)?;
-                    Some((DeviceId::parse(&body.string("id")?)?, kind, name_in(body)?))
-                })?;
+                let (device, kind, name) =
+                    self.read("id (UUID), type (desktop or mobile), name (up to 256 bytes)", |body| {
+                        let kind = DeviceKind::of_word(&body.string("type")?)?;
+                        Some((DeviceId::parse(&body.string("id")?)?, kind, name_in(body)?))
+                    })?;
                 Ok(AccountQuestion::SaveDevice { user, device, kind, name })
             }
             DeviceEndpoint::Change => {
-                let (name, relay_enabled) = self.read("name and relayEnabled", |body| {
-                    let name = if body.get("name").is_some() { Some(name_in(body)?) } else { None };
-                    let relay_enabled = match body.get("relayEnabled").map(|value| value.kind) {
+                let (name, relay_enabled) = self.read("name (up to 256 bytes) or relayEnabled (boolean)", |body| {
+                    let name = if body.optional("name").is_some() { Some(name_in(body)?) } else { None };
+                    let relay_enabled = match body.optional("relayEnabled").map(|value| value.kind) {
                         None => None,
                         Some(Kind::True) => Some(true),
                         Some(Kind::False) => Some(false),
@@ -172,12 +173,13 @@ impl UncheckedRequest {
                 Ok(AccountQuestion::ChangeDevice { user, device: device()?, name, relay_enabled })
             }
             DeviceEndpoint::PushToken => {
-                let (device, token) = self.read("deviceId, platform and token", |body| {
-                    let platform = Platform::of_word(&body.string("platform")?)?;
-                    let token = body.string("token").filter(|token| !token.is_empty())?;
-                    let token = Some(token).filter(|token| is_keepable(token, DEVICE_TEXT_BYTES_MAX))?.into_owned();
-                    Some((DeviceId::parse(&body.string("deviceId")?)?, PushToken { platform, token }))
-                })?;
+                let (device, token) =
+                    self.read("deviceId (UUID), platform (ios or android), token (up to 4 KiB)", |body| {
+                        let platform = Platform::of_word(&body.string("platform")?)?;
+                        let token = body.string("token").filter(|token| !token.is_empty())?;
+                        let token = Some(token).filter(|token| is_keepable(token, DEVICE_TEXT_BYTES_MAX))?.into_owned();
+                        Some((DeviceId::parse(&body.string("deviceId")?)?, PushToken { platform, token }))
+                    })?;
                 Ok(AccountQuestion::SavePushToken { user, device, token })
             }
         }
@@ -187,7 +189,8 @@ impl UncheckedRequest {
         let mut members = Vec::new();
         let body = FlatObject::read(&self.body, &mut members);
         body.and_then(|body| read(&body)).ok_or_else(|| {
-            Refusal::new(HttpCode::BadRequest, format!("one JSON object with {wanted}")).response(Vec::new())
+            Refusal::new(HttpCode::BadRequest, format!("the body must be a JSON object with {wanted}"))
+                .response(Vec::new())
         })
     }
 }
@@ -199,7 +202,7 @@ fn name_in(body: &FlatObject<'_>) -> Option<String> {
 /// What the answer to a question will be the answer to.
 #[must_use]
 pub const fn kind_of(question: &AccountQuestion) -> RequestKind {
-    match question {
+    match question.plain() {
         AccountQuestion::ForgetDevice { device, .. } => RequestKind::Forget(*device),
         AccountQuestion::Revoke(_) => RequestKind::Logout,
         _ => RequestKind::Plain,
@@ -215,13 +218,14 @@ pub fn unauthorized() -> Response {
 }
 
 fn no_device() -> Response {
-    Refusal::new(HttpCode::NotFound, "no such device").response(Vec::new())
+    Refusal::new(HttpCode::NotFound, "this account has no such device; see GET /api/devices").response(Vec::new())
 }
 
 /// 503: the database cannot be asked.
 #[must_use]
 pub fn busy() -> Response {
-    Refusal::new(HttpCode::Busy, "accounts cannot be looked up now").response(refusal::come_back_later())
+    Refusal::new(HttpCode::Busy, "the account database is unavailable or busy; retry later")
+        .response(refusal::come_back_later())
 }
 
 /// The answer to a request, from that of the database.
@@ -237,6 +241,7 @@ pub fn respond(kind: RequestKind, answer: &AccountAnswer) -> Response {
             Response { status: 204, fields: Vec::new(), body: Cow::Borrowed(b""), close: false }
         }
         (_, AccountAnswer::Changed(None) | AccountAnswer::Found(false)) => no_device(),
+        (_, AccountAnswer::Bearer(None)) => unauthorized(),
         _ => busy(),
     }
 }
@@ -339,7 +344,8 @@ mod tests {
         for (body, expected) in [
             ("{}", 200),
             (r#"{"name":1}"#, 400),
-            (r#"{"relayEnabled":null}"#, 400),
+            (r#"{"relayEnabled":null,"name":null}"#, 200),
+            (r#"{"relayEnabled":0}"#, 400),
             (r#"{"name":"a","name":"a"}"#, 400),
         ] {
             assert_eq!(status(DeviceEndpoint::Change, &USER, body), expected, "{body}");

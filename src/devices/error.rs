@@ -44,28 +44,38 @@ impl RegistrationFault {
     #[must_use]
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::Required => ("registrationRequired", "the first frame registers the device"),
+            Self::Required => ("registrationRequired", "send a register frame first, promptly after connecting"),
             Self::Draining => ("relayDraining", "the relay is shutting down: connect again"),
-            Self::ClientType => ("invalidClientType", "X-Client-Type: desktop or mobile"),
-            Self::Forbidden => ("forbidden", "the API key lacks the scope read"),
+            Self::ClientType => {
+                ("invalidClientType", "set clientType or the X-Client-Type header to desktop or mobile")
+            }
+            Self::Forbidden => ("forbidden", "the API key needs the read scope to register"),
             Self::Policy(PolicyFault::Unavailable) => {
-                ("relayProtocolPolicyUnavailable", "the relay cannot read its protocol policy")
+                ("relayProtocolPolicyUnavailable", "the relay cannot read its policy file; contact its operator")
             }
             Self::Policy(PolicyFault::Invalid) => {
-                ("invalidRelayProtocolPolicy", "the relay's protocol policy is not valid")
+                ("invalidRelayProtocolPolicy", "the relay's policy file is invalid; contact its operator")
             }
-            Self::UpdateRequired => ("protocolUpdateRequired", "relayProtocolVersion is missing or too old"),
-            Self::Version => ("invalidRelayProtocolVersion", "relayProtocolVersion: two numbers with a dot"),
-            Self::DeviceId => ("invalidDeviceId", "deviceId: a UUID"),
+            Self::UpdateRequired => {
+                ("protocolUpdateRequired", "relayProtocolVersion is missing or too old; update the app")
+            }
+            Self::Version => ("invalidRelayProtocolVersion", "relayProtocolVersion must be a string such as 1.0"),
+            Self::DeviceId => ("invalidDeviceId", "deviceId must be a UUID"),
             Self::Database(AccountFault::Unreachable) => {
-                ("deviceValidationUnavailable", "the device cannot be looked up now")
+                ("deviceValidationUnavailable", "the account database is unavailable or busy; retry later")
             }
-            Self::Database(AccountFault::Query) => ("validation_db_error", "looking the device up has failed"),
-            Self::NotFound => ("deviceNotFound", "no such device: register it over HTTP first"),
+            Self::Database(AccountFault::Query) => {
+                ("validation_db_error", "the account database returned an error; retry later")
+            }
+            Self::NotFound => ("deviceNotFound", "unknown device; add it with POST /api/devices first"),
             Self::Ownership => ("deviceOwnershipFailed", "the device belongs to another account"),
-            Self::Forgotten => ("desktopDeviceForgotten", "the device was forgotten"),
-            Self::DeviceType => ("deviceTypeMismatch", "the device was registered as another type"),
-            Self::Disabled => ("desktopRelayDisabled", "the device may not use the relay"),
+            Self::Forgotten => {
+                ("desktopDeviceForgotten", "the device was deleted; add it again with a newly issued token")
+            }
+            Self::DeviceType => {
+                ("deviceTypeMismatch", "the client type differs from the type that the device was added with")
+            }
+            Self::Disabled => ("desktopRelayDisabled", "the device is disabled; set relayEnabled to true to allow it"),
             Self::Resume => ("invalidResume", "the resume token is unknown or expired: register without it"),
         }
     }
@@ -99,10 +109,10 @@ impl FrameFault {
     #[must_use]
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::Frame => ("invalidFrame", "not a frame of this protocol"),
-            Self::Forbidden => ("forbidden", "not allowed for this device or API key"),
-            Self::Reserved => ("reservedEventType", "only the relay sends such events"),
-            Self::Payload => ("invalidPayload", "not the payload of this event"),
+            Self::Frame => ("invalidFrame", "the frame is not a valid JSON object, or a member is missing or invalid"),
+            Self::Forbidden => ("forbidden", "this device or API key is not allowed to send this frame"),
+            Self::Reserved => ("reservedEventType", "only the relay may send this event type"),
+            Self::Payload => ("invalidPayload", "the payload is too large, or a member is missing or invalid"),
         }
     }
 }
@@ -127,7 +137,7 @@ impl CallFault {
     #[must_use]
     pub const fn row(self) -> (i32, &'static str, bool) {
         match self {
-            Self::Repeated => (-32600, "A call with this id is under way", false),
+            Self::Repeated => (-32600, "A call with this id is already in progress", false),
             Self::Offline => (-32010, "Desktop is offline", true),
             Self::Reconnecting => (-32011, "Desktop is reconnecting", true),
             Self::Interrupted => (-32011, "Desktop is reconnecting", false),

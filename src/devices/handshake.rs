@@ -3,7 +3,7 @@
 use crate::protocol::Request;
 use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::rows::{Bearer, DeviceKind};
-use crate::wire::json::{Kind, MemberSpan};
+use crate::wire::json::MemberSpan;
 
 use super::error::RegistrationFault;
 use super::frame::object::FlatObject;
@@ -23,8 +23,10 @@ impl ClientHeaders {
     #[must_use]
     pub fn of(request: &Request<'_>) -> Self {
         let text = |name| request.head.field(name).and_then(|value| std::str::from_utf8(value).ok());
+        // Browsers cannot set headers on a WebSocket.
+        let query = request.target.first("clientType").and_then(Result::ok);
         Self {
-            kind: text("x-client-type").and_then(DeviceKind::of_word),
+            kind: text("x-client-type").or(query.as_deref()).and_then(DeviceKind::of_word),
             target: text("x-target-desktop-device-id").and_then(DeviceId::parse),
         }
     }
@@ -45,12 +47,13 @@ impl ClientHeaders {
         if frame.string("type").as_deref() != Some("register") {
             return Err(RegistrationFault::Required);
         }
-        let kind = self.kind.ok_or(RegistrationFault::ClientType)?;
+        let kind = self.kind.or_else(|| DeviceKind::of_word(&frame.string("clientType")?));
+        let kind = kind.ok_or(RegistrationFault::ClientType)?;
         if !bearer.scopes.read {
             return Err(RegistrationFault::Forbidden);
         }
         let text = |name| {
-            let value = frame.get(name).filter(|value| value.kind != Kind::Null)?;
+            let value = frame.optional(name)?;
             Some(value.string().unwrap_or_default().into_owned())
         };
         let device = |name| text(name).map(|text| DeviceId::parse(&text).unwrap_or(DeviceId::NIL));

@@ -49,7 +49,8 @@ impl Devices {
     }
 
     fn register(&mut self, out: &mut dyn Post<DeviceMail>, registration: Registration) -> Flow {
-        let Registration { at, bearer, device, target, kind, .. } = registration;
+        let Registration { at, bearer, target, kind, .. } = registration;
+        let device = registration.route_id();
         let sender = Sender {
             user: bearer.user,
             device,

@@ -16,9 +16,10 @@ use std::sync::Arc;
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Group, Mail, Response};
 use crate::protocol::shares::DEVICES;
-use crate::store::accounts::ids::{DeviceId, UserId};
+use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::question::{AccountQuestion, AccountsTold};
-use crate::store::accounts::rows::{Bearer, DeviceKind};
+use crate::store::accounts::rows::{Bearer, DeviceKind, Scopes};
+use crate::store::accounts::secret::SecretHash;
 
 use super::error::{DeviceClose, RegistrationFault};
 use super::frame::Content;
@@ -53,6 +54,20 @@ pub struct Registration {
     pub target: Option<DeviceId>,
     /// By which it goes on with a session.
     pub resume_token: Option<String>,
+}
+
+impl Registration {
+    /// Returns the id under which the owner tracks this connection: the device's own, or a [`listener_id`] if the
+    /// credential lacks a scope.
+    pub(super) fn route_id(&self) -> DeviceId {
+        if self.bearer.scopes == Scopes::ALL { self.device } else { listener_id(self.device, self.bearer.credential) }
+    }
+}
+
+/// Returns the private id of a listen-only connection. Under this id it has its own route and resume token, so it
+/// cannot replace the device, change its presence, or receive its calls and replies.
+pub(super) fn listener_id(device: DeviceId, credential: CredentialId) -> DeviceId {
+    DeviceId(SecretHash::of([device.0.into_bytes(), credential.0.into_bytes()].as_flattened()).prefix())
 }
 
 /// A request over HTTP that its bearer may make.

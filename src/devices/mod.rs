@@ -1,14 +1,14 @@
-//! The device relay of one core: a state machine over parsed input (`devices/PROTOCOL.md`).
+//! The device relay, which connects the desktops and phones of an account (`docs/protocol-devices.md`).
 //!
-//! An account's desktops run agents, its phones watch and steer them. The relay joins them: it registers devices, takes
-//! calls and replies across, tells who is there, and shows each phone what is new of the session on its screen.
+//! Desktops run agents, and phones watch and control them. The relay registers devices, routes calls and replies,
+//! reports presence, and sends each phone the updates of the session that it displays.
 //!
-//! Two roles live on every core and talk by mail: [`sockets`] has the connections of this core, the [`owner`] has the
-//! accounts whose users lead to it. Mail from one to the other on the same core takes no lane: it is acted on at once,
-//! in its order. Requests over HTTP ([`api`]) and registrations ask the accounts' database ([`questions`]); nothing
-//! here waits for it.
+//! Every core has two roles. [`sockets`] holds the core's connections. The [`owner`] holds the state of the accounts
+//! that hash to the core. They exchange messages ([`mail`]), which are handled immediately and in order if both are on
+//! the same core. HTTP requests ([`api`]) and registrations query the account database ([`questions`]) without
+//! blocking.
 //!
-//! This file is what the relay hears ([`Protocol`]), and the way of mail.
+//! This file implements [`Protocol`] and routes those messages.
 
 pub mod api;
 pub mod context;
@@ -48,10 +48,11 @@ use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
 use crate::protocol::{Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
+use crate::store::accounts::ids::UserId;
 use crate::store::accounts::question::{AccountAnswer, AccountQuestion, AccountsTold};
 use crate::store::accounts::rows::Bearer;
 use crate::store::accounts::secret::SecretHash;
-use crate::store::push::Push;
+use crate::store::push::{Push, PushContent};
 use crate::wire::json::{MemberSpan, ObjectWriter};
 use crate::wire::url::Target;
 
@@ -249,6 +250,7 @@ impl Devices {
                     Ok(question) => {
                         let at = Address { core: self.core, conn };
                         let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
+                        let question = question.with_credential(bearer.credential);
                         let request = AccountRequest { at, user: bearer.user, question };
                         self.sent.push_back((owner, DeviceMail::Request(Box::new(request))));
                     }
@@ -269,13 +271,19 @@ impl Devices {
                 let (owner, mut context) = self.owner(out);
                 owner.noted(&mut context, user, &ticket, &answer);
             }
-            PendingQuestion::Push(content) => match (answer, &self.shared.push) {
-                (AccountAnswer::PushTokens(to), Some(push)) if !to.is_empty() => push.send(Push { to, content }),
-                // The tokens were not read: it counts as one push, however many phones there are.
-                (AccountAnswer::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),
-                _ => {}
-            },
+            PendingQuestion::Push(content) => self.push(UserId::NIL, content, answer),
+            PendingQuestion::PushFor(user, content) => self.push(user, content, answer),
             PendingQuestion::AllOffline => {}
+        }
+    }
+
+    /// Queues a push for the tokens that the database has returned.
+    fn push(&self, user: UserId, content: PushContent, answer: AccountAnswer) {
+        match (answer, &self.shared.push) {
+            (AccountAnswer::PushTokens(to), Some(push)) if !to.is_empty() => push.send_for(user, &Push { to, content }),
+            // The number of phones is unknown, so it counts as one push.
+            (AccountAnswer::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),
+            _ => {}
         }
     }
 
@@ -361,7 +369,7 @@ impl Protocol for Devices {
                 Verdict::ReadBody { tag: 0, bytes_max }
             }
             Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
-                let rule = "content-type: application/json, content-encoding: identity";
+                let rule = "send an uncompressed body with Content-Type: application/json";
                 Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
             }
             Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),

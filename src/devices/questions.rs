@@ -34,6 +34,8 @@ pub enum PendingQuestion {
     Push(PushContent),
     /// To save all devices as offline when the process ends.
     AllOffline,
+    /// To find the phones for a push that counts against this account's share of the push queue.
+    PushFor(UserId, PushContent),
 }
 
 /// See the module.

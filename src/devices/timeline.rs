@@ -36,6 +36,8 @@ impl WaitingBytes {
 #[derive(Debug)]
 pub struct TimelineUpdate {
     counted: WaitingBytes,
+    /// The account's part of `counted`.
+    account_bytes: Option<WaitingBytes>,
     session: Box<str>,
     thread: Option<Box<str>>,
     order: (u64, u64),
@@ -49,7 +51,14 @@ impl TimelineUpdate {
     pub fn new(head: UpdateHead, text: Vec<u8>, counted: WaitingBytes) -> Self {
         let UpdateHead { session, thread, order, snapshot, .. } = head;
         counted.0.fetch_add(text.len(), Ordering::Relaxed);
-        Self { counted, session, thread, order, snapshot, text }
+        Self { counted, account_bytes: None, session, thread, order, snapshot, text }
+    }
+
+    /// Counts the update against its account's share until it is dropped.
+    pub(super) fn charged_to(mut self, account_bytes: &WaitingBytes) -> Self {
+        account_bytes.0.fetch_add(self.text.len(), Ordering::Relaxed);
+        self.account_bytes = Some(account_bytes.clone());
+        self
     }
 
     /// The frame's text.
@@ -69,7 +78,9 @@ impl TimelineUpdate {
 
 impl Drop for TimelineUpdate {
     fn drop(&mut self) {
-        self.counted.0.fetch_sub(self.text.len(), Ordering::Relaxed);
+        for counter in self.account_bytes.iter().chain([&self.counted]) {
+            counter.0.fetch_sub(self.text.len(), Ordering::Relaxed);
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::ops::config::{AdminSettings, Config, ReloadError};
 use crate::ops::log;
 use crate::ops::metrics::Metrics;
 use crate::ops::origins::Origins;
+use crate::store::accounts::handle::AccountsHandle;
 
 /// Its thread, as its metrics are named.
 pub(super) const ADMIN: &str = "admin";
@@ -25,6 +26,8 @@ pub(super) const ADMIN: &str = "admin";
 pub(super) struct Helm {
     pub(super) ending: Arc<Ending>,
     pub(super) reloading: Arc<Reloading>,
+    /// The account database, if the device relay is on.
+    pub(super) accounts: Option<AccountsHandle>,
 }
 
 impl Steerable for Helm {
@@ -66,6 +69,7 @@ pub(super) fn start(
     let port = given.next().map_or(Port::At(admin.address.clone()), Port::Given);
     let engine = EngineConfig { port, cores: 1, limits: limits(admin), is_watched: false };
     let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(given)?;
+    let accounts = steering.accounts.clone();
     let watched = Arc::new(WatchedRelay {
         pid: std::process::id(),
         cores: config.cores,
@@ -90,7 +94,7 @@ pub(super) fn start(
     };
     let live = Arc::new(LiveSettings::new(gateway, limits(admin)));
     bound.start(|_| {
-        let listener = AdminListener::new(Arc::clone(&watched));
+        let listener = AdminListener::new(Arc::clone(&watched)).with_accounts(accounts.clone());
         Gateway::new(Arc::clone(&live), Protocols::new(listener, Absent, Absent))
     })
 }

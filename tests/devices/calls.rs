@@ -268,3 +268,20 @@ fn only_phones_ask_and_only_desktops_reply() {
     expect_error(&mut phone, "forbidden");
     expect_quiet(&mut phone, &mut desktop);
 }
+
+#[test]
+fn optional_members_may_be_null() {
+    let server = Server::plain();
+    let ann = server.account("ann");
+    let first = json!({"type": "register", "deviceId": ann.add("desktop"), "relayProtocolVersion": "1.0",
+                       "clientType": null, "targetDesktopDeviceId": null, "resumeToken": null});
+    let mut desktop = ann.register("desktop", &first);
+    let mut phone = ann.phone(&desktop.id);
+    // The id is free again, so a null `final` has ended the first call.
+    for _ in 0..2 {
+        phone.text(r#"{"type":"rpc.request","id":1,"method":"m","params":null,"traceparent":null,"route":null}"#);
+        desktop.asked();
+        desktop.text(r#"{"type":"rpc.response","id":1,"final":null,"route":null,"error":null,"result":7}"#);
+        assert_eq!(phone.json(), json!({"type": "rpc.response", "id": 1, "final": null, "error": null, "result": 7}));
+    }
+}

@@ -60,27 +60,29 @@ fn a_secret_is_printed_once_alone_on_the_last_line_below_its_id() {
             let bytes = std::fs::read(file.unwrap().path()).unwrap();
             assert!(!bytes.windows(secret.len()).any(|window| window == secret.as_bytes()), "only its hash is kept");
         }
-        let (other, no_such) = if noun == "key" { ("token", "no such token") } else { ("key", "no such key") };
-        assert_eq!(accounts.refused(&[other, "revoke", id]), no_such);
+        let other = if noun == "key" { "token" } else { "key" };
+        let no_such = |noun| format!("no such {noun}; use an id from `aep-relay {noun} list NAME`");
+        assert_eq!([noun, other].map(|noun| accounts.told(&[noun, "list", "ada"]).contains(id)), [true, false]);
+        assert_eq!(accounts.refused(&[other, "revoke", id]), no_such(other));
         assert_eq!(accounts.told(&[noun, "revoke", id]), "");
-        assert_eq!(accounts.refused(&[noun, "revoke", id]), format!("no such {noun}"));
-        assert_eq!(accounts.refused(&[noun, "revoke", secret]), format!("no such {noun}"));
+        assert_eq!(accounts.refused(&[noun, "revoke", id]), no_such(noun));
+        assert_eq!(accounts.refused(&[noun, "revoke", secret]), no_such(noun));
     }
 }
 
 #[test]
 fn what_cannot_be_done_is_refused_in_one_line() {
     let accounts = Accounts::new();
-    let name = "a name has 1 to 256 bytes, and no control characters";
+    let name = "an account name must have 1 to 256 bytes and no control characters";
     for wrong in ["", "a\nb", &"x".repeat(257)] {
         assert_eq!(accounts.refused(&["account", "add", wrong]), name);
     }
     assert!(!accounts.0.exists(), "nothing was made");
     let longest = "x".repeat(256);
     accounts.told(&["account", "add", &longest]);
-    assert_eq!(accounts.refused(&["account", "add", &longest]), "there is an account of that name");
+    assert_eq!(accounts.refused(&["account", "add", &longest]), "an account with this name already exists");
     for command in [&["token", "issue", "y"][..], &["key", "issue", "y", "--scopes=read"], &["device", "list", "y"]] {
-        assert_eq!(accounts.refused(command), "no such account");
+        assert_eq!(accounts.refused(command), "no such account; see `aep-relay account list`");
     }
     assert_eq!(accounts.told(&["device", "list", &longest]), "ID  TYPE  STATUS  LAST SEEN  RELAY  NAME\n");
 }
@@ -102,5 +104,34 @@ fn a_database_that_cannot_be_reached_is_named_without_its_password() {
     let output = options.command().args(["account", "add", "ada"]).output().unwrap();
     let line = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(line.starts_with("aep-relay: cannot use the accounts' database: ") && !line.contains("hunter2"), "{line}");
+    assert!(line.starts_with("aep-relay: cannot use the account database: ") && !line.contains("hunter2"), "{line}");
+}
+
+#[test]
+fn accounts_are_listed_signed_out_and_deleted() {
+    let accounts = Accounts::new();
+    for name in ["ada", "bob"] {
+        accounts.told(&["account", "add", name]);
+        accounts.told(&["token", "issue", name]);
+        accounts.told(&["key", "issue", name, "--scopes=read", "--expires-in=30d"]);
+    }
+    assert!(accounts.refused(&["token", "issue", "ada", "--expires-in=0"]).starts_with("--expires-in must be"));
+    assert_eq!(accounts.told(&["account", "revoke-all", "ada"]), "revoked 2\n");
+    assert_eq!(accounts.told(&["key", "list", "ada"]), "ID  SCOPES  ISSUED  EXPIRES\n");
+    accounts.told(&["account", "delete", "ada"]);
+    let listed = accounts.told(&["account", "list"]);
+    assert!(listed.lines().count() == 2 && listed.ends_with("  bob\n"), "{listed}");
+    assert!(accounts.told(&["key", "list", "bob"]).ends_with("Z\n"), "the key remains, with its expiry");
+}
+
+#[test]
+fn the_default_directory_is_never_created_silently() {
+    let here = Accounts::new();
+    std::fs::create_dir(&here.0).unwrap();
+    for (arguments, creates) in [(["token", "issue", "ada"], false), (["account", "add", "ada"], true)] {
+        let output = Options::default().command().args(arguments).current_dir(&here.0).output().unwrap();
+        assert_eq!((output.status.success(), here.0.join("aep-relay-data").exists()), (creates, creates));
+        let line = String::from_utf8(output.stderr).unwrap();
+        assert!(line.contains("aep-relay-data/accounts.db") && line.contains("--data-dir"), "{line}");
+    }
 }

@@ -213,3 +213,18 @@ fn a_key_needs_all_scopes_to_send_any_event() {
         route.told("x:y");
     }
 }
+
+#[test]
+fn broadcasts_about_the_sender_name_its_device_id() {
+    let server = Server::plain();
+    let (mut desktop, mut phone, _other) = three(&server.account("ann"));
+    for (event_type, mut payload) in [
+        ("device-visibility-updated", json!({"visible": true})),
+        ("device-visibility-updated", json!({"deviceId": null, "visible": true})),
+        ("project-directory-updated", json!({"projectDirectory": null, "more": {"deviceId": 1}})),
+    ] {
+        desktop.text(format!(" {:#} ", event(event_type, payload.clone())));
+        payload["deviceId"] = json!(desktop.id);
+        assert_eq!(phone.told(event_type), payload);
+    }
+}

@@ -13,13 +13,18 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod access;
+mod account_api;
 mod calls;
 mod client;
 mod commands;
 mod drain;
 mod events;
 mod frames;
+mod gorush;
 mod leases;
+mod postgres;
+mod postgres_servers;
 mod presence;
 mod push;
 mod rate;
@@ -30,4 +35,5 @@ mod requests;
 mod rules;
 mod secrets;
 mod server;
+mod storage;
 mod updates;

@@ -1,72 +1,16 @@
 //! Pushes, as a server that speaks Gorush's `POST /api/push` gets them (contract §7).
 
-use std::collections::VecDeque;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::mpsc::{self, Receiver};
-use std::thread;
+use std::net::TcpListener;
+use std::sync::{Arc, mpsc};
 
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
+use crate::gorush::{Behaviour, NO_RESPONSE, PushServer, apns_payload_bytes};
+use crate::postgres_servers::Certificates;
 use crate::server::{Account, Route, Server, expect_quiet, register};
-use crate::support::DEADLINE;
-
-/// What takes pushes, on a free port. It lives as long as the test's process.
-struct PushServer {
-    url: String,
-    requests: Receiver<Value>,
-    /// Notifications of requests that were read, not asked for yet.
-    pending: VecDeque<Value>,
-}
-
-impl PushServer {
-    /// Answers with these statuses, and then with 200.
-    fn start(statuses: &[u16]) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let mut statuses: VecDeque<u16> = statuses.iter().copied().collect();
-        let (sender, requests) = mpsc::channel();
-        thread::spawn(move || {
-            for stream in listener.incoming() {
-                let status = statuses.pop_front().unwrap_or(200);
-                let Some(request) = answer(stream.unwrap(), status) else { continue };
-                if sender.send(request).is_err() {
-                    break;
-                }
-            }
-        });
-        Self { url, requests, pending: VecDeque::new() }
-    }
-
-    /// The next notification of all that came.
-    #[track_caller]
-    fn next(&mut self) -> Value {
-        while self.pending.is_empty() {
-            let request = self.requests.recv_timeout(DEADLINE).expect("a push");
-            self.pending.extend(request["notifications"].as_array().expect("notifications").iter().cloned());
-        }
-        self.pending.pop_front().unwrap()
-    }
-}
-
-/// Reads one request, answers it and ends the connection.
-fn answer(stream: TcpStream, status: u16) -> Option<Value> {
-    let mut reader = BufReader::new(&stream);
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        if reader.read_line(&mut head).ok()? == 0 {
-            return None;
-        }
-    }
-    assert!(head.starts_with("POST /api/push HTTP/1.1\r\n"), "{head}");
-    let length = head.to_ascii_lowercase().split("content-length: ").nth(1)?.lines().next()?.parse().ok()?;
-    let mut body = vec![0; length];
-    reader.read_exact(&mut body).ok()?;
-    (&stream)
-        .write_all(format!("HTTP/1.1 {status} S\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{{}}").as_bytes())
-        .ok()?;
-    serde_json::from_slice(&body).ok()
-}
+use crate::support::wait_until;
 
 fn with_pushes(url: &str) -> Server {
     Server::start(|options| {
@@ -76,18 +20,20 @@ fn with_pushes(url: &str) -> Server {
 
 /// A phone with this push token, which is not connected.
 #[track_caller]
-fn reachable(ann: &Account<'_>, platform: &str, token: &str) {
-    let push = json!({"deviceId": ann.add("mobile"), "platform": platform, "token": token});
+pub fn reachable(ann: &Account<'_>, platform: &str, token: &str) -> String {
+    let id = ann.add("mobile");
+    let push = json!({"deviceId": id, "platform": platform, "token": token});
     assert_eq!(ann.ask("PUT", "/api/devices/push-token", &push).status, 204);
+    id
 }
 
-fn notify(route: &mut Route, title: &str, body: &str) {
+pub fn notify(route: &mut Route, title: &str, body: &str) {
     route.tell("agent-notification-requested", json!({"sessionId": "s", "title": title, "body": body}));
 }
 
 #[test]
 fn a_desktop_that_registers_is_told_to_its_phones_without_a_sound() {
-    let mut pushes = PushServer::start(&[]);
+    let pushes = PushServer::start(&[]);
     let server = with_pushes(&pushes.url);
     let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
     reachable(&ann, "ios", "apple");
@@ -110,7 +56,7 @@ fn a_desktop_that_registers_is_told_to_its_phones_without_a_sound() {
 
 #[test]
 fn an_alert_of_the_agent_is_pushed_and_that_of_a_phone_is_only_broadcast() {
-    let mut pushes = PushServer::start(&[]);
+    let pushes = PushServer::start(&[]);
     let server = with_pushes(&pushes.url);
     let ann = server.account("ann");
     let mut desktop = ann.desktop();
@@ -127,7 +73,7 @@ fn an_alert_of_the_agent_is_pushed_and_that_of_a_phone_is_only_broadcast() {
 
 #[test]
 fn what_the_push_server_refuses_is_dropped_and_what_it_fails_at_comes_again() {
-    let mut pushes = PushServer::start(&[400, 500]);
+    let pushes = PushServer::start(&[400, 500]);
     let server = with_pushes(&pushes.url);
     let ann = server.account("ann");
     let mut desktop = ann.desktop();
@@ -152,4 +98,161 @@ fn a_push_server_that_never_answers_holds_nobody_up() {
         phone.told("agent-notification-requested");
     }
     expect_quiet(&mut phone, &mut desktop);
+}
+
+#[track_caller]
+fn expect_outcome(server: &Server, outcome: &str, phones: u64) {
+    wait_until(&format!("{phones} pushes are {outcome}"), || server.metric("pushes", outcome) == phones);
+}
+
+#[test]
+fn the_topic_goes_to_ios_only_and_alerts_have_a_sound_and_a_collapse_id() {
+    let pushes = PushServer::with(Behaviour { uses_p8_key: true, ..Behaviour::default() });
+    let server = Server::start(|options| {
+        options.env("AEP_PUSH_URL", &pushes.url).env("AEP_PUSH_TOPIC", "com.example.app");
+    });
+    let ann = server.account("ann");
+    reachable(&ann, "ios", "apple");
+    reachable(&ann, "android", "google");
+    let mut desktop = ann.desktop();
+    notify(&mut desktop, "t", "b");
+    let all = [(); 4].map(|()| pushes.next());
+    assert_eq!(
+        json!(all.each_ref().map(|push| &push["topic"])),
+        json!(["com.example.app", null, "com.example.app", null])
+    );
+    assert_eq!(json!(all.each_ref().map(|push| &push["sound"])), json!([null, null, "default", "default"]));
+    assert_eq!(all[3]["android"], json!({"notification": {"tag": all[2]["collapse_id"], "sound": "default"}}));
+    expect_outcome(&server, "sent", 4);
+}
+
+#[test]
+fn failures_reported_with_status_200_are_counted_and_logged() {
+    let pushes = PushServer::with(Behaviour { uses_p8_key: true, android_disabled: true, ..Behaviour::default() });
+    let server = with_pushes(&pushes.url);
+    let ann = server.account("ann");
+    reachable(&ann, "ios", "apple");
+    reachable(&ann, "android", "google");
+    let mut desktop = ann.desktop();
+    expect_outcome(&server, "refused", 2);
+    // A configuration error must not remove the tokens.
+    notify(&mut desktop, "t", "b");
+    expect_outcome(&server, "refused", 4);
+    expect_outcome(&server, "sent", 0);
+    wait_until("both are logged", || {
+        ["MissingTopic", "android.enabled"].iter().all(|why| server.stderr().contains(why))
+    });
+}
+
+#[test]
+fn only_dead_tokens_are_removed_although_gorush_masks_them() {
+    let pushes = PushServer::start(&[]);
+    let server = with_pushes(&pushes.url);
+    let ann = server.account("ann");
+    let token = |platform: &str, state: &str| format!("{platform:0>30}{state:0<34}");
+    for (platform, state) in [("ios", "dead"), ("ios", "flaky"), ("android", "dead"), ("android", "fine")] {
+        reachable(&ann, platform, &token(platform, state));
+    }
+    let mut desktop = ann.desktop();
+    expect_outcome(&server, "refused", 3);
+    notify(&mut desktop, "t", "b");
+    assert_eq!(pushes.next_alert()["tokens"], json!([token("ios", "flaky")]));
+    assert_eq!(pushes.next_alert()["tokens"], json!([token("android", "fine")]));
+    expect_outcome(&server, "sent", 2);
+    wait_until("the network error is logged", || server.stderr().contains("EOF"));
+    assert!(!server.stderr().contains("flaky"), "tokens stay out of the log");
+}
+
+#[test]
+fn an_unanswered_alert_is_repeated_once_with_the_same_collapse_id() {
+    let pushes = PushServer::start(&[NO_RESPONSE, 504]);
+    let server = with_pushes(&pushes.url);
+    let ann = server.account("ann");
+    let mut desktop = ann.desktop();
+    reachable(&ann, "ios", "apple");
+    notify(&mut desktop, "t", "b");
+    let first = pushes.next();
+    assert_eq!(pushes.next(), first);
+    expect_outcome(&server, "given-up", 1);
+    notify(&mut desktop, "t", "b");
+    assert_ne!(pushes.next()["collapse_id"], first["collapse_id"], "separate alerts do not replace each other");
+}
+
+#[test]
+fn an_alert_fits_into_4096_bytes_after_escaping() {
+    let pushes = PushServer::start(&[]);
+    let server = with_pushes(&pushes.url);
+    let ann = server.account("ann");
+    let mut desktop = ann.desktop();
+    reachable(&ann, "ios", "apple");
+    for text in ["<>&", "\"\\\n", "\u{1}", "\u{2028}", "𝄞<<"].map(|text| text.repeat(2048)) {
+        desktop.tell("agent-notification-requested", json!({"sessionId": text, "title": text, "body": text}));
+        let push = pushes.next();
+        assert!((3800..=4096).contains(&apns_payload_bytes(&push)), "{push}");
+        assert!(text.starts_with(push["message"].as_str().unwrap()));
+    }
+}
+
+#[test]
+fn a_queued_alert_is_not_sent_to_a_phone_that_has_logged_out_meanwhile() {
+    let (hold, gate) = mpsc::channel();
+    let pushes = PushServer::with(Behaviour { statuses: [503].into(), gate: Some(gate), ..Behaviour::default() });
+    let server = with_pushes(&pushes.url);
+    let ann = server.account("ann");
+    let (mut desktop, leaving) = (ann.desktop(), ann.again());
+    reachable(&ann, "ios", "stays");
+    reachable(&leaving, "ios", "leaves");
+    notify(&mut desktop, "t", "b");
+    assert_eq!(pushes.next()["tokens"].as_array().unwrap().len(), 2);
+    assert_eq!(leaving.ask("POST", "/api/logout", &Value::Null).status, 204);
+    drop(hold);
+    assert_eq!(pushes.next()["tokens"], json!(["stays"]));
+}
+
+#[test]
+fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
+    let (hold, gate) = mpsc::channel();
+    let pushes = PushServer::with(Behaviour { gate: Some(gate), ..Behaviour::default() });
+    let server = with_pushes(&pushes.url);
+    let [ann, bob] = ["ann", "bob"].map(|name| server.account(name));
+    // Two desktops stay within the rate limit.
+    let (mut first, mut second, mut quiet) = (ann.desktop(), ann.desktop(), bob.desktop());
+    let (mut witness, mut other_witness) = (ann.phone(&first.id), bob.phone(&quiet.id));
+    (0..40).for_each(|number| drop(reachable(&ann, "ios", &format!("ann-{number}"))));
+    reachable(&bob, "ios", "bob");
+    (0..100).for_each(|_| notify(&mut first, "flood", "b"));
+    pushes.next();
+    notify(&mut quiet, "single", "b");
+    other_witness.told("agent-notification-requested");
+    (0..290).for_each(|_| notify(&mut second, "flood", "b"));
+    (0..390).for_each(|_| drop(witness.told("agent-notification-requested")));
+    ann.devices();
+    wait_until("all recipients are looked up", || server.metric("account_questions", "") == 0);
+    drop(hold);
+    assert!((0..3).any(|_| pushes.next()["title"] == "single"));
+    wait_until("the flood overflows the queue", || server.metric("pushes", "dropped") > 0);
+}
+
+#[test]
+fn an_https_push_server_must_have_a_trusted_certificate() {
+    let Some(files) = Certificates::new() else { return };
+    let chain = vec![CertificateDer::from_pem_file(files.path("server.crt")).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(files.path("server.key")).unwrap();
+    #[allow(deprecated, reason = "this build has only one crypto provider")]
+    let tls = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let pushes = PushServer::with(Behaviour { tls: Some(Arc::new(tls)), ..Behaviour::default() });
+    for (roots, is_trusted) in [("other.crt", false), ("ca.crt", true)] {
+        let server = Server::start(|options| {
+            options.env("AEP_PUSH_URL", &pushes.url).env("SSL_CERT_FILE", files.path(roots));
+        });
+        let ann = server.account("ann");
+        reachable(&ann, "ios", roots);
+        let _desktop = ann.desktop();
+        if is_trusted {
+            assert_eq!(pushes.next()["tokens"], json!([roots]));
+            expect_outcome(&server, "sent", 1);
+        } else {
+            wait_until("the certificate is refused", || server.stderr().contains("UnknownIssuer; retrying"));
+        }
+    }
 }

@@ -81,6 +81,7 @@ fn desktop_device_forgotten_until_it_is_added_again() {
     let id = ann.add("desktop");
     assert_eq!(ann.ask("DELETE", &format!("/api/devices/{id}"), &Value::Null).status, 204);
     refused(&server, &ann.secret, "desktop", &register(&id), "desktopDeviceForgotten");
+    let ann = ann.again();
     ann.ask("POST", "/api/devices", &json!({"id": id, "type": "desktop", "name": "d"}));
     ann.register("desktop", &register(&id));
 }
@@ -149,11 +150,14 @@ fn a_sign_out_ends_the_resume_sessions_of_its_token_alone() {
 #[test]
 fn a_protocol_policy_that_is_unavailable_or_invalid_is_the_servers_fault() {
     let policy = scratch("policy");
+    let saved = "\u{feff}{\r\n  \"minimumVersion\": \"2.9\"\r\n}\r\n\r\n";
+    fs::write(&policy, saved).unwrap();
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_POLICY", policy.display());
     });
     let ann = server.account("ann");
     let first = with(register(&ann.add("desktop")), "relayProtocolVersion", "2.9");
+    fs::remove_file(&policy).unwrap();
     expect_refused(ann.says("desktop", &first), "relayProtocolPolicyUnavailable", 1011);
     for text in ["", "{}", r#"{"minimumVersion":2.9}"#, r#"{"minimumVersion":"2"}"#] {
         fs::write(&policy, text).unwrap();
@@ -161,7 +165,7 @@ fn a_protocol_policy_that_is_unavailable_or_invalid_is_the_servers_fault() {
     }
     fs::write(&policy, r#"{"minimumVersion":"2.10"}"#).unwrap();
     expect_refused(ann.says("desktop", &first), "protocolUpdateRequired", 1008);
-    fs::write(&policy, r#"{"minimumVersion":"2.9"}"#).unwrap();
+    fs::write(&policy, saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     ann.register("desktop", &first);
     fs::remove_file(&policy).unwrap();
 }

@@ -41,7 +41,7 @@ fn a_device_is_added_renamed_listed_and_forgotten() {
     ann.ask("DELETE", &path, &Value::Null).expect_refusal(404, "not-found");
     ann.ask("PATCH", &path, &json!({"name": "g"})).expect_refusal(404, "not-found");
     assert_eq!(ann.devices(), [] as [Value; 0], "a forgotten device is as if there were none");
-    assert!(ann.ask("POST", "/api/devices", &device(&id, "desktop")).status < 300, "until it is added again");
+    assert!(ann.again().ask("POST", "/api/devices", &device(&id, "desktop")).status < 300, "until it is added again");
     assert_eq!(ann.devices().len(), 1);
 }
 

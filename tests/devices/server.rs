@@ -1,5 +1,6 @@
 //! A relay with accounts, what they ask over HTTP, and the routes of their devices.
 
+use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request};
+use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request, wait_until};
 
 /// A path that no other test uses. Nothing is there yet.
 pub fn scratch(name: &str) -> PathBuf {
@@ -26,15 +27,36 @@ pub fn new_id() -> String {
 pub struct Server {
     relay: Relay,
     directory: PathBuf,
+    /// Empty with SQLite.
+    database_url: String,
 }
 
 impl Server {
     /// Unless told otherwise, a device may register again at once, and updates leave as soon as they are there.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
-        let directory = scratch("devices");
-        let relay = Self::run(&directory, configure);
-        Self { relay, directory }
+        Self::on(scratch("devices"), "", configure)
+    }
+
+    /// Starts a relay on this directory and, unless the URL is empty, on PostgreSQL.
+    #[track_caller]
+    pub fn on(directory: PathBuf, database_url: &str, configure: impl FnOnce(&mut Options)) -> Self {
+        let relay = Self::run(&directory, |options| configure(options.env("AEP_DATABASE_URL", database_url)));
+        Self { relay, directory, database_url: database_url.to_owned() }
+    }
+
+    /// Starts a relay with an admin listener that polls for revocations often. Either URL may be empty.
+    #[track_caller]
+    pub fn managed(database_url: &str, push_url: &str) -> Self {
+        Self::on(scratch("devices"), database_url, |options| {
+            options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator").env("AEP_ADMIN_HOSTS", "relay.test");
+            options.env("AEP_DEVICE_LOOK_INTERVAL", 0.1).env("AEP_PUSH_URL", push_url);
+        })
+    }
+
+    pub fn admin_address(&self) -> SocketAddr {
+        wait_until("the admin address is printed", || self.stdout().ends_with('\n'));
+        self.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap()
     }
 
     #[track_caller]
@@ -67,7 +89,7 @@ impl Server {
     #[track_caller]
     pub fn command(&self, arguments: &[&str]) -> String {
         let mut options = Options::default();
-        options.env("AEP_DATA_DIR", self.directory.display());
+        options.env("AEP_DATA_DIR", self.directory.display()).env("AEP_DATABASE_URL", &self.database_url);
         let output = options.command().args(arguments).output().expect("the binary starts");
         assert!(output.status.success(), "{arguments:?}: {output:?}");
         String::from_utf8(output.stdout).expect("text")
@@ -81,7 +103,7 @@ impl Server {
     }
 
     #[track_caller]
-    fn issue(&self, name: &str, arguments: &[&str]) -> Account<'_> {
+    pub fn issue(&self, name: &str, arguments: &[&str]) -> Account<'_> {
         let printed = self.command(arguments);
         let mut lines = printed.lines().rev().map(str::to_owned);
         let secret = lines.next().expect("a secret on the last line");

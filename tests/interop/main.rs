@@ -18,6 +18,7 @@ mod clock;
 #[cfg(feature = "client")]
 mod commands;
 mod curl;
+mod device_browser;
 mod devtools;
 mod hang;
 mod promtool;

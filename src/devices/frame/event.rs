@@ -140,7 +140,7 @@ fn note(
     read: fn(&FlatObject<'_>) -> Option<DeviceNote>,
 ) -> Result<Option<Content>, FrameError> {
     let Some(note) = read(payload) else { return Ok(None) };
-    let device = match payload.get("deviceId").filter(|value| value.kind != Kind::Null) {
+    let device = match payload.optional("deviceId") {
         None => None,
         Some(value) => {
             let text = characters(value).ok_or(FrameFault::Payload)?;

@@ -247,14 +247,29 @@ fn reply(object: &FlatObject<'_>, sender: &Sender) -> Result<Read, FrameError> {
         return Err(FrameFault::Forbidden.into());
     }
     let id = object.get("id").and_then(CallId::of).ok_or(FrameFault::Frame)?;
-    let is_final = match object.get("final").map(|value| value.kind) {
+    let is_final = match object.optional("final").map(|value| value.kind) {
         None | Some(Kind::True) => true,
         Some(Kind::False) => false,
         Some(_) => return Err(FrameFault::Frame.into()),
     };
-    let route = object.get("route").map(RouteTag::of);
+    let route = object.optional("route").map(RouteTag::of);
     let edit = TextEdit { remove: object.range_of("route"), append: None };
     Ok(Read::Whole(Content::Reply { id, is_final, route }, edit))
+}
+
+/// Sets `deviceId` in the payload of a valid event that omits it or has it as null, and has at least one other member.
+pub(super) fn name_device(text: &[u8], device: DeviceId) -> Option<Vec<u8>> {
+    let mut members = Vec::new();
+    let range = FlatObject::read(text, &mut members)?.get("payload")?.range();
+    let payload = FlatObject::read(text.get(range.clone())?, &mut members)?;
+    let (replaced, member) = match payload.get("deviceId") {
+        Some(null) => (null.range(), format!("\"{device}\"")),
+        None => (payload.end()..payload.end(), format!(",\"deviceId\":\"{device}\"")),
+    };
+    Some(
+        [text.get(..range.start + replaced.start)?, member.as_bytes(), text.get(range.start + replaced.end..)?]
+            .concat(),
+    )
 }
 
 /// The call that a frame over the rate limit makes, if it can be answered: with an id and a valid `traceparent`, and

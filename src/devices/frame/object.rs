@@ -93,6 +93,11 @@ impl<'a> FlatObject<'a> {
         Some(Value { kind: member.kind, text, start: member.value_start as usize })
     }
 
+    /// Returns an optional member. Null counts as absent.
+    pub(crate) fn optional(&self, name: &str) -> Option<Value<'a>> {
+        self.get(name).filter(|value| value.kind != Kind::Null)
+    }
+
     /// The characters of the member of that name, if it is a string.
     #[must_use]
     pub fn string(&self, name: &str) -> Option<Cow<'a, str>> {

@@ -10,7 +10,7 @@ use crate::store::push::PushContent;
 use super::super::context::OwnerContext;
 use super::super::error::{CallFault, DeviceClose};
 use super::super::frame::event::AlertText;
-use super::super::frame::{CallId, Content, RouteTag};
+use super::super::frame::{CallId, Content, RouteTag, name_device};
 use super::super::mail::{Address, SocketCommand};
 use super::super::message;
 use super::super::questions::PendingQuestion;
@@ -46,6 +46,7 @@ pub fn hear(
             tell_others(context, account, from, text);
         }
         Content::Note(of, note) => {
+            let text = if of.is_none() { name_device(&text, device).unwrap_or(text) } else { text };
             presence::save(context, account, of.unwrap_or(device), note, Some((from, Arc::new(text))));
         }
         Content::Interest(session, is_active) => leases::show(context, account, device, &session, is_active),
@@ -62,7 +63,7 @@ fn wake_phones(context: &mut OwnerContext<'_>, account: &Account, alert: AlertTe
     if context.shared().push.is_some() {
         let AlertText { session, title, body } = alert;
         let content = PushContent::Alert { session_id: session, title, body };
-        context.ask(PendingQuestion::Push(content), AccountQuestion::PushTokens(account.user));
+        context.ask(PendingQuestion::PushFor(account.user, content), AccountQuestion::PushTokens(account.user));
     }
 }
 

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use crate::base::time::{Deadline, Now};
 use crate::store::accounts::ids::DeviceId;
 
+use super::super::timeline::WaitingBytes;
+
 /// When a lease ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseEnd {
@@ -37,7 +39,7 @@ pub struct LeaseState {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>);
+pub struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>, WaitingBytes);
 
 impl SessionLeases {
     fn alive(&self, now: Now) -> impl Iterator<Item = (DeviceId, LeaseEnd)> {
@@ -51,6 +53,11 @@ impl SessionLeases {
 }
 
 impl LeaseTable {
+    /// Returns the counter of the update bytes that are queued under this account's leases.
+    pub(super) const fn waiting_bytes(&self) -> &WaitingBytes {
+        &self.1
+    }
+
     /// A phone shows a session of a desktop until then. Where no other does, it gets a new authorization.
     pub fn grant(
         &mut self,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::store::accounts::fairness::is_within_share;
 use crate::store::accounts::ids::DeviceId;
 
 use super::super::context::OwnerContext;
@@ -85,10 +86,14 @@ pub fn all_of(context: &OwnerContext<'_>, account: &mut Account, desktop: Device
 pub fn update(context: &mut OwnerContext<'_>, account: &Account, desktop: DeviceId, head: UpdateHead, text: Vec<u8>) {
     let phones = account.leases.phones(desktop, &head.session, &head.authorization, context.now());
     let routes: Vec<_> = phones.filter_map(|phone| account.route(phone)).map(|route| route.at).collect();
-    if routes.is_empty() {
+    let (all_bytes, own_bytes) = (&context.shared().waiting_bytes, account.leases.waiting_bytes());
+    let free = context.limits().waiting_bytes_max.saturating_sub(all_bytes.get());
+    // An account may always have one update queued if it fits. Further ones must stay within its share.
+    let is_fair = own_bytes.get() == 0 || is_within_share(own_bytes.get(), free.saturating_sub(text.len()));
+    if routes.is_empty() || !is_fair {
         return;
     }
-    let update = Arc::new(TimelineUpdate::new(head, text, context.shared().waiting_bytes.clone()));
+    let update = Arc::new(TimelineUpdate::new(head, text, all_bytes.clone()).charged_to(own_bytes));
     for at in routes {
         context.tell(at, SocketCommand::Update(Arc::clone(&update)));
     }

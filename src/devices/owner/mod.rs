@@ -28,6 +28,7 @@ use uuid::Uuid;
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::question::{AccountAnswer, AccountQuestion};
+use crate::store::accounts::rows::DeviceKind;
 
 use super::api::{self, RequestKind};
 use super::context::OwnerContext;
@@ -90,15 +91,19 @@ impl AccountOwner {
     /// What a registration is judged by has been looked up.
     pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, answer: AccountAnswer) {
         // Its connection may have ended meanwhile.
-        let Some(registration) = self.registering.remove(&at) else { return };
+        let Some(mut registration) = self.registering.remove(&at) else { return };
         if self.is_draining {
             return context.tell(at, SocketCommand::Refused(RegistrationFault::Draining));
         }
-        let (user, device) = (registration.bearer.user, registration.device);
+        let (user, device) = (registration.bearer.user, registration.route_id());
         match registering::validate(&registration, answer) {
             Err(fault) => context.tell(at, SocketCommand::Refused(fault)),
             Ok(false) => context.tell(at, SocketCommand::Close(DeviceClose::Revoked)),
             Ok(true) => {
+                if device != registration.device {
+                    // A listener is tracked like a phone: it is never called, and its presence is not announced.
+                    (registration.device, registration.kind) = (device, DeviceKind::Phone);
+                }
                 if let Some(next_at) = registering::admit(context, self.account(user), registration) {
                     self.timers.insert((next_at, Timer::Admit(user, device)));
                 }

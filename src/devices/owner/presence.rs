@@ -10,7 +10,7 @@ use crate::store::accounts::rows::{DeviceKind, DeviceNote, Presence};
 
 use super::super::context::OwnerContext;
 use super::super::error::{CallFault, DeviceClose};
-use super::super::mail::{Address, SocketCommand};
+use super::super::mail::{Address, SocketCommand, listener_id};
 use super::super::message;
 use super::super::questions::PendingQuestion;
 use super::account::{Account, KnownDevice};
@@ -48,15 +48,23 @@ pub fn save(
     {
         announce(context, account, &ticket, from, &text);
     }
-    context
-        .ask(PendingQuestion::Note(account.user, ticket), AccountQuestion::Note { user: account.user, device, note });
+    store(context, account, ticket, note);
+}
+
+/// Sends a note to the database. A registration also records which credential the device uses.
+fn store(context: &mut OwnerContext<'_>, account: &Account, ticket: NoteTicket, note: DeviceNote) {
+    let route = account.route(ticket.device).filter(|_| matches!(note, DeviceNote::Presence(Presence::Connected, _)));
+    let mut question = AccountQuestion::Note { user: account.user, device: ticket.device, note };
+    if let Some(route) = route {
+        question = question.with_credential(route.credential);
+    }
+    context.ask(PendingQuestion::Note(account.user, ticket), question);
 }
 
 /// Tries once more to save what could not be saved, so many values at most.
 pub fn save_again(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
     for (ticket, note) in account.notes.retry(most) {
-        let question = AccountQuestion::Note { user: account.user, device: ticket.device, note };
-        context.ask(PendingQuestion::Note(account.user, ticket), question);
+        store(context, account, ticket, note);
     }
 }
 
@@ -121,14 +129,20 @@ pub fn end_grace(context: &mut OwnerContext<'_>, account: &mut Account, device: 
     }
 }
 
-/// Has the connection of a device closed, and the one that waits to register. What these leave behind ends when they
-/// have.
+/// Closes the connections of a device and of its listeners, including those that wait to register. Their state is
+/// removed once they have closed.
 pub fn close(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId, why: DeviceClose) {
-    let Some(known) = account.devices.get_mut(&device) else { return };
-    if let Some(waiting) = known.waiting.take() {
-        context.tell(waiting.at, SocketCommand::Close(why));
+    let listeners = account.devices.iter().filter_map(|(id, known)| {
+        let waiting = known.waiting.as_ref().map(|waiting| waiting.bearer.credential);
+        let credential = known.route.as_ref().map(|route| route.credential).or(waiting)?;
+        (listener_id(device, credential) == *id).then_some(*id)
+    });
+    for id in listeners.chain([device]).collect::<Vec<_>>() {
+        if let Some(waiting) = account.devices.get_mut(&id).and_then(|known| known.waiting.take()) {
+            context.tell(waiting.at, SocketCommand::Close(why));
+        }
+        close_route(context, account, id, why);
     }
-    close_route(context, account, device, why);
 }
 
 fn close_route(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId, why: DeviceClose) {

@@ -115,7 +115,7 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     presence::set(context, account, device, Presence::Connected, Some(at));
     if registration.kind == DeviceKind::Desktop && context.shared().push.is_some() {
         let content = PushContent::DesktopOnline { relay_instance_id: context.shared().instance, generation };
-        context.ask(PendingQuestion::Push(content), AccountQuestion::PushTokens(account.user));
+        context.ask(PendingQuestion::PushFor(account.user, content), AccountQuestion::PushTokens(account.user));
     }
 }
 

@@ -64,7 +64,7 @@ fn a_value_that_could_not_be_saved_at_once_is_not_followed_by_an_older_one() {
     let (phone, _) = times.connect_to(DESKTOP, PHONE, None);
     say_unanswered(&mut times, phone, "older");
     let handle = times.accounts.handle();
-    let anybody = || AccountQuestion::Bearer(SecretHash::of(b"anybody"));
+    let anybody = || AccountQuestion::Bearer(SecretHash::of(uuid::Uuid::new_v4().as_bytes()));
     while handle.ask(CoreId(0), 0, anybody()) {}
     say_unanswered(&mut times, phone, "newer");
     assert_eq!(directories(&mut times, witness), ["newer"]);
@@ -94,7 +94,7 @@ fn once_the_database_has_not_answered_the_others_are_told_at_once() {
 fn changes_leave_room_for_look_ups() {
     let times = Times::new();
     let handle = times.accounts.handle();
-    let change = || AccountQuestion::Revoke(CredentialId::NIL);
+    let change = || AccountQuestion::Revoke(CredentialId(uuid::Uuid::new_v4()));
     while handle.ask(CoreId(0), 0, change()) {}
     assert!(handle.ask(CoreId(0), 0, AccountQuestion::Bearer(SecretHash::of(b"anybody"))));
 }
@@ -193,4 +193,21 @@ fn a_newer_state_takes_the_place_of_the_waiting_one_however_little_room_there_is
         assert_eq!(times.hear(phone).pop().unwrap()["payload"]["revision"], 3);
     }
     assert_eq!(times.machine.cores[0].protocol.shared.waiting_bytes.get(), 0);
+}
+
+#[test]
+fn one_account_cannot_fill_the_memory_for_queued_updates() {
+    let mut times = Times::with(|limits| limits.waiting_bytes_max = 10_000);
+    let (desktop, _) = times.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = times.connect_to(DESKTOP, PHONE, None);
+    times.show(phone);
+    let told = times.hear(desktop).pop().unwrap();
+    times.machine.socket(phone).unwrap().window = 0;
+    for thread in 0..16 {
+        let payload = json!({"appSessionId": "s", "threadId": thread.to_string(), "settlementEpoch": 0, "revision": 1,
+                             "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(850)});
+        times.say(desktop, &event("chat:timeline-updated", payload));
+    }
+    let queued = times.machine.cores[0].protocol.shared.waiting_bytes.get();
+    assert!((7_000..=8_500).contains(&queued), "{queued}");
 }

@@ -1,5 +1,7 @@
 //! The commands for accounts, `aep-relay account …`, `token …`, `key …` and `device …`, with their arguments.
 
+use std::time::Duration;
+
 use clap::{Arg, ArgMatches, Command};
 
 /// What is to be done with accounts.
@@ -22,56 +24,110 @@ pub enum AccountCommand {
     RevokeKey(String),
     /// To tell of the devices that the account of that name has.
     ListDevices(String),
+    /// Lists all accounts.
+    List,
+    /// Deletes the named account.
+    Delete(String),
+    /// Revokes every token and key of the named account.
+    RevokeAll(String),
+    /// Lists the tokens of the named account.
+    ListTokens(String),
+    /// Lists the keys of the named account.
+    ListKeys(String),
+    /// Issues a credential that expires.
+    IssueExpiring {
+        /// The account's name.
+        account: String,
+        /// The scopes of an API key, or `None` for a user token.
+        scopes: Option<Vec<String>>,
+        /// How long the credential is valid.
+        lifetime: Duration,
+    },
 }
 
 impl AccountCommand {
-    /// The command of that noun and verb.
+    /// Builds the command from its parsed arguments.
     pub(super) fn read(noun: &str, verb: &str, mut written: ArgMatches) -> Option<Self> {
         let mut operand = |name| written.remove_one::<String>(name);
         Some(match (noun, verb) {
-            ("account", _) => Self::Add(operand("name")?),
-            ("token", "issue") => Self::IssueToken(operand("name")?),
-            ("token", _) => Self::RevokeToken(operand("id")?),
-            ("key", "issue") => {
-                Self::IssueKey { account: operand("name")?, scopes: written.remove_many("scopes")?.collect() }
+            ("account", "add") => Self::Add(operand("name")?),
+            ("account", "list") => Self::List,
+            ("account", "delete") => Self::Delete(operand("name")?),
+            ("account", "revoke-all") => Self::RevokeAll(operand("name")?),
+            ("token", "list") => Self::ListTokens(operand("name")?),
+            ("token", "revoke") => Self::RevokeToken(operand("id")?),
+            ("key", "list") => Self::ListKeys(operand("name")?),
+            ("key", "revoke") => Self::RevokeKey(operand("id")?),
+            ("device", "list") => Self::ListDevices(operand("name")?),
+            (_, "issue") => {
+                let account = operand("name")?;
+                let scopes = if noun == "key" { Some(written.remove_many("scopes")?.collect()) } else { None };
+                match (written.remove_one("expires-in"), scopes) {
+                    (Some(lifetime), scopes) => Self::IssueExpiring { account, scopes, lifetime },
+                    (None, Some(scopes)) => Self::IssueKey { account, scopes },
+                    (None, None) => Self::IssueToken(account),
+                }
             }
-            ("key", _) => Self::RevokeKey(operand("id")?),
-            _ => Self::ListDevices(operand("name")?),
+            _ => return None,
         })
     }
 }
 
-/// The four nouns, without the settings.
+/// Defines the four command groups, without the settings.
 pub(super) fn commands() -> [Command; 4] {
-    let about = |name: &'static str, about: &'static str| Command::new(name).about(about).after_help(AFTER_HELP);
-    let noun = |name, text| about(name, text).subcommand_required(true).disable_help_subcommand(true);
-    let name = || Arg::new("name").value_name("NAME").required(true).help("The account's name");
-    let id = || Arg::new("id").value_name("ID").required(true).help("As it was printed above the secret");
+    let noun =
+        |name, about, example| command(name, about, example).subcommand_required(true).disable_help_subcommand(true);
+    let name = || Arg::new("name").value_name("NAME").required(true).help("Name of the account");
+    let id =
+        || Arg::new("id").value_name("ID").required(true).help("The id that issue and list print (not the secret)");
     let scopes = Arg::new("scopes")
         .long("scopes")
         .value_name("SCOPES")
         .required(true)
         .value_delimiter(',')
         .value_parser(["rpc", "read", "write"])
-        .help("What it is good for, separated by commas; calls and events take all three");
-    let new_name = name().help("Its name: 1 to 256 bytes, no control characters, and no other account's");
+        .help("Comma-separated permissions. Sending calls and events requires all three");
+    let new_name = name().help("A unique name of 1 to 256 bytes, without control characters");
     [
-        noun("account", "Look after accounts of the device relay: add")
-            .subcommand(about("add", "Enter an account").arg(new_name)),
-        noun("token", "Look after users' own tokens: issue, revoke").subcommands([
-            about("issue", "Print the id of a new token and, on the last line, the token").arg(name()),
-            about("revoke", "End a token; what is connected with it is closed within 30 seconds").arg(id()),
+        noun("account", "Add, list and delete device relay accounts", "account add ann").subcommands([
+            command("add", "Create an account", "account add ann --data-dir /var/lib/aep-relay").arg(new_name),
+            command("list", "List all accounts", "account list"),
+            command("delete", "Delete an account with its devices, tokens and keys", "account delete ann").arg(name()),
+            command("revoke-all", "Revoke every token and key of an account", "account revoke-all ann").arg(name()),
         ]),
-        noun("key", "Look after API keys: issue, revoke").subcommands([
-            about("issue", "Print the id of a new key and, on the last line, the key").args([name(), scopes]),
-            about("revoke", "End a key; what is connected with it is closed within 30 seconds").arg(id()),
+        noun("token", "Issue, list and revoke user tokens", "token issue ann").subcommands([
+            command("issue", "Create a token and print its id and secret", "token issue ann --expires-in 30d")
+                .args([name(), expiry()]),
+            command("list", "List an account's valid tokens", "token list ann").arg(name()),
+            command("revoke", "Revoke a token and disconnect its devices", "token revoke \"$id\"").arg(id()),
         ]),
-        noun("device", "Look after devices: list")
-            .subcommand(about("list", "List an account's devices that are not forgotten").arg(name())),
+        noun("key", "Issue, list and revoke API keys", "key list ann").subcommands([
+            command("issue", "Create a key and print its id and secret", "key issue ann --scopes read,write").args([
+                name(),
+                scopes,
+                expiry(),
+            ]),
+            command("list", "List an account's valid keys", "key list ann").arg(name()),
+            command("revoke", "Revoke a key and disconnect its devices", "key revoke \"$id\"").arg(id()),
+        ]),
+        noun("device", "List an account's devices", "device list ann")
+            .subcommand(command("list", "List an account's devices and their status", "device list ann").arg(name())),
     ]
 }
 
-const AFTER_HELP: &str = "Opens the accounts in the data directory (--data-dir or AEP_DATA_DIR), or in the PostgreSQL \
-                          database that AEP_DATABASE_URL names, beside a relay or without one, and makes them where \
-                          there are none. A token or key is printed once and kept nowhere. Settings may stand before \
-                          or behind the command. Exit status 0, or 1 with one line that says why.";
+fn command(name: &'static str, about: &'static str, example: &str) -> Command {
+    Command::new(name).about(about).after_help(format!("Example:\n  aep-relay {example}\n\n{AFTER_HELP}"))
+}
+
+fn expiry() -> Arg {
+    let duration = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
+    Arg::new("expires-in")
+        .long("expires-in")
+        .value_name("DURATION")
+        .value_parser(duration)
+        .help("Lifetime in seconds or with a unit, such as 12h or 30d [default: no expiry]")
+}
+
+const AFTER_HELP: &str = "Account commands open the database in --data-dir, or the PostgreSQL database in \
+                          AEP_DATABASE_URL. They work whether or not a relay is running. A running relay notices a \
+                          revocation within 10 seconds by default. A secret is shown only once, on the last line.";

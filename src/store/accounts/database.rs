@@ -4,22 +4,19 @@
 //! only the hash is kept; whatever ends a credential counts it, so that every relay learns of it.
 
 use std::fmt;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::AccountsLimits;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::policy::VersionPolicy;
 use super::question::{AccountAnswer, AccountFault, AccountQuestion, RegistrationFacts};
-use super::rows::{Bearer, DeviceKind, DeviceNote, DeviceRow, Platform, Presence, PushToken, Scopes};
-use super::secret::{SecretHash, is_same};
+use super::rows::{DeviceNote, DeviceRow, Presence};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 
 mod commands;
-
-/// Digits of a hash that a secret is found by; the whole is compared then.
-const HASH_START_DIGITS: usize = 16;
-/// Revocations that are kept for relays that have not heard of them.
-const REVOKED_MAX: i64 = 10_000;
+pub(super) mod credentials;
+mod devices;
 
 /// The values of a statement.
 macro_rules! values {
@@ -32,6 +29,8 @@ pub struct AccountsDatabase {
     sql: Box<dyn SqlEngine>,
     policy: VersionPolicy,
     limits: AccountsLimits,
+    /// The credentials that the last transaction revoked.
+    revoked: Vec<(UserId, CredentialId)>,
 }
 
 impl fmt::Debug for AccountsDatabase {
@@ -42,13 +41,22 @@ impl fmt::Debug for AccountsDatabase {
 
 impl AccountsDatabase {
     pub(super) fn new(sql: Box<dyn SqlEngine>, policy: VersionPolicy, limits: AccountsLimits) -> Self {
-        Self { sql, policy, limits }
+        Self { sql, policy, limits, revoked: Vec::new() }
     }
 
     /// Brings the tables to the newest schema.
     pub(super) fn migrate(&mut self) -> SqlResult<()> {
-        // Somebody else may have made the same tables in the same moment.
-        self.try_migrate().or_else(|_| self.try_migrate())
+        // A current schema needs no DDL, so a role without the CREATE privilege can use it.
+        match self.number(statements::SCHEMA_STEPS, &[]) {
+            Ok(steps) if steps == statements::MIGRATIONS.len() as i64 => return Ok(()),
+            Err(error @ SqlError::Unreachable(_)) => return Err(error),
+            _ => {}
+        }
+        // Another process may be migrating at the same moment.
+        self.try_migrate().or_else(|_| self.try_migrate()).map_err(|error| match error {
+            SqlError::Failed(why) => SqlError::Failed(format!("cannot create or upgrade the tables: {why}")),
+            error => error,
+        })
     }
 
     fn try_migrate(&mut self) -> SqlResult<()> {
@@ -57,12 +65,13 @@ impl AccountsDatabase {
             let done = usize::try_from(accounts.number(statements::SCHEMA_STEPS, &[])?).unwrap_or(usize::MAX);
             let known = statements::MIGRATIONS.len();
             if done > known {
-                let newer = format!("it was written by a newer version (schema {done}, this one knows {known})");
+                let newer = format!("they have schema {done} and this version supports {known}; upgrade aep-relay");
                 return Err(SqlError::Failed(newer));
             }
-            for (step, number) in statements::MIGRATIONS.iter().zip(1..).skip(done) {
-                accounts.sql.run_all(step)?;
+            for (step, number) in statements::MIGRATIONS.iter().zip(1_i64..).skip(done) {
+                // Recording the step first makes a concurrent migration wait here, before it locks any table.
                 accounts.sql.run(statements::SCHEMA_STEP, values![number])?;
+                accounts.sql.run_all(step)?;
             }
             Ok(())
         })
@@ -78,10 +87,12 @@ impl AccountsDatabase {
     }
 
     /// Does all of it or nothing.
-    fn transaction<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+    pub(super) fn transaction<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+        self.revoked.clear();
         self.sql.begin()?;
         let done = work(self).and_then(|done| self.sql.commit().map(|()| done));
         if done.is_err() {
+            self.revoked.clear();
             self.sql.roll_back();
         }
         done
@@ -97,49 +108,70 @@ impl AccountsDatabase {
         self.row(statement, values)?.map_or(Ok(0), |mut row| row.next(SqlValue::integer))
     }
 
-    /// Answers these questions and makes their changes, all or none.
-    pub(super) fn answer_all<'a>(
-        &mut self,
-        questions: impl Iterator<Item = &'a AccountQuestion>,
-    ) -> SqlResult<Vec<AccountAnswer>> {
-        self.transaction(|accounts| questions.map(|question| accounts.answer(question)).collect())
-    }
-
     /// Answers a question.
     pub(super) fn answer(&mut self, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
         Ok(match question {
-            AccountQuestion::Bearer(hash) => AccountAnswer::Bearer(self.bearer(hash)?),
+            AccountQuestion::Bearer(hash) => AccountAnswer::Bearer(credentials::bearer(self, hash)?),
             AccountQuestion::Registration { credential, device } => {
-                let found = Ok(self.registration(*credential, *device)?);
+                let found = Ok(devices::registration(self, *credential, *device)?);
                 AccountAnswer::Registration(RegistrationFacts { floor: self.policy.floor(), found })
             }
             AccountQuestion::Devices(user) => AccountAnswer::Devices(self.devices(*user)?),
             AccountQuestion::SaveDevice { user, device, kind, name } => {
-                self.save_device(*user, *device, *kind, name)?
+                devices::save(self, *user, *device, *kind, name)?
             }
             AccountQuestion::ChangeDevice { user, device, name, relay_enabled } => {
                 let values = values![name.as_deref(), *relay_enabled, device.0, user.0];
                 let changed = self.row(statements::CHANGE_DEVICE, values)?;
-                AccountAnswer::Changed(changed.map(|mut row| device_row(&mut row)).transpose()?)
+                AccountAnswer::Changed(changed.map(|mut row| devices::device_row(&mut row)).transpose()?)
             }
             AccountQuestion::ForgetDevice { user, device } => {
-                let found = self.row(statements::FORGET_DEVICE, values![device.0, user.0])?.is_some();
-                if found {
-                    self.sql.run(statements::DROP_PUSH_TOKEN, values![device.0])?;
-                }
-                AccountAnswer::Found(found)
+                AccountAnswer::Found(devices::forget(self, *user, *device, None)?)
             }
             AccountQuestion::SavePushToken { user, device, token } => {
-                AccountAnswer::Found(self.save_push_token(*user, *device, token)?)
+                AccountAnswer::Found(devices::save_push_token(self, *user, *device, token)?)
             }
-            AccountQuestion::PushTokens(user) => AccountAnswer::PushTokens(self.push_tokens(*user)?),
-            AccountQuestion::Note { user, device, note } => AccountAnswer::Found(self.note(*user, *device, note)?),
-            AccountQuestion::Revoke(credential) => AccountAnswer::Found(self.revoke(*credential)?),
+            AccountQuestion::PushTokens(user) => AccountAnswer::PushTokens(devices::push_tokens(self, *user)?),
+            AccountQuestion::Note { user, device, note } => {
+                AccountAnswer::Found(devices::note(self, *user, *device, note)?)
+            }
+            AccountQuestion::Revoke(credential) => AccountAnswer::Found(credentials::revoke(self, *credential)?),
             AccountQuestion::AllOffline => {
                 self.sql.run(statements::ALL_OFFLINE, &[])?;
                 AccountAnswer::Found(true)
             }
+            AccountQuestion::WithCredential(credential, question) => self.answer_for(*credential, question)?,
         })
+    }
+
+    /// Answers a question on behalf of a credential, and records which device uses that credential.
+    fn answer_for(&mut self, credential: CredentialId, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
+        let device = match question {
+            AccountQuestion::ForgetDevice { user, device } => {
+                return devices::forget(self, *user, *device, Some(credential)).map(AccountAnswer::Found);
+            }
+            AccountQuestion::SaveDevice { device, .. } | AccountQuestion::SavePushToken { device, .. } => {
+                let found = self.row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
+                let Some(mut found) = found else { return Ok(AccountAnswer::Bearer(None)) };
+                if found.next(SqlValue::truth)? {
+                    let why = "this device was deleted; use a token or key that was issued after the deletion";
+                    let is_save = matches!(question, AccountQuestion::SaveDevice { .. });
+                    return Ok(if is_save { AccountAnswer::Conflict(why) } else { AccountAnswer::Found(false) });
+                }
+                device
+            }
+            AccountQuestion::Note { device, note: DeviceNote::Presence(Presence::Connected, _), .. } => device,
+            _ => return self.answer(question),
+        };
+        let answer = self.answer(question)?;
+        if matches!(answer, AccountAnswer::Saved(..) | AccountAnswer::Found(true)) {
+            self.sql.run(statements::ADD_USE, values![device.0, credential.0])?;
+        }
+        // Any device may rename a phone, so only a connection or a new push token shows which token the phone holds.
+        if answer == AccountAnswer::Found(true) {
+            self.sql.run(statements::BIND_PUSH_TOKEN, values![credential.0, device.0])?;
+        }
+        Ok(answer)
     }
 
     /// What is answered where the database does not.
@@ -152,129 +184,34 @@ impl AccountsDatabase {
         }
     }
 
-    fn bearer(&mut self, hash: &SecretHash) -> SqlResult<Option<Bearer>> {
-        let hash = hash.hex();
-        for mut row in self.sql.run(statements::BEARER, values![hash_start(&hash)])? {
-            if is_same(&row.next(SqlValue::text)?, &hash) {
-                return Ok(Some(Bearer {
-                    user: UserId(row.next(SqlValue::uuid)?),
-                    credential: CredentialId(row.next(SqlValue::uuid)?),
-                    scopes: Scopes {
-                        rpc: row.next(SqlValue::truth)?,
-                        read: row.next(SqlValue::truth)?,
-                        write: row.next(SqlValue::truth)?,
-                    },
-                    is_signed_in: row.next(SqlValue::truth)?,
-                }));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Whether the credential is still good, and the device, if there is one.
-    fn registration(
-        &mut self,
-        credential: CredentialId,
-        device: Option<DeviceId>,
-    ) -> SqlResult<(bool, Option<DeviceRow>)> {
-        let device = device.map(|device| device.to_string());
-        let found = self.row(statements::REGISTRATION, values![credential.0, device.as_deref()])?;
-        let Some(mut row) = found else { return Ok((false, None)) };
-        let is_good = row.next(SqlValue::truth)?;
-        Ok((is_good, if row.is_null() { None } else { Some(device_row(&mut row)?) }))
-    }
-
     /// All devices of an account that are not forgotten, by id.
     ///
     /// # Errors
     /// The database has no answer.
     pub fn devices(&mut self, user: UserId) -> Result<Vec<DeviceRow>, SqlError> {
         let rows = self.sql.run(statements::DEVICES, values![user.0])?;
-        rows.into_iter().map(|mut row| device_row(&mut row)).collect()
+        rows.into_iter().map(|mut row| devices::device_row(&mut row)).collect()
     }
 
     /// The device of that name, whosever it is, forgotten or not.
     pub(super) fn device(&mut self, device: DeviceId) -> SqlResult<Option<DeviceRow>> {
-        self.row(statements::DEVICE, values![device.0])?.map(|mut row| device_row(&mut row)).transpose()
+        self.row(statements::DEVICE, values![device.0])?.map(|mut row| devices::device_row(&mut row)).transpose()
     }
 
-    fn save_device(
-        &mut self,
-        user: UserId,
-        device: DeviceId,
-        kind: DeviceKind,
-        name: &str,
-    ) -> SqlResult<AccountAnswer> {
-        let known = self.device(device)?;
-        if known.as_ref().is_some_and(|known| known.user != user) {
-            return Ok(AccountAnswer::Conflict("the device is another account's"));
-        }
-        if known.as_ref().is_some_and(|known| known.kind != kind) {
-            return Ok(AccountAnswer::Conflict("the device is of another type"));
-        }
-        let is_one_more = known.as_ref().is_none_or(|known| known.forgotten);
-        if is_one_more && self.number(statements::COUNT_DEVICES, values![user.0])? >= self.limits.devices_max as i64 {
-            return Ok(AccountAnswer::Conflict("the account has too many devices"));
-        }
-        let saved = match known {
-            Some(_) => self.row(statements::SAVE_DEVICE, values![name, device.0])?,
-            None => self.row(statements::ADD_DEVICE, values![device.0, user.0, kind.word(), name])?,
-        };
-        let mut saved = saved.ok_or_else(|| SqlError::Failed("a device was not saved".to_owned()))?;
-        Ok(AccountAnswer::Saved(device_row(&mut saved)?, known.is_none()))
+    /// Returns the credentials that the last transaction revoked, once.
+    pub(super) fn take_revoked(&mut self) -> Vec<(UserId, CredentialId)> {
+        std::mem::take(&mut self.revoked)
     }
 
-    fn save_push_token(&mut self, user: UserId, device: DeviceId, token: &PushToken) -> SqlResult<bool> {
-        if self.row(statements::PHONE, values![device.0, user.0])?.is_none() {
-            return Ok(false);
-        }
-        // It may be longer than what PostgreSQL takes into an index.
-        let hash = SecretHash::of(token.token.as_bytes()).hex();
-        self.sql.run(statements::DROP_PUSH_TOKENS, values![device.0, &*hash])?;
-        let values = values![device.0, &*hash, token.platform.word(), &*token.token];
-        self.sql.run(statements::ADD_PUSH_TOKEN, values)?;
-        Ok(true)
+    /// Returns the number of the newest revocation, as the primary server has it.
+    pub(super) fn last_revocation(&mut self) -> SqlResult<i64> {
+        self.sql.follow_primary()?;
+        self.number(statements::REVOCATIONS, &[])
     }
 
-    fn push_tokens(&mut self, user: UserId) -> SqlResult<Vec<PushToken>> {
-        let rows = self.sql.run(statements::PUSH_TOKENS, values![user.0])?;
-        let token = |mut row: SqlRow| {
-            let platform = row.next(|value| Platform::of_word(&value.text()?))?;
-            Ok(PushToken { platform, token: row.next(SqlValue::text)? })
-        };
-        rows.into_iter().map(token).collect()
-    }
-
-    fn note(&mut self, user: UserId, device: DeviceId, note: &DeviceNote) -> SqlResult<bool> {
-        let (statement, value) = match note {
-            DeviceNote::Visible(visible) => (statements::SAVE_VISIBLE, (*visible).into()),
-            DeviceNote::ProjectDirectory(directory) => (statements::SAVE_DIRECTORY, directory.as_deref().into()),
-            DeviceNote::Presence(presence, at_ms) => return self.note_presence(user, device, *presence, *at_ms),
-        };
-        Ok(self.row(statement, &[value, device.0.into(), user.0.into()])?.is_some())
-    }
-
-    fn note_presence(&mut self, user: UserId, device: DeviceId, presence: Presence, at_ms: u64) -> SqlResult<bool> {
-        let (word, at_ms) = (presence.word(), at_ms.cast_signed());
-        let number = self.number(statements::SAVE_PRESENCE, values![word, at_ms, device.0, user.0])?;
-        if number == 0 {
-            return Ok(false);
-        }
-        self.sql.run(statements::ADD_PRESENCE, values![device.0, number, at_ms, word])?;
-        let oldest = number - self.limits.history_max as i64;
-        if oldest > 0 {
-            self.sql.run(statements::DROP_PRESENCES, values![device.0, oldest])?;
-        }
-        Ok(true)
-    }
-
-    fn revoke(&mut self, credential: CredentialId) -> SqlResult<bool> {
-        let Some(mut ended) = self.row(statements::END_CREDENTIAL, values![credential.0])? else { return Ok(false) };
-        let user = ended.next(SqlValue::uuid)?;
-        let number = self.number(statements::COUNT_REVOCATION, &[])?;
-        self.sql.run(statements::ADD_REVOKED, values![number, user, credential.0])?;
-        self.sql.run(statements::DROP_REVOKED, values![number - REVOKED_MAX])?;
-        Ok(true)
+    /// Closes the database, leaving SQLite's data in a single file.
+    pub(super) fn close(mut self) -> SqlResult<()> {
+        self.sql.checkpoint()
     }
 
     /// Tokens and keys that ended after the first so many: the number of each, whose it was, and which.
@@ -288,22 +225,7 @@ impl AccountsDatabase {
     }
 }
 
-/// The beginning of a hash.
-fn hash_start(hash: &str) -> &str {
-    hash.get(..HASH_START_DIGITS).unwrap_or(hash)
-}
-
-fn device_row(row: &mut SqlRow) -> SqlResult<DeviceRow> {
-    Ok(DeviceRow {
-        id: DeviceId(row.next(SqlValue::uuid)?),
-        user: UserId(row.next(SqlValue::uuid)?),
-        kind: row.next(|value| DeviceKind::of_word(&value.text()?))?,
-        name: row.next(SqlValue::text)?,
-        relay_enabled: row.next(SqlValue::truth)?,
-        forgotten: row.next(SqlValue::truth)?,
-        visible: row.next(SqlValue::truth)?,
-        project_directory: row.next(|value| Some(value.text()))?,
-        presence: row.next(|value| Presence::of_word(&value.text()?))?,
-        last_seen_at_ms: row.next(|value| Some(value.integer().map(i64::cast_unsigned)))?,
-    })
+/// Returns the time of day in milliseconds since 1970.
+fn now_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as i64)
 }

@@ -1,54 +1,147 @@
-//! What the cores hold of the accounts' thread. Nothing here ever waits.
+//! Submits work to the accounts thread, within a bound that accounts share fairly. Never waits for the database.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use crossbeam_channel::Sender;
+use crossbeam_channel::{Sender, bounded};
+use uuid::Uuid;
 
+use super::fairness::is_within_share;
+use super::management::{Management, ManagementResult};
 use super::question::AccountQuestion;
 use crate::engine::service::CoreId;
 
-/// A question on its way.
-#[derive(Debug)]
+/// Work for the accounts thread, and where its result goes.
+pub(super) enum AccountTask {
+    Question(CoreId, u64, AccountQuestion),
+    /// The callback gets `None` if the database failed.
+    Manage(Management, Box<dyn FnOnce(Option<ManagementResult>) + Send>),
+    /// Ends the thread. The sender is dropped once the database is closed.
+    Close(Sender<()>),
+}
+
+/// A queued task.
 pub(super) struct AccountAsked {
-    pub(super) core: CoreId,
-    pub(super) token: u64,
-    pub(super) question: AccountQuestion,
+    pub(super) task: AccountTask,
+    pub(super) slot: QueueSlot,
     pub(super) at: Instant,
 }
 
-/// Takes questions to the accounts' thread, which ends when the last handle is gone.
+impl AccountAsked {
+    /// Returns the question, if the task is one, without its credential.
+    pub(super) const fn question(&self) -> Option<&AccountQuestion> {
+        match &self.task {
+            AccountTask::Question(_, _, question) => Some(question.plain()),
+            _ => None,
+        }
+    }
+}
+
+/// What a task is charged to.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct QueueSlot {
+    pub(super) tenant: Uuid,
+    /// The task authenticates a client.
+    is_login: bool,
+}
+
+/// Counts the tasks that have no result yet.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PendingTasks(Arc<Mutex<PendingCounts>>);
+
+#[derive(Debug, Default)]
+struct PendingCounts {
+    total: usize,
+    logins: usize,
+    by_tenant: BTreeMap<Uuid, usize>,
+}
+
+impl PendingTasks {
+    fn counts(&self) -> MutexGuard<'_, PendingCounts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a slot if the tenant's share allows it. Half of all slots are reserved for logins.
+    fn acquire(&self, slot: QueueSlot, slots: usize) -> bool {
+        let mut counts = self.counts();
+        let mut free = slots - counts.total;
+        if !slot.is_login {
+            free = free.min(slots.div_ceil(2) - (counts.total - counts.logins));
+        }
+        if !is_within_share(counts.by_tenant.get(&slot.tenant).copied().unwrap_or(0), free) {
+            return false;
+        }
+        *counts.by_tenant.entry(slot.tenant).or_default() += 1;
+        counts.total += 1;
+        counts.logins += usize::from(slot.is_login);
+        true
+    }
+
+    pub(super) fn release(&self, slot: QueueSlot) {
+        let mut counts = self.counts();
+        counts.total -= 1;
+        counts.logins -= usize::from(slot.is_login);
+        if let Some(held @ 2..) = counts.by_tenant.remove(&slot.tenant) {
+            counts.by_tenant.insert(slot.tenant, held - 1);
+        }
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        self.counts().total as u64
+    }
+}
+
+/// Sends questions to the accounts thread, which ends when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub struct AccountsHandle {
     queue: Sender<AccountAsked>,
-    /// Questions that are not answered yet, of all handles.
-    under_way: Arc<AtomicUsize>,
-    under_way_max: usize,
+    pending: PendingTasks,
+    pending_max: usize,
 }
 
 impl AccountsHandle {
-    pub(super) fn new(queue: Sender<AccountAsked>, under_way_max: usize) -> Self {
-        Self { queue, under_way: Arc::default(), under_way_max }
+    pub(super) fn new(queue: Sender<AccountAsked>, pending_max: usize) -> Self {
+        Self { queue, pending: PendingTasks::default(), pending_max }
     }
 
-    /// Where the accounts' thread takes off what it has answered.
-    pub(super) fn under_way(&self) -> Arc<AtomicUsize> {
-        Arc::clone(&self.under_way)
+    /// Returns the counts, in which the thread releases the slots of finished tasks.
+    pub(super) fn pending(&self) -> PendingTasks {
+        self.pending.clone()
     }
 
-    /// Asks. Answers are told to `core` under `token`: of look-ups in their order, of changes in theirs; a look-up may
-    /// be answered before a change that was asked for earlier. Returns false, and nothing follows, if too many
-    /// questions are under way: then the database counts as one that cannot be asked. Who registers may take all of the
-    /// room, everything else half, so that devices register however much others have to save or to push.
+    /// Queues a question. The answer is sent to `core` with `token`. An account's changes are made in order, but a
+    /// lookup may overtake them. Returns false, and no answer follows, if the queue or the account's share is full.
     #[must_use]
     pub fn ask(&self, core: CoreId, token: u64, question: AccountQuestion) -> bool {
-        let registers = matches!(question, AccountQuestion::Bearer(_) | AccountQuestion::Registration { .. });
-        let under_way_max = if registers { self.under_way_max } else { self.under_way_max.div_ceil(2) };
-        if self.under_way.fetch_add(1, Ordering::Relaxed) >= under_way_max {
-            self.under_way.fetch_sub(1, Ordering::Relaxed);
-            return false;
+        let is_login = matches!(question, AccountQuestion::Bearer(_) | AccountQuestion::Registration { .. });
+        self.submit(QueueSlot { tenant: question.tenant(), is_login }, AccountTask::Question(core, token, question))
+    }
+
+    /// Queues an operation. `reply` runs on the accounts thread after the commit, or with `None` after a failure.
+    /// Returns false, without calling `reply`, if the queue is full.
+    #[must_use]
+    pub(crate) fn manage(
+        &self,
+        operation: Management,
+        reply: impl FnOnce(Option<ManagementResult>) + Send + 'static,
+    ) -> bool {
+        self.submit(QueueSlot::default(), AccountTask::Manage(operation, Box::new(reply)))
+    }
+
+    /// Tells the thread to finish its queue and close the database. Unlike the other methods, waits up to `timeout`.
+    pub(crate) fn close(&self, timeout: Duration) {
+        let (closing, closed) = bounded(0);
+        if self.send(QueueSlot::default(), AccountTask::Close(closing)) {
+            let _disconnected = closed.recv_timeout(timeout);
         }
-        self.queue.send(AccountAsked { core, token, question, at: Instant::now() }).is_ok()
+    }
+
+    fn submit(&self, slot: QueueSlot, task: AccountTask) -> bool {
+        self.pending.acquire(slot, self.pending_max) && self.send(slot, task)
+    }
+
+    fn send(&self, slot: QueueSlot, task: AccountTask) -> bool {
+        self.queue.send(AccountAsked { task, slot, at: Instant::now() }).is_ok()
     }
 }

@@ -1,13 +1,15 @@
-//! Accounts: users, their tokens and keys, their devices; in SQLite or PostgreSQL, on a thread of their own.
+//! The account database: users, their tokens and keys, and their devices, in SQLite or PostgreSQL.
 //!
-//! - What cores ask and are told: `question.rs`, with the values of `ids.rs`, `rows.rs`, `secret.rs` and `version.rs`.
-//!   What they hold: `handle.rs`.
-//! - The thread: `worker.rs`. What it does: `database.rs`, which also the commands use, in the SQL of `statements.rs`.
-//! - The databases: `sqlite.rs` and `postgres.rs`, both a connection of `sql.rs`.
+//! - Cores send a `question.rs`, and other threads a `management.rs` operation, through `handle.rs`.
+//! - A dedicated thread (`worker.rs`) serves accounts in turn (`fairness.rs`).
+//! - `database.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
+//! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
 
 mod database;
+pub(crate) mod fairness;
 pub mod handle;
 pub mod ids;
+pub(crate) mod management;
 mod policy;
 mod postgres;
 pub mod question;
@@ -20,6 +22,7 @@ pub mod version;
 mod worker;
 
 use std::fmt;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -38,7 +41,7 @@ use self::worker::AccountsWorker;
 use crate::engine::spawn;
 use crate::limits::DeviceLimits;
 use crate::ops::metrics::CoreMetrics;
-use crate::store::directory::DataDirectory;
+use crate::store::directory::{DataDirectory, create_private};
 use crate::store::error::StoreError;
 
 pub use database::AccountsDatabase;
@@ -113,7 +116,34 @@ impl AccountsConfig {
         Ok(database)
     }
 
+    /// Returns the path of the SQLite database.
+    pub(crate) fn file(&self) -> PathBuf {
+        self.data_dir.join("accounts.db")
+    }
+
+    /// Fails if the policy file is unreadable or invalid.
+    pub(crate) fn check_policy(&self) -> Result<(), StoreError> {
+        let Some(file) = &self.policy else { return Ok(()) };
+        let invalid =
+            |error| StoreError::Directory(file.clone(), io::Error::other(format!("{error} (see --device-policy)")));
+        policy::read(file).map(drop).map_err(invalid)
+    }
+
+    /// Validates the PostgreSQL URL, if any, and logs in once. Changes nothing. Returns a warning if the server is
+    /// unreachable, because the relay starts in that case too.
+    pub(crate) fn check_database(&self) -> Result<Option<String>, StoreError> {
+        let Some(url) = &self.database_url else { return Ok(None) };
+        match PostgresEngine::new(url, self.limits.validation_time).and_then(|mut sql| sql.run_all("SELECT 1")) {
+            Ok(()) => Ok(None),
+            Err(SqlError::Unreachable(why)) => Ok(Some(format!("cannot reach the account database: {why}"))),
+            Err(error) => Err(refused(error)),
+        }
+    }
+
     fn database(&self) -> Result<AccountsDatabase, StoreError> {
+        if self.database_url.is_none() {
+            create_private(&self.file())?;
+        }
         let sql = self.engine().map_err(refused)?;
         Ok(AccountsDatabase::new(sql, VersionPolicy(self.policy.clone()), self.limits))
     }
@@ -121,7 +151,7 @@ impl AccountsConfig {
     fn engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
         Ok(match &self.database_url {
             Some(url) => Box::new(PostgresEngine::new(url, self.limits.validation_time)?),
-            None => Box::new(SqliteEngine::open(&self.data_dir.join("accounts.db"))?),
+            None => Box::new(SqliteEngine::open(&self.file())?),
         })
     }
 }
@@ -149,7 +179,11 @@ impl OpenAccounts {
             Some(_) => None,
             None => Some(DataDirectory::make(&config.data_dir, LOCK)?),
         };
-        Self::begin(config.database()?, directory, config.limits)
+        let mut accounts = Self::begin(config.database()?, directory, config.limits)?;
+        if let Some(directory) = &mut accounts.directory {
+            directory.watch(&config.file());
+        }
+        Ok(accounts)
     }
 
     fn begin(
@@ -160,7 +194,7 @@ impl OpenAccounts {
         let revocations = match database.begin() {
             Ok(number) => Some(number),
             Err(error @ SqlError::Unreachable(_)) => {
-                warn!("the accounts' database cannot be reached, and nobody registers until it can: {error}");
+                warn!("cannot reach the account database; devices cannot register until it is available: {error}");
                 None
             }
             Err(error) => return Err(refused(error)),

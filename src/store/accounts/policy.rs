@@ -1,10 +1,12 @@
 //! The oldest version of the device protocol that is served, as a file says it, which may change at any time.
 
-use std::fs;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 
 use super::question::PolicyFault;
 use super::version::ProtocolVersion;
+use crate::base::text;
 use crate::wire::json::{Value, scan};
 
 /// See the module. Without a file it is [`ProtocolVersion::FLOOR`].
@@ -15,9 +17,18 @@ impl VersionPolicy {
     /// What the file says now.
     pub(super) fn floor(&self) -> Result<ProtocolVersion, PolicyFault> {
         let Some(file) = &self.0 else { return Ok(ProtocolVersion::FLOOR) };
-        let text = fs::read(file).map_err(|_| PolicyFault::Unavailable)?;
-        floor_of(&text).ok_or(PolicyFault::Invalid)
+        read(file).map_err(|error| match error.kind() {
+            ErrorKind::InvalidData => PolicyFault::Invalid,
+            _ => PolicyFault::Unavailable,
+        })
     }
+}
+
+/// Reads the minimum version from a policy file.
+pub(super) fn read(file: &Path) -> io::Result<ProtocolVersion> {
+    let text = text::read(File::open(file)?, 64 << 10)?;
+    let rule = r#"it must be a JSON object with one member, such as {"minimumVersion":"1.0"}"#;
+    floor_of(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
 }
 
 /// Of `{"minimumVersion":"M.m"}`, and of nothing that says more or less.

@@ -1,49 +1,65 @@
-//! Accounts on PostgreSQL, over a connection that is made when it is needed.
+//! The PostgreSQL engine: connects on demand, applies timeouts, and follows a failover.
 //!
-//! The runtime belongs to the thread that asks, and works only while that waits for an answer.
+//! The async runtime belongs to the calling thread and runs only while that thread waits for a result.
 //!
-//! Invariants: no look-up and no transaction takes longer than it may, whatever the server and the way to it do; a
-//! connection that did not answer is not used again; nothing of the URL and no value of a row is in an error.
+//! Invariants: every connection attempt, query and transaction has a timeout; a connection that timed out or became
+//! read-only is not reused; errors contain neither the password nor values from a row.
 
-use std::collections::HashMap;
+mod connection;
+mod tls;
+mod url;
+
 use std::error::Error as _;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinSet;
 use tokio::time::timeout_at;
-use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Config, Error, NoTls, Row, Statement};
+use tokio_postgres::config::LoadBalanceHosts;
+use tokio_postgres::{Config, Error};
+use uuid::Uuid;
 
+use self::connection::PostgresConnection;
+use self::tls::PostgresTls;
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 
-/// Between two attempts to connect. Tests have less patience.
+/// Pause after connecting has failed.
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
-/// Classes of errors with which a server says that it cannot be asked now: no connection, no resources, an operator.
-const UNREACHABLE: [&str; 3] = ["08", "53", "57"];
+/// Default connect timeout per host if the URL lists several.
+const HOST_TIME: Duration = Duration::from_secs(2);
+/// SQLSTATE prefixes that call for a new connection: connection failure, lack of resources, operator intervention,
+/// and a write on a read-only server.
+const UNREACHABLE: [&str; 4] = ["08", "53", "57", "25006"];
 
-/// See the module.
+/// Runs SQL on the first writable host of a database URL.
 pub(super) struct PostgresEngine {
     runtime: Runtime,
-    config: Config,
-    /// For a look-up or a transaction, connecting included.
+    /// The host to try first is at the front.
+    hosts: Vec<Config>,
+    tls: PostgresTls,
+    /// Timeout for a query or a whole transaction.
     time: Duration,
-    /// When the time for what is under way is over.
+    /// Deadline of the current query or transaction.
     until: Instant,
     is_in_transaction: bool,
     connection: Option<PostgresConnection>,
-    /// When connecting failed last, and why.
+    /// When connecting last failed, and why.
     failure: Option<(Instant, SqlError)>,
 }
 
 impl PostgresEngine {
+    /// Validates the URL without connecting.
     pub(super) fn new(url: &str, time: Duration) -> SqlResult<Self> {
+        let invalid = |why| SqlError::Failed(format!("AEP_DATABASE_URL is invalid: {why}"));
+        let (mut hosts, tls) = url::parse(url).map_err(invalid)?;
+        if hosts.iter().any(|host| host.get_load_balance_hosts() == LoadBalanceHosts::Random) {
+            hosts.sort_by_cached_key(|_| Uuid::new_v4());
+        }
         let runtime = Builder::new_current_thread().enable_all().build();
         Ok(Self {
             runtime: runtime.map_err(|error| SqlError::Failed(error.to_string()))?,
-            config: url.parse().map_err(|error| SqlError::Failed(format!("AEP_DATABASE_URL: {}", why(&error))))?,
+            hosts,
+            tls,
             time,
             until: Instant::now(),
             is_in_transaction: false,
@@ -52,66 +68,81 @@ impl PostgresEngine {
         })
     }
 
-    fn connect(&mut self) -> SqlResult<()> {
-        if self.connection.is_some() {
-            return Ok(());
-        }
+    /// Tries each host once.
+    fn connect(&mut self) -> SqlResult<PostgresConnection> {
         if let Some((at, error)) = &self.failure
             && at.elapsed() < RETRY_TIME
         {
             return Err(error.clone());
         }
-        let opened = self.within_time(PostgresConnection::open(&self.config, self.time));
-        self.failure = opened.as_ref().err().map(|error| (Instant::now(), error.clone()));
-        self.connection = Some(opened?);
-        Ok(())
+        let time = if self.hosts.len() > 1 { self.time.min(HOST_TIME) } else { self.time };
+        let mut errors = Vec::new();
+        for _ in 0..self.hosts.len() {
+            match self.runtime.block_on(PostgresConnection::open(&self.hosts[0], &self.tls, time)) {
+                Ok(connection) => return Ok(connection),
+                Err(error) => errors.push(error),
+            }
+            self.hosts.rotate_left(1);
+        }
+        Err(self.failure.insert((Instant::now(), combined(errors))).1.clone())
     }
 
-    fn within_time<T>(&self, work: impl Future<Output = Result<T, Error>>) -> SqlResult<T> {
-        match self.runtime.block_on(async { timeout_at(self.until.into(), work).await }) {
-            Ok(done) => done.map_err(|error| sql_error(&error)),
-            Err(_) => Err(SqlError::Unreachable("it does not answer in time".to_owned())),
+    fn disconnect(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            self.runtime.block_on(connection.close());
         }
     }
 
-    /// Does something on the connection there is.
-    fn go_on<T>(&mut self, work: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
-        let lost = || SqlError::Unreachable("the connection is lost".to_owned());
-        let mut connection = self.connection.take().ok_or_else(lost)?;
-        let done = self.within_time(work(&mut connection));
-        if !matches!(done, Err(SqlError::Unreachable(_))) {
-            self.connection = Some(connection);
+    /// Runs `work` on the current connection, within the current deadline.
+    fn go_on<T>(&mut self, work: impl AsyncFnOnce(&PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+        let lost = || SqlError::Unreachable("the connection was lost".to_owned());
+        let connection = self.connection.as_ref().ok_or_else(lost)?;
+        let done = self.runtime.block_on(async {
+            let Ok(done) = timeout_at(self.until.into(), work(connection)).await else {
+                connection.cancel().await;
+                return Err(SqlError::Unreachable("the query timed out".to_owned()));
+            };
+            done.map_err(|error| sql_error(&error))
+        });
+        if matches!(done, Err(SqlError::Unreachable(_))) {
+            self.disconnect();
         }
         done
     }
 
-    /// Does something that can be done twice; on a new connection where there is none, or it turns out to be lost.
-    fn start<T>(&mut self, work: impl AsyncFn(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+    /// Runs `work`, which must be safe to repeat. Reconnects if the connection is missing or turns out to be unusable.
+    fn start<T>(&mut self, work: impl AsyncFn(&PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+        if self.connection.is_some() {
+            self.until = Instant::now() + self.time;
+            let done = self.go_on(&work);
+            if self.connection.is_some() || self.until <= Instant::now() {
+                return done;
+            }
+        }
+        self.connection = Some(self.connect()?);
         self.until = Instant::now() + self.time;
-        let is_old = self.connection.is_some();
-        self.connect()?;
-        let done = self.go_on(&work);
-        if is_old && self.connection.is_none() {
-            self.connect()?;
-            return self.go_on(&work);
-        }
-        done
+        self.go_on(&work)
     }
 }
 
 impl SqlEngine for PostgresEngine {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>> {
-        let run = async |connection: &mut PostgresConnection| connection.run(statement, values).await;
+        let run = async |connection: &PostgresConnection| connection.run(statement, values).await;
         if self.is_in_transaction { self.go_on(run) } else { self.start(run) }
     }
 
     fn run_all(&mut self, statements: &str) -> SqlResult<()> {
-        let run = async |connection: &mut PostgresConnection| connection.client.batch_execute(statements).await;
+        let run = async |connection: &PostgresConnection| connection.run_all(statements).await;
         if self.is_in_transaction { self.go_on(run) } else { self.start(run) }
     }
 
     fn begin(&mut self) -> SqlResult<()> {
-        self.run_all("BEGIN")?;
+        // The server gives up, and releases its locks, even if a cancel request cannot reach it.
+        let ms = self.time.as_millis().min(i32::MAX as u128);
+        self.run_all(&format!(
+            "BEGIN; SET LOCAL statement_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}"
+        ))
+        .inspect_err(|_| self.disconnect())?;
         self.is_in_transaction = true;
         Ok(())
     }
@@ -123,75 +154,28 @@ impl SqlEngine for PostgresEngine {
     }
 
     fn roll_back(&mut self) {
-        let rolled_back = self.go_on(async |connection| connection.client.batch_execute("ROLLBACK").await);
         self.is_in_transaction = false;
-        if rolled_back.is_err() {
-            self.connection = None;
+        if self.go_on(async |connection| connection.run_all("ROLLBACK").await).is_err() {
+            self.disconnect();
         }
     }
-}
 
-/// A connection, with its statements.
-struct PostgresConnection {
-    client: Arc<Client>,
-    prepared: HashMap<&'static str, Statement>,
-    /// What reads and writes the socket, until this is dropped.
-    _work: JoinSet<()>,
-}
-
-impl PostgresConnection {
-    async fn open(config: &Config, time: Duration) -> Result<Self, Error> {
-        let (client, connection) = config.connect(NoTls).await?;
-        let mut work = JoinSet::new();
-        work.spawn(async {
-            // Whoever asks next is told how it ended.
-            let _ended = connection.await;
-        });
-        // What nobody waits for any more, the server need not go on with.
-        client.batch_execute(&format!("SET statement_timeout = {}", time.as_millis())).await?;
-        let client = Arc::new(client);
-        // All at once: on a slow way each would take its time.
-        let mut preparing = JoinSet::new();
-        for statement in statements::ALL {
-            let client = Arc::clone(&client);
-            preparing.spawn(async move { Some((*statement, client.prepare(statement).await.ok()?)) });
-        }
-        // In an empty database there is nothing yet that they could be prepared for.
-        let prepared = preparing.join_all().await.into_iter().flatten().collect();
-        Ok(Self { client, prepared, _work: work })
+    fn follow_primary(&mut self) -> SqlResult<()> {
+        self.run_all(statements::EMPTY_WRITE)
     }
-
-    async fn run(&mut self, text: &'static str, values: &[SqlValue]) -> Result<Vec<SqlRow>, Error> {
-        let statement = match self.prepared.get(text) {
-            Some(statement) => statement.clone(),
-            None => {
-                let statement = self.client.prepare(text).await?;
-                self.prepared.insert(text, statement.clone());
-                statement
-            }
-        };
-        let values = values.iter().map(|value| match value {
-            SqlValue::Integer(value) => value as &(dyn ToSql + Sync),
-            SqlValue::Text(value) => value,
-        });
-        let rows = self.client.query(&statement, &values.collect::<Vec<_>>()).await?;
-        rows.iter().map(read).collect()
-    }
-}
-
-fn read(row: &Row) -> Result<SqlRow, Error> {
-    let columns = row.columns().iter().enumerate();
-    let value = |(at, column): (usize, &tokio_postgres::Column)| {
-        let is_integer = *column.type_() == Type::INT8;
-        Ok(if is_integer { SqlValue::Integer(row.try_get(at)?) } else { SqlValue::Text(row.try_get(at)?) })
-    };
-    columns.map(value).collect::<Result<_, _>>().map(SqlRow::new)
 }
 
 fn sql_error(error: &Error) -> SqlError {
-    let class = error.code().and_then(|code| code.code().get(..2));
-    let is_unreachable = class.is_none_or(|class| UNREACHABLE.contains(&class));
+    let is_unreachable = error.code().is_none_or(|code| UNREACHABLE.iter().any(|start| code.code().starts_with(start)));
     if is_unreachable { SqlError::Unreachable(why(error)) } else { SqlError::Failed(why(error)) }
+}
+
+/// Merges the errors of several connection attempts. The result is temporary if any of them is.
+fn combined(mut errors: Vec<SqlError>) -> SqlError {
+    errors.dedup();
+    let text = errors.iter().map(SqlError::to_string).collect::<Vec<_>>().join("; ");
+    let is_temporary = errors.iter().any(|error| matches!(error, SqlError::Unreachable(_)));
+    if is_temporary { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
 }
 
 /// An error in one line. The details of a server's error, which are left out, may be values of a row.

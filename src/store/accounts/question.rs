@@ -1,5 +1,7 @@
 //! What the cores ask the accounts' thread, and what it answers.
 
+use uuid::Uuid;
+
 use crate::engine::service::CoreId;
 
 use super::ids::{CredentialId, DeviceId, UserId};
@@ -75,9 +77,43 @@ pub enum AccountQuestion {
     Revoke(CredentialId),
     /// Saves that no device is there, for the relay ends: [`AccountAnswer::Found`].
     AllOffline,
+    /// The inner question, asked on behalf of a credential. The database records which devices use the credential,
+    /// and keeps it from restoring a device that was deleted after it was issued. A request whose credential is no
+    /// longer valid is answered `Bearer(None)`.
+    WithCredential(CredentialId, Box<AccountQuestion>),
 }
 
 impl AccountQuestion {
+    /// Attaches the credential on whose behalf the question is asked.
+    pub(crate) fn with_credential(self, credential: CredentialId) -> Self {
+        Self::WithCredential(credential, Box::new(self))
+    }
+
+    /// Returns the question without its credential.
+    pub(crate) const fn plain(&self) -> &Self {
+        match self {
+            Self::WithCredential(_, question) => question,
+            question => question,
+        }
+    }
+
+    /// Returns whose share of the queue the question uses: the account's, or the credential's if it names no account.
+    pub(super) fn tenant(&self) -> Uuid {
+        match self {
+            Self::Bearer(hash) => hash.prefix(),
+            Self::Registration { credential, .. } | Self::Revoke(credential) => credential.0,
+            Self::Devices(user)
+            | Self::PushTokens(user)
+            | Self::SaveDevice { user, .. }
+            | Self::ChangeDevice { user, .. }
+            | Self::ForgetDevice { user, .. }
+            | Self::SavePushToken { user, .. }
+            | Self::Note { user, .. } => user.0,
+            Self::AllOffline => Uuid::max(),
+            Self::WithCredential(_, question) => question.tenant(),
+        }
+    }
+
     /// Whether it changes something, or wants to see every change that was asked for before.
     pub(super) const fn is_change(&self) -> bool {
         !matches!(self, Self::Bearer(_) | Self::Registration { .. } | Self::PushTokens(_))

@@ -24,6 +24,19 @@ pub struct Scopes {
 impl Scopes {
     /// Everything.
     pub const ALL: Self = Self { rpc: true, read: true, write: true };
+
+    /// Parses scope names. Returns `None` if there are none or one is unknown.
+    pub(crate) fn of_words(words: &[String]) -> Option<Self> {
+        let has = |scope| words.iter().any(|word| word == scope);
+        let scopes = Self { rpc: has("rpc"), read: has("read"), write: has("write") };
+        (!words.is_empty() && words.iter().all(|word| scopes.words().contains(&word.as_str()))).then_some(scopes)
+    }
+
+    /// Returns the names of the granted scopes.
+    pub(crate) fn words(self) -> Vec<&'static str> {
+        let all = [("read", self.read), ("rpc", self.rpc), ("write", self.write)];
+        all.into_iter().filter_map(|(word, is_granted)| is_granted.then_some(word)).collect()
+    }
 }
 
 /// Who bears a secret.

@@ -15,6 +15,8 @@ use subtle::ConstantTimeEq as _;
 pub(super) fn draw() -> Result<String, getrandom::Error> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)?;
+    // Never start with `-`: command lines would take the secret for a flag.
+    bytes[0] &= 0x7f;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
@@ -33,6 +35,11 @@ impl SecretHash {
     #[must_use]
     pub fn equals(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
+    }
+
+    /// Returns the first 16 bytes, for use as a map key.
+    pub(crate) fn prefix(&self) -> uuid::Uuid {
+        uuid::Uuid::from_bytes(std::array::from_fn(|index| self.0[index]))
     }
 
     /// As it is kept: 64 hexadecimal digits.

@@ -14,7 +14,7 @@ pub(super) type SqlResult<T> = Result<T, SqlError>;
 
 /// A connection to a database.
 pub(super) trait SqlEngine: Send {
-    /// Runs a statement that is prepared once. Its parameters are `$1` and so on. Returns its rows. Outside of a
+    /// Runs one statement. Its parameters are `$1` and so on. Returns its rows. Outside of a
     /// transaction it may be run twice, and is only to read.
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>>;
 
@@ -29,6 +29,16 @@ pub(super) trait SqlEngine: Send {
 
     /// Ends it, with nothing done.
     fn roll_back(&mut self);
+
+    /// Reconnects if the server has become read-only. Reads alone would not notice, and could return stale rows.
+    fn follow_primary(&mut self) -> SqlResult<()> {
+        Ok(())
+    }
+
+    /// Moves the write-ahead log into the database file, if the engine has one.
+    fn checkpoint(&mut self) -> SqlResult<()> {
+        Ok(())
+    }
 }
 
 /// Why a database did not do it. No value of a statement is in it.
@@ -101,6 +111,18 @@ impl From<i64> for SqlValue {
     }
 }
 
+impl From<Option<i64>> for SqlValue {
+    fn from(value: Option<i64>) -> Self {
+        Self::Integer(value)
+    }
+}
+
+impl From<Option<Uuid>> for SqlValue {
+    fn from(value: Option<Uuid>) -> Self {
+        Self::Text(value.map(|id| id.to_string()))
+    }
+}
+
 impl From<bool> for SqlValue {
     fn from(value: bool) -> Self {
         i64::from(value).into()
@@ -147,6 +169,8 @@ impl SqlRow {
     /// The next value as what `read` makes of it.
     pub(super) fn next<T>(&mut self, read: impl FnOnce(SqlValue) -> Option<T>) -> SqlResult<T> {
         let value = self.0.next().and_then(read);
-        value.ok_or_else(|| SqlError::Failed("a row has a value that no relay writes".to_owned()))
+        value.ok_or_else(|| {
+            SqlError::Failed("a row contains an invalid value; check whether another program changed it".to_owned())
+        })
     }
 }

@@ -71,6 +71,16 @@ impl SqlEngine for SqliteEngine {
         // Some errors have ended the transaction already.
         let _ended = self.run("ROLLBACK", &[]);
     }
+
+    fn checkpoint(&mut self) -> SqlResult<()> {
+        // A long-running reader must not delay shutdown.
+        self.0.busy_timeout(Duration::from_millis(200)).map_err(sql_error)?;
+        let is_blocked = self.0.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
+        if is_blocked.map_err(sql_error)? {
+            return Err(SqlError::Unreachable("another process is using the database".to_owned()));
+        }
+        Ok(())
+    }
 }
 
 fn sql_error(error: rusqlite::Error) -> SqlError {

@@ -3,8 +3,11 @@
 //! Invariants: columns are BIGINT and TEXT; the parameters of a statement are first named in ascending order, since
 //! SQLite counts them as they come; a step of [`MIGRATIONS`] that is out never changes.
 
+use std::sync::LazyLock;
+
 /// From each schema to the next; the first makes an empty database into schema 1.
-pub(super) const MIGRATIONS: &[&str] = &["
+pub(super) const MIGRATIONS: &[&str] = &[
+    "
     CREATE TABLE account (
         id TEXT PRIMARY KEY,
         name TEXT NOT NULL UNIQUE
@@ -54,7 +57,63 @@ pub(super) const MIGRATIONS: &[&str] = &["
     );
     CREATE TABLE revocations (number BIGINT NOT NULL);
     INSERT INTO revocations VALUES (0);
-"];
+",
+    // `account.epoch` rises whenever a device is deleted, and a credential records the epoch in which it was issued.
+    // That orders the two without comparing clocks. Existing credentials count as older than existing deletions.
+    //
+    // A push token is active while `push_token.credential` is valid. NULL means that the credential is not known.
+    "
+    ALTER TABLE account ADD COLUMN epoch BIGINT NOT NULL DEFAULT 1;
+    ALTER TABLE credential ADD COLUMN epoch BIGINT NOT NULL DEFAULT 0;
+    ALTER TABLE credential ADD COLUMN issued_at_ms BIGINT;
+    ALTER TABLE credential ADD COLUMN expires_at_ms BIGINT;
+    CREATE INDEX credential_by_account ON credential (account, id);
+    CREATE TABLE device_deletion (
+        account TEXT NOT NULL,
+        device TEXT NOT NULL,
+        epoch BIGINT NOT NULL,
+        PRIMARY KEY (account, device)
+    );
+    INSERT INTO device_deletion SELECT account, id, 1 FROM device WHERE forgotten = 1;
+    CREATE TABLE token_use (
+        credential TEXT NOT NULL,
+        device TEXT NOT NULL,
+        PRIMARY KEY (credential, device)
+    );
+    CREATE INDEX token_use_by_device ON token_use (device);
+    ALTER TABLE push_token ADD COLUMN credential TEXT;
+    UPDATE push_token SET credential = '' WHERE NOT EXISTS (SELECT 1 FROM device d
+        JOIN credential c ON c.account = d.account WHERE d.id = push_token.device AND c.signed_in = 1);
+",
+];
+
+/// The number of ids that [`VALID_CREDENTIALS`] takes.
+pub(super) const RECHECK_BATCH: usize = 200;
+
+/// Selects those of the given credentials that are valid at time `$1`.
+pub(super) static VALID_CREDENTIALS: LazyLock<String> = LazyLock::new(|| {
+    let ids: Vec<String> = (0..RECHECK_BATCH).map(|index| format!("${}", index + 2)).collect();
+    format!("SELECT id FROM credential WHERE coalesce(expires_at_ms > $1, TRUE) AND id IN ({})", ids.join(","))
+});
+
+/// Deletes account `$1` and its devices, after its credentials were revoked.
+pub(super) const DELETE_ACCOUNT: &[&str] = &[
+    "DELETE FROM push_token WHERE device IN (SELECT id FROM device WHERE account = $1)",
+    "DELETE FROM presence_history WHERE device IN (SELECT id FROM device WHERE account = $1)",
+    "DELETE FROM device_deletion WHERE account = $1",
+    "DELETE FROM device WHERE account = $1",
+    "DELETE FROM account WHERE id = $1",
+];
+
+/// Erases the forgotten device `$1`, so that another account can use its id.
+pub(super) const ERASE_DEVICE: &[&str] =
+    &["DELETE FROM presence_history WHERE device = $1", "DELETE FROM device WHERE id = $1 AND forgotten = 1"];
+
+/// Deletes the credentials of account `$1` that have expired by time `$2`.
+pub(super) const PURGE_EXPIRED: &[&str] = &[
+    "DELETE FROM token_use WHERE credential IN (SELECT id FROM credential WHERE account = $1 AND expires_at_ms <= $2)",
+    "DELETE FROM credential WHERE account = $1 AND expires_at_ms <= $2",
+];
 
 /// Has a row for each step that was done.
 pub(super) const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS accounts_schema (step BIGINT PRIMARY KEY)";
@@ -77,39 +136,66 @@ macro_rules! statements {
     ($($name:ident = $text:expr;)+) => {
         $(pub(super) const $name: &str = $text;)+
 
-        /// Those that are run again and again.
-        pub(super) const ALL: &[&str] = &[$($name),+];
+        #[cfg(test)]
+        const ALL: &[&str] = &[$($name),+];
     };
 }
 
 statements! {
     ADD_ACCOUNT = "INSERT INTO account (id, name) VALUES ($1, $2) ON CONFLICT DO NOTHING RETURNING id";
     ACCOUNT = "SELECT id FROM account WHERE name = $1";
+    ACCOUNTS = "SELECT id, name FROM account WHERE name > $1 ORDER BY name LIMIT $2";
+    // Holds the row until the commit, so that no other process issues a credential meanwhile.
+    LOCK_ACCOUNT = "UPDATE account SET epoch = epoch WHERE id = $1 RETURNING epoch";
+    NEXT_EPOCH = "UPDATE account SET epoch = epoch + 1 WHERE id = $1 RETURNING epoch";
 
     ADD_CREDENTIAL = "INSERT INTO credential
-        (id, account, hash_start, hash, signed_in, scope_rpc, scope_read, scope_write)
-        VALUES ($1, $2, $3, $4, $5, $6, $7, $8)";
+        (id, account, hash_start, hash, signed_in, scope_rpc, scope_read, scope_write, epoch, issued_at_ms, expires_at_ms)
+        VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
     BEARER = "SELECT hash, account, id, scope_rpc, scope_read, scope_write, signed_in
-        FROM credential WHERE hash_start = $1";
+        FROM credential WHERE hash_start = $1 AND coalesce(expires_at_ms > $2, TRUE)";
     CREDENTIAL = "SELECT id FROM credential WHERE id = $1 AND signed_in = $2";
-    END_CREDENTIAL = "DELETE FROM credential WHERE id = $1 RETURNING account";
+    CREDENTIALS = "SELECT id, scope_rpc, scope_read, scope_write, issued_at_ms, expires_at_ms FROM credential
+        WHERE account = $1 AND signed_in = $2 AND coalesce(expires_at_ms > $3, TRUE) AND id > $4 ORDER BY id LIMIT $5";
+    // No row if the credential is invalid. Otherwise 1 if it was issued before the device was last deleted.
+    PREDATES_DELETION = "SELECT (SELECT count(*) FROM device_deletion d
+            WHERE d.account = c.account AND d.device = $1 AND d.epoch > c.epoch)
+        FROM credential c WHERE id = $2 AND coalesce(expires_at_ms > $3, TRUE)";
+    END_CREDENTIAL = "DELETE FROM credential WHERE id = $1 RETURNING account, signed_in";
+    END_ALL_CREDENTIALS = "DELETE FROM credential WHERE account = $1 RETURNING id";
+
+    ADD_USE = "INSERT INTO token_use (device, credential)
+        SELECT $1, id FROM credential WHERE id = $2 AND signed_in = 1 ON CONFLICT DO NOTHING";
+    EXCLUSIVE_TOKENS = "SELECT credential FROM token_use u WHERE device = $1
+        AND NOT EXISTS (SELECT 1 FROM token_use o WHERE o.credential = u.credential AND o.device <> u.device)";
+    DROP_DEVICE_USES = "DELETE FROM token_use WHERE device = $1";
+    DROP_TOKEN_USES = "DELETE FROM token_use WHERE credential = $1";
+    DROP_ACCOUNT_USES = "DELETE FROM token_use WHERE credential IN (SELECT id FROM credential WHERE account = $1)";
 
     // Whoever counts holds the row until it commits: numbers rise in the order of commits.
-    COUNT_REVOCATION = "UPDATE revocations SET number = number + 1 RETURNING number";
+    COUNT_REVOCATION = "UPDATE revocations SET number = number + $1 RETURNING number";
     ADD_REVOKED = "INSERT INTO revoked (number, account, credential) VALUES ($1, $2, $3)";
     DROP_REVOKED = "DELETE FROM revoked WHERE number <= $1";
     REVOKED = "SELECT number, account, credential FROM revoked WHERE number > $1 ORDER BY number";
     REVOCATIONS = "SELECT number FROM revocations";
+    ADD_ALL_REVOKED = "INSERT INTO revoked (number, account, credential)
+        SELECT $1 + row_number() OVER (), account, id FROM credential WHERE account = $2";
+    EMPTY_WRITE = "UPDATE revocations SET number = number WHERE FALSE";
 
-    REGISTRATION = device!("SELECT good,",
-        "FROM (SELECT count(*) AS good FROM credential WHERE id = $1) AS found LEFT JOIN device ON id = $2");
+    ADD_DELETION = "INSERT INTO device_deletion (account, device, epoch) VALUES ($1, $2, $3)
+        ON CONFLICT (account, device) DO UPDATE SET epoch = excluded.epoch";
+    // The first column is the result of PREDATES_DELETION, or NULL. One statement saves a round trip.
+    REGISTRATION = device!("SELECT (SELECT (SELECT count(*) FROM device_deletion d
+            WHERE d.account = c.account AND d.device = $1 AND d.epoch > c.epoch)
+        FROM credential c WHERE c.id = $2 AND coalesce(expires_at_ms > $3, TRUE)),",
+        "FROM (SELECT 1) AS one LEFT JOIN device ON id = $1");
     DEVICES = device!("SELECT", "FROM device WHERE account = $1 AND forgotten = 0 ORDER BY id");
     DEVICE = device!("SELECT", "FROM device WHERE id = $1");
     COUNT_DEVICES = "SELECT count(*) FROM device WHERE account = $1 AND forgotten = 0";
     ADD_DEVICE = device!("INSERT INTO device
         (id, account, kind, name, relay_enabled, forgotten, visible, presence, presences)
         VALUES ($1, $2, $3, $4, 1, 0, 1, 'offline', 0) RETURNING", "");
-    SAVE_DEVICE = device!("UPDATE device SET name = $1, forgotten = 0 WHERE id = $2 RETURNING", "");
+    SAVE_DEVICE = device!("UPDATE device SET name = $1, forgotten = 0 WHERE id = $2 AND account = $3 RETURNING", "");
     CHANGE_DEVICE = device!("UPDATE device
         SET name = coalesce($1, name), relay_enabled = coalesce($2, relay_enabled)
         WHERE id = $3 AND account = $4 AND forgotten = 0 RETURNING", "");
@@ -129,8 +215,15 @@ statements! {
     DROP_PUSH_TOKENS = "DELETE FROM push_token WHERE device = $1 OR hash = $2";
     ADD_PUSH_TOKEN = "INSERT INTO push_token (device, hash, platform, token) VALUES ($1, $2, $3, $4)";
     DROP_PUSH_TOKEN = "DELETE FROM push_token WHERE device = $1";
-    PUSH_TOKENS = "SELECT platform, token FROM push_token JOIN device ON device.id = push_token.device
-        WHERE account = $1 ORDER BY device.id";
+    DROP_DEAD_PUSH_TOKEN = "DELETE FROM push_token WHERE hash = $1";
+    BIND_PUSH_TOKEN = "UPDATE push_token SET credential = $1 WHERE device = $2 AND coalesce(credential <> $1, TRUE)
+        AND NOT EXISTS (SELECT 1 FROM credential WHERE id = $1 AND signed_in = 0)";
+    SUSPEND_UNBOUND_PUSH_TOKENS = "UPDATE push_token SET credential = ''
+        WHERE credential IS NULL AND device IN (SELECT id FROM device WHERE account = $1)";
+    PUSH_TOKENS = "SELECT platform, token FROM push_token p JOIN device d ON d.id = p.device
+        WHERE d.account = $1 AND relay_enabled = 1 AND (p.credential IS NULL OR EXISTS
+            (SELECT 1 FROM credential c WHERE c.id = p.credential AND coalesce(expires_at_ms > $2, TRUE)))
+        ORDER BY d.id";
 }
 
 #[cfg(test)]
@@ -140,12 +233,14 @@ mod tests {
     #[test]
     fn parameters_are_named_in_the_order_of_their_numbers() {
         for statement in ALL.iter().chain([&SCHEMA_STEP]) {
-            let named = statement.split('$').skip(1).map(|rest| rest.chars().next().unwrap().to_digit(10).unwrap());
-            let highest = named.fold(0, |highest, number| {
+            let named = statement
+                .split('$')
+                .skip(1)
+                .map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next().unwrap().parse::<u32>().unwrap());
+            named.fold(0, |highest, number| {
                 assert!((1..=highest + 1).contains(&number), "{statement}");
                 highest.max(number)
             });
-            assert!(highest < 9, "a digit is a number");
         }
     }
 }

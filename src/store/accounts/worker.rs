@@ -1,50 +1,63 @@
-//! The accounts' thread: answers the look-ups that wait, then makes some of the changes in one transaction.
+//! The accounts thread. Each round answers lookups, makes a batch of changes in one transaction, and checks for
+//! revoked credentials. Accounts take turns in both queues.
 //!
-//! Invariants: each question is answered once; one that has waited for longer than the validation time is refused and
-//! not asked any more, however slow the database is; every revocation is told, whoever made it.
+//! Invariants: each task gets one result; a task that has waited longer than the validation time is refused without
+//! reaching the database; every revocation is reported, whichever process made it.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use tracing::{info, warn};
 
+use self::recheck::CredentialRecheck;
 use super::database::AccountsDatabase;
-use super::handle::AccountAsked;
-use super::question::{AccountAnswer, AccountQuestion, AccountsTold};
+use super::fairness::FairQueue;
+use super::handle::{AccountAsked, AccountTask, PendingTasks};
+use super::ids::{CredentialId, UserId};
+use super::management::ManagementResult;
+use super::question::{AccountAnswer, AccountQuestion, AccountsTold, RegistrationFacts};
 use super::sql::{SqlError, SqlResult};
 use super::{AccountsLimits, OpenAccounts};
 use crate::ops::metrics::CoreMetrics;
 use crate::store::directory::DataDirectory;
 
+mod recheck;
 #[cfg(test)]
 pub(crate) mod stepped;
 
-/// Changes in one transaction, at most. A database that is far away has to make them within the validation time.
+/// Maximum changes per transaction. Even a distant database must make them within the validation time.
 const CHANGES_MAX: usize = 100;
 
-/// See the module.
+/// The state of the accounts thread.
 pub(super) struct AccountsWorker<T> {
     database: AccountsDatabase,
-    /// Behind the database: it is locked until that is closed. None: the database is elsewhere.
+    /// Stays locked until the database is closed. `None` with PostgreSQL.
     directory: Option<DataDirectory>,
     queue: Receiver<AccountAsked>,
-    under_way: Arc<AtomicUsize>,
+    pending: PendingTasks,
     limits: AccountsLimits,
     metrics: Arc<CoreMetrics>,
     tell: T,
-    look_ups: Vec<AccountAsked>,
-    changes: VecDeque<AccountAsked>,
-    /// So many are made in the next transaction: half as many after one that took long.
+    look_ups: FairQueue<AccountAsked>,
+    changes: FairQueue<AccountAsked>,
+    /// The size of the next batch. It is halved after a slow transaction.
     changes_max: usize,
-    /// How many revocations there were at the last look but one, and at the last; none: the database was never reached.
+    /// The newest revocation at each of the last two polls. `None` until the database has been reached.
     revocations: Option<[i64; 2]>,
-    /// When to look again for what others have changed.
+    recheck: CredentialRecheck,
+    /// When to poll for revocations next.
     look_at: Instant,
-    /// Whether it was said that the database does not answer.
+    /// A failure was logged, and no recovery yet.
     is_failing: bool,
+    /// Set when the thread was told to end.
+    closing: Option<Sender<()>>,
+}
+
+/// The result of an [`AccountTask`].
+enum TaskResult {
+    Answer(AccountAnswer),
+    Managed(Option<ManagementResult>),
 }
 
 impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
@@ -54,21 +67,23 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
             database,
             directory,
             queue,
-            // The thread ends when the last handle is gone, which is not to be its own.
-            under_way: handle.under_way(),
+            // The thread ends when the last handle is dropped, so it must not keep one.
+            pending: handle.pending(),
             limits,
             metrics,
             tell,
-            look_ups: Vec::new(),
-            changes: VecDeque::new(),
+            look_ups: FairQueue::default(),
+            changes: FairQueue::default(),
             changes_max: CHANGES_MAX,
             revocations: revocations.map(|number| [number; 2]),
+            recheck: CredentialRecheck::default(),
             look_at: Instant::now() + limits.look_interval,
             is_failing: revocations.is_none(),
+            closing: None,
         }
     }
 
-    /// Works until all handles are gone and everything is answered.
+    /// Runs until the thread is closed or all handles are dropped, and every task has its result.
     pub(super) fn run(mut self) {
         while self.gather() {
             self.look_up();
@@ -76,52 +91,69 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
             if self.look_at <= Instant::now() {
                 self.look();
             }
+            match self.recheck.step(&mut self.database) {
+                Ok(invalid) => self.tell_revoked(invalid),
+                Err(error) => self.fail(&error),
+            }
+        }
+        if let Err(error) = self.database.close() {
+            warn!("cannot checkpoint accounts.db: {error}; keep accounts.db-wal together with it");
         }
     }
 
-    /// Takes all that is there, and waits for something where there is nothing to do. Returns whether there may be
-    /// more.
+    /// Takes all new tasks, waiting for one if there is no work. Returns false if the thread should end.
     fn gather(&mut self) -> bool {
-        let until = if self.changes.is_empty() { self.look_at } else { Instant::now() };
+        let has_tasks = !self.changes.is_empty() || !self.look_ups.is_empty();
+        if self.closing.is_some() {
+            return has_tasks;
+        }
+        let until = if has_tasks || self.recheck.is_running() { Instant::now() } else { self.look_at };
         match self.queue.recv_deadline(until) {
             Ok(asked) => self.take(asked),
             Err(RecvTimeoutError::Timeout) => return true,
-            Err(RecvTimeoutError::Disconnected) => return !self.changes.is_empty(),
+            Err(RecvTimeoutError::Disconnected) => return has_tasks,
         }
         while let Ok(asked) = self.queue.try_recv() {
             self.take(asked);
         }
-        self.metrics.account_questions.set(self.under_way.load(Ordering::Relaxed) as u64);
+        self.metrics.account_questions.set(self.pending.total());
         true
     }
 
     fn take(&mut self, asked: AccountAsked) {
-        if asked.question.is_change() {
-            self.changes.push_back(asked);
+        if let AccountTask::Close(closing) = asked.task {
+            self.closing = Some(closing);
+        } else if asked.question().is_none_or(AccountQuestion::is_change) {
+            self.changes.push(asked.slot.tenant, asked, 1);
         } else {
-            self.look_ups.push(asked);
+            self.look_ups.push(asked.slot.tenant, asked, 1);
         }
     }
 
-    /// Answers what changes nothing.
+    /// Answers lookups. Stops after a while, so that changes and newly arrived accounts get their turn.
     fn look_up(&mut self) {
-        for asked in std::mem::take(&mut self.look_ups) {
-            let found = self.ready(&asked).and_then(|()| self.database.answer(&asked.question));
-            match found {
-                Ok(answer) => self.answer(&asked, answer),
-                Err(error) => self.refuse(&asked, &error),
+        let began = Instant::now();
+        while let Some(asked) = self.look_ups.pop() {
+            match self.ready(&asked).and_then(|()| perform(&mut self.database, &asked.task)) {
+                Ok(result) => self.finish(asked, result),
+                Err(error) => self.refuse(asked, &error),
+            }
+            if began.elapsed() > self.limits.validation_time / 10 {
+                break;
             }
         }
     }
 
-    /// Makes the oldest changes.
+    /// Makes the next batch of changes.
     fn change(&mut self) {
         let mut together = Vec::new();
-        while let Some(asked) = self.changes.pop_front() {
-            let is_long = matches!(asked.question, AccountQuestion::Devices(_));
+        // `AllOffline` must not overtake any account's presence changes.
+        let is_ordinary = |asked: &AccountAsked| asked.question() != Some(&AccountQuestion::AllOffline);
+        while let Some(asked) = self.changes.pop_ready(is_ordinary).or_else(|| self.changes.pop()) {
+            let is_long = matches!(asked.question(), Some(AccountQuestion::Devices(_)));
             match self.ready(&asked) {
                 Ok(()) => together.push(asked),
-                Err(error) => self.refuse(&asked, &error),
+                Err(error) => self.refuse(asked, &error),
             }
             // One list may have megabytes, and take as long as all other changes.
             if together.len() >= self.changes_max || is_long {
@@ -135,36 +167,42 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
 
     fn change_together(&mut self, changes: Vec<AccountAsked>) {
         let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check);
-        let done = kept.map_err(|error| SqlError::Failed(error.to_string()));
+        let kept = kept.map_err(|error| SqlError::Failed(error.to_string()));
         let began = Instant::now();
-        match done.and_then(|()| self.database.answer_all(changes.iter().map(|asked| &asked.question))) {
-            Ok(answers) => {
-                // Nobody is answered meanwhile.
+        let perform_all = |database: &mut AccountsDatabase| -> SqlResult<Vec<_>> {
+            changes.iter().map(|asked| Ok((perform(database, &asked.task)?, database.take_revoked()))).collect()
+        };
+        match kept.and_then(|()| self.database.transaction(perform_all)) {
+            Ok(results) => {
+                // Lookups wait while a transaction runs.
                 let is_slow = began.elapsed() > self.limits.validation_time / 10;
                 self.changes_max = if is_slow { changes.len() / 2 } else { self.changes_max + 1 }.clamp(1, CHANGES_MAX);
-                if changes.iter().any(|asked| matches!(asked.question, AccountQuestion::Revoke(_))) {
-                    // What is not told now is told at the next look.
-                    let _later = self.tell_revoked();
-                }
-                for (asked, answer) in changes.iter().zip(answers) {
-                    self.answer(asked, answer);
+                for (asked, (result, revoked)) in changes.into_iter().zip(results) {
+                    // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
+                    if matches!(asked.question(), Some(AccountQuestion::ForgetDevice { .. })) {
+                        self.finish(asked, result);
+                        self.tell_revoked(revoked);
+                    } else {
+                        self.tell_revoked(revoked);
+                        self.finish(asked, result);
+                    }
                 }
             }
-            // It may be for one of them that all failed.
+            // A single change may have made the whole batch fail.
             Err(SqlError::Failed(_)) if changes.len() > 1 => {
                 changes.into_iter().for_each(|asked| self.change_together(vec![asked]));
             }
             Err(error) => {
                 self.changes_max = (changes.len() / 2).max(1);
-                changes.iter().for_each(|asked| self.refuse(asked, &error));
+                changes.into_iter().for_each(|asked| self.refuse(asked, &error));
             }
         }
     }
 
-    /// Whether the question can be asked still, and the database has heard that a new relay runs.
+    /// Fails if the task has timed out or the database cannot be initialized.
     fn ready(&mut self, asked: &AccountAsked) -> SqlResult<()> {
         if asked.at.elapsed() > self.limits.validation_time {
-            return Err(SqlError::Unreachable("it is too slow for what it is asked".to_owned()));
+            return Err(SqlError::Unreachable("a query timed out in the queue; the database is too slow".to_owned()));
         }
         self.begin()
     }
@@ -176,49 +214,83 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
         Ok(())
     }
 
-    fn answer(&mut self, asked: &AccountAsked, answer: AccountAnswer) {
-        let under_way = self.under_way.fetch_sub(1, Ordering::Relaxed) - 1;
-        self.metrics.account_questions.set(under_way as u64);
+    /// Releases the task's slot and delivers its result.
+    fn finish(&mut self, asked: AccountAsked, result: TaskResult) {
+        self.pending.release(asked.slot);
+        self.metrics.account_questions.set(self.pending.total());
         self.metrics.account_question_seconds.observe(asked.at.elapsed());
-        (self.tell)(AccountsTold::Answer(asked.core, asked.token, answer));
+        match (asked.task, result) {
+            (AccountTask::Question(core, token, question), TaskResult::Answer(answer)) => {
+                if let AccountQuestion::Registration { credential, .. } = question
+                    && let AccountAnswer::Registration(RegistrationFacts { found: Ok((true, Some(device))), .. }) =
+                        &answer
+                {
+                    self.recheck.watch(device.user, credential);
+                }
+                (self.tell)(AccountsTold::Answer(core, token, answer));
+            }
+            (AccountTask::Manage(_, reply), TaskResult::Managed(result)) => reply(result),
+            _ => debug_assert!(false, "a result has the kind of its task"),
+        }
     }
 
-    fn refuse(&mut self, asked: &AccountAsked, error: &SqlError) {
+    fn refuse(&mut self, asked: AccountAsked, error: &SqlError) {
         self.fail(error);
-        let refusal = self.database.refusal(&asked.question, error.fault());
-        self.answer(asked, refusal);
+        let refusal = asked.question().map(|question| self.database.refusal(question, error.fault()));
+        self.finish(asked, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
     }
 
     fn fail(&mut self, error: &SqlError) {
         self.metrics.account_failures.increment();
         if !self.is_failing {
             self.is_failing = true;
-            warn!("the accounts' database does not do what it is asked: {error}");
+            warn!("account database operation failed: {error}");
         }
     }
 
-    /// Looks for what others have changed.
+    /// Polls for revocations by other processes, and starts rechecking the credentials in use.
     fn look(&mut self) {
-        self.look_at = Instant::now() + self.limits.look_interval;
-        match self.begin().and_then(|()| self.tell_revoked()) {
-            Ok(number) => {
-                self.revocations = self.revocations.map(|[_, last]| [last, number]);
+        match self.poll_revocations() {
+            Ok(()) => {
+                self.recheck.start();
                 if std::mem::take(&mut self.is_failing) {
-                    info!("the accounts' database answers");
+                    info!("the account database is available again");
                 }
             }
             Err(error) => self.fail(&error),
         }
+        self.look_at = Instant::now() + self.limits.look_interval;
     }
 
-    /// Tells of what was revoked since the last look but one: when that was told first, somebody may have been on the
-    /// way in. Returns how many revocations there have been.
-    fn tell_revoked(&mut self) -> SqlResult<i64> {
-        let [mut number, _] = self.revocations.unwrap_or_default();
-        for (revocation, user, credential) in self.database.revoked_after(number)? {
-            number = revocation;
+    /// Reports each revocation at two consecutive polls: a device may have been registering during the first.
+    fn poll_revocations(&mut self) -> SqlResult<()> {
+        self.begin()?;
+        if self.is_failing {
+            // A restored backup may have an older schema.
+            self.database.migrate()?;
+        }
+        let mut newest = self.database.last_revocation()?;
+        let [before_last, last] = self.revocations.unwrap_or_default();
+        for (number, user, credential) in self.database.revoked_after(before_last)? {
+            newest = newest.max(number);
+            self.tell_revoked([(user, credential)]);
+        }
+        self.revocations = Some([last.min(newest), newest]);
+        Ok(())
+    }
+
+    fn tell_revoked(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
+        for (user, credential) in revoked {
+            self.recheck.unwatch(user, credential);
             (self.tell)(AccountsTold::Revoked(user, credential));
         }
-        Ok(number)
     }
+}
+
+fn perform(database: &mut AccountsDatabase, task: &AccountTask) -> SqlResult<TaskResult> {
+    Ok(match task {
+        AccountTask::Question(_, _, question) => TaskResult::Answer(database.answer(question)?),
+        AccountTask::Manage(operation, _) => TaskResult::Managed(Some(database.apply(operation)?)),
+        AccountTask::Close(_) => TaskResult::Managed(None),
+    })
 }

@@ -1,112 +1,147 @@
-//! Gorush, the push server: what it is sent, and what its answer means.
+//! Sends requests to Gorush and interprets its responses.
 //!
-//! Invariant: a server that does not answer, or not to the end, is left after a few times the patience given.
+//! Status 200 does not mean success. Gorush skips a disabled platform and reports `counts: 0`. In sync mode it lists
+//! the tokens that APNs or FCM rejected in `logs`.
 
-use std::fmt;
-use std::io;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ureq::Agent;
+use serde::Deserialize;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::{Agent, SendBody};
 
-use super::{Push, PushContent};
-use crate::store::accounts::rows::Platform;
-use crate::wire::json::{ObjectWriter, array, quoted};
+use super::{PushBatch, notification};
+use crate::store::accounts::rows::PushToken;
 
-/// Tokens of one notification. Gorush answers that it has taken more, and then drops them.
-const TOKENS_MAX: usize = 500;
+/// Lower-case parts of the errors with which APNs and FCM report a token that will never work again.
+const DEAD_TOKEN_ERRORS: [&str; 8] = [
+    "unregistered",
+    "baddevicetoken",
+    "expiredtoken",
+    "notregistered",
+    "registration-token-not-registered",
+    "requested entity was not found",
+    "invalid registration token",
+    "not a valid fcm registration token",
+];
 
-/// See the module.
+/// A client for one Gorush server.
 pub(super) struct Gorush {
     agent: Agent,
     url: String,
+    topic: Option<String>,
 }
 
-/// Why a push was not taken. It says nothing of the push.
+/// Why a push failed. The reasons contain no tokens and no alert text.
 pub(super) enum PushFault {
-    /// It never will be: the status.
-    Refused(u16),
-    /// Another time it may be.
-    Failed(String),
+    /// The push was rejected for `phones` phones, and retrying cannot help. It was sent to the other phones.
+    Refused { phones: usize, dead: Vec<PushToken>, reason: String },
+    /// The server did not accept the request. Retrying is safe.
+    Unavailable(String),
+    /// The request went out and no response came. Retrying may deliver the push twice.
+    Unanswered(String),
 }
 
-impl fmt::Display for PushFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(status) => write!(f, "it answers {status}"),
-            Self::Failed(why) => f.write_str(why),
-        }
-    }
+#[derive(Deserialize)]
+struct GorushResponse {
+    counts: Option<u64>,
+    logs: Option<Vec<GorushLogEntry>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GorushLogEntry {
+    #[serde(rename = "type")]
+    kind: String,
+    token: String,
+    error: String,
 }
 
 impl Gorush {
-    /// The one at `http://host:port`.
-    pub(super) fn new(server: &str) -> Self {
-        let agent = Agent::config_builder()
-            // The server stands where the operator says, whatever proxy the environment names.
-            .proxy(None)
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .build()
-            .into();
-        Self { agent, url: format!("{server}/api/push") }
+    /// Creates a client for `http(s)://host:port`. `topic` is the iOS app's bundle id.
+    pub(super) fn new(server: &str, topic: Option<String>) -> Self {
+        // Proxy variables and redirects are ignored: pushes go only where the operator said.
+        let mut config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
+        if server.starts_with("https://") {
+            #[allow(
+                deprecated,
+                reason = "ring lacks post-quantum key exchange, but it is the provider that this build has"
+            )]
+            let _already_installed = rustls::crypto::ring::default_provider().install_default();
+            let system = rustls_native_certs::load_native_certs().certs;
+            let roots = RootCerts::from(system.iter().map(|root| Certificate::from_der(root).to_owned()));
+            config = config.tls_config(TlsConfig::builder().root_certs(roots).build());
+        }
+        Self { agent: config.build().into(), url: format!("{server}/api/push"), topic }
     }
 
-    /// Has a push sent to all its phones. Each step may take as long as the patience: to connect, to send, to be
-    /// answered.
-    pub(super) fn push(&self, push: &Push, patience: Duration) -> Result<(), PushFault> {
-        let patience = Some(patience);
-        // No bound for all steps together: it would take a thread more to look up the server's name.
+    /// Sends a batch. `timeout` applies separately to connecting, sending and receiving.
+    pub(super) fn push(&self, batch: &PushBatch, timeout: Duration) -> Result<(), PushFault> {
+        let body = notification::encode(batch, self.topic.as_deref());
+        let body = body.map_err(|error| refused(batch, error.to_string()))?;
+        let timeout = Some(timeout);
+        // An overall timeout would need an extra thread for the DNS lookup.
         let request = self.agent.post(&self.url).config();
-        let request = request.timeout_connect(patience).timeout_send_request(patience).timeout_send_body(patience);
-        let request = request.timeout_recv_response(patience).timeout_recv_body(patience).build();
-        let answer = request.content_type("application/json").send(&body(push));
-        let mut answer = answer.map_err(|error| PushFault::Failed(error.to_string()))?;
-        // Only a connection whose answer was read is used again. What it says of single phones changes nothing.
-        let _read = io::copy(&mut answer.body_mut().as_reader(), &mut io::sink());
-        match answer.status() {
-            status if status.is_success() => Ok(()),
-            status if status.is_client_error() => Err(PushFault::Refused(status.as_u16())),
-            status => Err(PushFault::Failed(format!("it answers {}", status.as_u16()))),
+        let request = request.timeout_connect(timeout).timeout_send_request(timeout).timeout_send_body(timeout);
+        let request = request.timeout_recv_response(timeout).timeout_recv_body(timeout).build();
+        let request = request.content_type("application/json").header("content-length", body.len());
+        let mut unsent = &body[..];
+        let mut response = match request.send(SendBody::from_reader(&mut unsent)) {
+            Ok(response) => response,
+            Err(error) if unsent.is_empty() => return Err(PushFault::Unanswered(error.to_string())),
+            Err(error) => return Err(PushFault::Unavailable(error.to_string())),
+        };
+        let status = response.status().as_u16();
+        let reason = format!("the push server returned status {status}");
+        match (status, response.body_mut().read_to_vec()) {
+            (200..300, Ok(mut body)) => interpret(batch, &mut body),
+            // 504: a proxy has passed the request on and timed out.
+            (200..300, Err(_)) | (504, _) => Err(PushFault::Unanswered(format!("{reason} without a result"))),
+            (400..500, _) if ![408, 429].contains(&status) => Err(refused(batch, reason)),
+            _ => Err(PushFault::Unavailable(reason)),
         }
     }
 }
 
-/// All notifications of a push: tokens of different platforms go into different ones.
-fn body(push: &Push) -> Vec<u8> {
-    let mut notifications = Vec::new();
-    for platform in [Platform::Ios, Platform::Android] {
-        let tokens = push.to.iter().filter(|to| to.platform == platform).map(|to| &*to.token);
-        let tokens: Vec<&str> = tokens.collect();
-        notifications.extend(tokens.chunks(TOKENS_MAX).map(|tokens| notification(platform, tokens, &push.content)));
-    }
-    let mut body = ObjectWriter::default();
-    body.raw("notifications", &array(notifications));
-    body.finish()
+fn refused(batch: &PushBatch, reason: String) -> PushFault {
+    PushFault::Refused { phones: batch.to.len(), dead: Vec::new(), reason }
 }
 
-fn notification(platform: Platform, tokens: &[&str], content: &PushContent) -> Vec<u8> {
-    let mut notification = ObjectWriter::default();
-    notification.raw("tokens", &array(tokens.iter().map(|token| quoted(token))));
-    notification.number("platform", if platform == Platform::Ios { 1 } else { 2 });
-    // Google's service takes nothing but strings here.
-    let mut data = ObjectWriter::default();
-    match content {
-        PushContent::DesktopOnline { relay_instance_id, generation } => {
-            // All three, or Apple's service does not take it for silent.
-            notification.raw("content_available", b"true");
-            notification.string("push_type", "background");
-            notification.string("priority", "normal");
-            data.string("type", "desktop_online");
-            data.string("relayInstanceId", &relay_instance_id.to_string());
-            data.string("generation", &generation.to_string());
-        }
-        PushContent::Alert { session_id, title, body } => {
-            notification.string("title", title);
-            notification.string("message", body);
-            data.string("type", "agent-notification-requested");
-            data.string("sessionId", session_id);
+/// Finds the failures in a response with status 200.
+fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
+    let foreign = |_| refused(batch, "the response is not from Gorush; check --push-url".to_owned());
+    let response: GorushResponse = simd_json::from_slice(body).map_err(foreign)?;
+    if response.counts == Some(0) {
+        return Err(refused(batch, format!("set {}.enabled in Gorush's configuration", batch.platform.word())));
+    }
+    let failures: Vec<_> = response.logs.iter().flatten().filter(|entry| entry.kind == "failed-push").collect();
+    let Some(first) = failures.first() else { return Ok(()) };
+    // Gorush lists a token once for each of its own attempts.
+    let (mut failed, mut unidentified, mut dead) = (BTreeSet::new(), 0, Vec::new());
+    for entry in &failures {
+        let Some(token) = identify(&entry.token, &batch.to) else {
+            unidentified += 1;
+            continue;
+        };
+        failed.insert(&token.token);
+        let error = entry.error.to_ascii_lowercase();
+        if DEAD_TOKEN_ERRORS.iter().any(|known| error.contains(known)) {
+            dead.push(token.clone());
         }
     }
-    notification.raw("data", &data.finish());
-    notification.finish()
+    // A network error quotes the APNs URL, which ends in the token.
+    let is_secret = |word: &str| batch.to.iter().any(|to| word.contains(&to.token));
+    let words = first.error.split(' ').map(|word| if is_secret(word) { "[token]" } else { word });
+    let reason = format!("Gorush reports \"{:.300}\"", words.collect::<Vec<_>>().join(" ").escape_debug().to_string());
+    Err(PushFault::Refused { phones: (failed.len() + unidentified).min(batch.to.len()), dead, reason })
+}
+
+/// Returns the only token that matches a logged one. By default Gorush replaces both ends of a token with `*`.
+fn identify<'a>(logged: &str, tokens: &'a [PushToken]) -> Option<&'a PushToken> {
+    let mut matches = tokens.iter().filter(|to| {
+        let mut pairs = logged.bytes().zip(to.token.bytes());
+        logged.is_empty()
+            || (logged.len() == to.token.len() && pairs.all(|(shown, real)| shown == real || shown == b'*'))
+    });
+    matches.next().filter(|_| matches.next().is_none())
 }

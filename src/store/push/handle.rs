@@ -1,74 +1,82 @@
-//! The way of pushes from the cores to their thread. Nothing here ever waits.
+//! Passes pushes from the cores to the push thread. Never waits for the push server.
 //!
-//! Invariant: what is on the way goes to so many phones at most. With one more the oldest leaves, and is counted.
+//! Invariant: the queue holds pushes for at most `phones_max` phones. Above that, the account with the most queued
+//! loses its oldest push, which is counted.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use uuid::Uuid;
 
-use super::Push;
+use super::{Push, PushBatch};
+use crate::store::accounts::fairness::FairQueue;
+use crate::store::accounts::ids::UserId;
+use crate::store::accounts::rows::Platform;
 
-/// What the cores hold of the push thread, which ends when the last handle is gone.
+/// Maximum tokens per notification. Gorush accepts more for Android, and then drops them all.
+const TOKENS_MAX: usize = 500;
+
+/// Queues pushes. The push thread ends when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub struct PushHandle {
-    sender: Sender<Push>,
-    queue: PushQueue,
+    inbox: Arc<Mutex<PushInbox>>,
+    wake: Sender<()>,
     phones_max: usize,
 }
 
+/// What has arrived since the thread last looked.
+#[derive(Debug, Default)]
+pub(super) struct PushInbox {
+    pub(super) batches: FairQueue<PushBatch>,
+    /// The number of phones whose pushes were dropped.
+    pub(super) dropped: usize,
+}
+
 impl PushHandle {
-    /// A handle, and where the thread finds what is sent.
+    /// Creates both ends of a queue.
     pub(super) fn new(phones_max: usize) -> (Self, PushQueue) {
-        let (sender, pushes) = unbounded();
-        let queue = PushQueue { pushes, phones: Arc::default(), dropped: Arc::default() };
-        (Self { sender, queue: queue.clone(), phones_max }, queue)
+        let (wake, woken) = bounded(1);
+        let queue = PushQueue { inbox: Arc::default(), woken };
+        (Self { inbox: Arc::clone(&queue.inbox), wake, phones_max }, queue)
     }
 
-    /// Takes a push; the oldest that waits leaves if there are too many.
+    /// Queues a push that belongs to no account. All such pushes count as one account's.
     pub fn send(&self, push: Push) {
-        self.queue.phones.fetch_add(push.to.len(), Ordering::Relaxed);
-        // It cannot fail: this handle has the other end, too.
-        let _taken = self.sender.send(push);
-        while self.queue.phones.load(Ordering::Relaxed) > self.phones_max
-            && let Some(oldest) = self.queue.take()
-        {
-            self.queue.dropped.fetch_add(oldest.to.len(), Ordering::Relaxed);
+        self.send_for(UserId::NIL, &push);
+    }
+
+    /// Queues a push to phones of `user`.
+    pub(crate) fn send_for(&self, user: UserId, push: &Push) {
+        let id = Uuid::new_v4();
+        for platform in [Platform::Ios, Platform::Android] {
+            let mut tokens = push.to.iter().filter(|to| to.platform == platform).peekable();
+            while tokens.peek().is_some() {
+                let to: Vec<_> = tokens.by_ref().take(TOKENS_MAX).cloned().collect();
+                let phones = to.len();
+                let batch = PushBatch { id, user, platform, to, content: push.content.clone() };
+                let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
+                inbox.batches.push(user.0, batch, phones);
+                while let Some(evicted) = inbox.batches.evict_above(self.phones_max) {
+                    inbox.dropped += evicted.to.len();
+                }
+            }
         }
+        let _already_woken = self.wake.try_send(());
     }
 }
 
-/// The thread's end.
-#[derive(Debug, Clone)]
+/// The push thread's end of the queue.
+#[derive(Debug)]
 pub(super) struct PushQueue {
-    pushes: Receiver<Push>,
-    /// How many phones these go to, together.
-    phones: Arc<AtomicUsize>,
-    /// Phones whose pushes had to leave, since that was last asked.
-    dropped: Arc<AtomicUsize>,
+    inbox: Arc<Mutex<PushInbox>>,
+    woken: Receiver<()>,
 }
 
 impl PushQueue {
-    /// The oldest push, waited for until then.
-    ///
-    /// # Errors
-    /// None has come, or none comes any more.
-    pub(super) fn wait(&self, until: Instant) -> Result<Push, RecvTimeoutError> {
-        self.pushes.recv_deadline(until).inspect(|push| self.count_off(push))
-    }
-
-    /// The oldest push, if there is one.
-    pub(super) fn take(&self) -> Option<Push> {
-        self.pushes.try_recv().ok().inspect(|push| self.count_off(push))
-    }
-
-    /// How many phones lost a push here since this was last asked.
-    pub(super) fn dropped(&self) -> usize {
-        self.dropped.swap(0, Ordering::Relaxed)
-    }
-
-    fn count_off(&self, push: &Push) {
-        self.phones.fetch_sub(push.to.len(), Ordering::Relaxed);
+    /// Waits for a push or for `until`, and takes all that has arrived. Returns `None` once all handles are dropped.
+    pub(super) fn wait(&self, until: Instant) -> Option<PushInbox> {
+        let is_open = self.woken.recv_deadline(until) != Err(RecvTimeoutError::Disconnected);
+        is_open.then(|| std::mem::take(&mut *self.inbox.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }

@@ -1,12 +1,11 @@
-//! Pushes to phones, through a push server that speaks with their platforms; on a thread of their own.
+//! Sends push notifications to phones through a Gorush server, on a dedicated thread.
 //!
-//! - What cores hold: `handle.rs`.
-//! - The thread: `worker.rs`. What it says to the server: `gorush.rs`.
-//!
-//! A push to several phones counts as several, in every bound and metric. No address or word of people is ever logged.
+//! Cores queue pushes with `handle.rs`. The thread (`worker.rs`) encodes them (`notification.rs`) and sends them
+//! (`gorush.rs`). Limits and metrics count a push once per phone. Tokens and alert text are never logged.
 
 mod gorush;
 mod handle;
+mod notification;
 mod worker;
 
 use std::fmt;
@@ -20,7 +19,9 @@ use self::gorush::Gorush;
 use self::worker::PushWorker;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
-use crate::store::accounts::rows::PushToken;
+use crate::store::accounts::handle::AccountsHandle;
+use crate::store::accounts::ids::UserId;
+use crate::store::accounts::rows::{Platform, PushToken};
 use crate::store::error::StoreError;
 
 pub use handle::PushHandle;
@@ -53,6 +54,17 @@ pub struct Push {
     pub to: Vec<PushToken>,
     /// What it tells.
     pub content: PushContent,
+}
+
+/// The part of a push that one request carries. It has one platform, so that `counts` in the response is unambiguous.
+#[derive(Debug)]
+struct PushBatch {
+    /// Identifies the push across retries.
+    id: Uuid,
+    user: UserId,
+    platform: Platform,
+    to: Vec<PushToken>,
+    content: PushContent,
 }
 
 impl fmt::Debug for PushContent {
@@ -121,8 +133,19 @@ impl PushEnd {
 /// # Errors
 /// There is no thread.
 pub fn start(server: &str, limits: PushLimits, metrics: Arc<CoreMetrics>) -> Result<(PushHandle, PushEnd), StoreError> {
+    start_with(server, None, None, limits, metrics)
+}
+
+/// Starts the push thread with an APNs topic, and with the accounts in which it checks and removes push tokens.
+pub(crate) fn start_with(
+    server: &str,
+    topic: Option<String>,
+    accounts: Option<AccountsHandle>,
+    limits: PushLimits,
+    metrics: Arc<CoreMetrics>,
+) -> Result<(PushHandle, PushEnd), StoreError> {
     let (handle, queue) = PushHandle::new(limits.phones_max);
-    let worker = PushWorker::new(Gorush::new(server), queue, limits, metrics);
+    let worker = PushWorker::new(Gorush::new(server, topic), queue, accounts, limits, metrics);
     let (running, ended) = bounded(0);
     let run = move || {
         worker.run();

@@ -1,131 +1,184 @@
-//! The push thread: has one push after another sent, and those that fail again later.
+//! The push thread: sends one request at a time, serves accounts in turn, and retries with exponential backoff.
 //!
-//! Whose turn has come first is next, so one that waits for its next try holds up no other, and a server that answers
-//! again gets all that is due at once. While none answers, each try takes the patience; what comes meanwhile waits here
-//! and in the queue, both of them bounded.
-//!
-//! Invariants: what waits here goes to so many phones at most, and the oldest leaves first; every push is counted once,
-//! for each of its phones, when it leaves.
+//! Invariants: at most `phones_max` phones wait here; a push is counted once per phone when it leaves the queue; a
+//! push that has waited goes only to phones that are still signed in.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::RecvTimeoutError;
+use crossbeam_channel::bounded;
 use tracing::warn;
 
 use super::gorush::{Gorush, PushFault};
 use super::handle::PushQueue;
-use super::{Push, PushLimits};
+use super::{PushBatch, PushLimits};
 use crate::ops::metrics::{CoreMetrics, PushOutcome};
+use crate::store::accounts::fairness::FairQueue;
+use crate::store::accounts::handle::AccountsHandle;
+use crate::store::accounts::ids::UserId;
+use crate::store::accounts::management::{Management, ManagementResult};
 
-/// Between two log lines about a server that does not take pushes.
+/// A reason for failure is logged once in this period, and at most [`LOGGED_MAX`] reasons are.
 const LOG_PAUSE: Duration = Duration::from_secs(60);
+const LOGGED_MAX: usize = 10;
+/// The recipients of a push that has waited longer than this are looked up again.
+const FRESH_TIME: Duration = Duration::from_millis(250);
 
-/// See the module.
+/// The state of the push thread.
 pub(super) struct PushWorker {
     server: Gorush,
     queue: PushQueue,
+    /// Where recipients are rechecked and dead tokens are removed.
+    accounts: Option<AccountsHandle>,
     limits: PushLimits,
     metrics: Arc<CoreMetrics>,
-    /// In the order in which they came.
-    waiting: VecDeque<WaitingPush>,
-    /// How many phones these go to, together.
-    phones: usize,
-    /// When the next fault is logged.
-    log_at: Instant,
+    waiting: FairQueue<WaitingPush>,
+    /// How long the last attempt took. New pushes may have waited that long before the thread saw them.
+    busy_for: Duration,
+    /// The reasons logged in the period that ends at `log_until`.
+    logged: BTreeSet<String>,
+    log_until: Instant,
 }
 
 struct WaitingPush {
-    push: Push,
+    batch: PushBatch,
     since: Instant,
-    /// When it is to be tried.
+    /// When to try next.
     at: Instant,
-    /// How long it waits if that fails.
+    /// The pause after the next failure.
     pause: Duration,
+    /// An earlier request got no response, so the phones may have the push already.
+    was_unanswered: bool,
 }
 
 impl PushWorker {
-    pub(super) fn new(server: Gorush, queue: PushQueue, limits: PushLimits, metrics: Arc<CoreMetrics>) -> Self {
-        Self { server, queue, limits, metrics, waiting: VecDeque::new(), phones: 0, log_at: Instant::now() }
+    pub(super) fn new(
+        server: Gorush,
+        queue: PushQueue,
+        accounts: Option<AccountsHandle>,
+        limits: PushLimits,
+        metrics: Arc<CoreMetrics>,
+    ) -> Self {
+        let (waiting, busy_for, logged) = Default::default();
+        Self { server, queue, accounts, limits, metrics, waiting, busy_for, logged, log_until: Instant::now() }
     }
 
-    /// Works until all handles are gone.
+    /// Runs until all handles are dropped.
     pub(super) fn run(mut self) {
         while self.turn() {}
         self.end();
     }
 
-    /// Waits until there is something to do, and tries one push. Returns false, and does nothing, if all handles are
-    /// gone.
+    /// Waits for work and tries one push. Returns false, and does nothing, once all handles are dropped.
     pub(super) fn turn(&mut self) -> bool {
         let next = self.waiting.iter().map(|waiting| waiting.at).min();
-        match self.queue.wait(next.unwrap_or_else(|| Instant::now() + self.limits.pause_max)) {
-            Ok(push) => self.take(push),
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return false,
+        let next = next.unwrap_or_else(|| Instant::now() + self.limits.pause_max);
+        let Some(mut inbox) = self.queue.wait(next) else { return false };
+        let now = Instant::now();
+        while let Some(batch) = inbox.batches.pop() {
+            let (since, pause) = (now - self.busy_for, self.limits.pause_min);
+            self.enqueue(WaitingPush { batch, since, at: now, pause, was_unanswered: false });
         }
-        while let Some(push) = self.queue.take() {
-            self.take(push);
+        while let Some(evicted) = self.waiting.evict_above(self.limits.phones_max) {
+            inbox.dropped += evicted.batch.to.len();
         }
-        self.metrics.pushes.add(PushOutcome::Dropped, self.queue.dropped() as u64);
-        while self.waiting.front().is_some_and(|oldest| oldest.since.elapsed() > self.limits.tried_for) {
-            self.leave(0, PushOutcome::GivenUp);
+        if inbox.dropped > 0 {
+            self.count(PushOutcome::Dropped, inbox.dropped);
+            self.log("the queue is full, so the busiest account's oldest pushes were dropped".to_owned());
         }
-        self.try_next();
+        self.metrics.push_queue.set(self.waiting.weight() as u64);
+        if let Some(push) = self.waiting.pop_ready(|push| push.at <= now) {
+            self.attempt(push);
+            self.metrics.push_queue.set(self.waiting.weight() as u64);
+        }
+        self.busy_for = now.elapsed();
         true
     }
 
-    fn take(&mut self, push: Push) {
-        let now = Instant::now();
-        self.phones += push.to.len();
-        self.waiting.push_back(WaitingPush { push, since: now, at: now, pause: self.limits.pause_min });
-        while self.phones > self.limits.phones_max {
-            self.leave(0, PushOutcome::Dropped);
-        }
-        self.metrics.push_queue.set(self.phones as u64);
+    fn enqueue(&mut self, push: WaitingPush) {
+        let (user, phones) = (push.batch.user, push.batch.to.len());
+        self.waiting.push(user.0, push, phones);
     }
 
-    fn leave(&mut self, place: usize, outcome: PushOutcome) {
-        if let Some(gone) = self.waiting.remove(place) {
-            self.phones -= gone.push.to.len();
-            self.metrics.pushes.add(outcome, gone.push.to.len() as u64);
-            self.metrics.push_queue.set(self.phones as u64);
+    /// Sends a push, and then counts it or schedules a retry.
+    fn attempt(&mut self, mut push: WaitingPush) {
+        if push.since.elapsed() > self.limits.tried_for {
+            return self.count(PushOutcome::GivenUp, push.batch.to.len());
         }
-    }
-
-    fn try_next(&mut self) {
-        let next = self.waiting.iter_mut().enumerate().min_by_key(|(_, waiting)| waiting.at);
-        let Some((place, next)) = next.filter(|(_, next)| next.at <= Instant::now()) else { return };
-        let Err(fault) = self.server.push(&next.push, self.limits.patience) else {
-            return self.leave(place, PushOutcome::Sent);
-        };
-        let now = Instant::now();
-        if self.log_at <= now {
-            self.log_at = now + LOG_PAUSE;
-            warn!("the push server does not take what it is sent: {fault}");
-        }
-        match fault {
-            PushFault::Refused(_) => self.leave(place, PushOutcome::Refused),
-            PushFault::Failed(_) => {
-                next.at = now + next.pause;
-                next.pause = (next.pause * 2).min(self.limits.pause_max);
+        match self.send(&mut push, self.limits.patience) {
+            Ok(()) => return self.count(PushOutcome::Sent, push.batch.to.len()),
+            Err(PushFault::Refused { phones, dead, reason }) => {
+                self.log(reason);
+                if !dead.is_empty() {
+                    // If this fails, the next push reports the same tokens again.
+                    self.ask(Management::DropPushTokens(dead), self.limits.patience);
+                }
+                self.count(PushOutcome::Sent, push.batch.to.len() - phones);
+                return self.count(PushOutcome::Refused, phones);
             }
+            Err(PushFault::Unanswered(reason)) => {
+                self.log(format!("{reason}; an unanswered request is repeated once"));
+                if std::mem::replace(&mut push.was_unanswered, true) {
+                    return self.count(PushOutcome::GivenUp, push.batch.to.len());
+                }
+            }
+            Err(PushFault::Unavailable(reason)) => self.log(format!("{reason}; retrying")),
+        }
+        push.at = Instant::now() + push.pause;
+        push.pause = (push.pause * 2).min(self.limits.pause_max);
+        self.enqueue(push);
+    }
+
+    /// Removes the phones that have lost access while the push waited, and sends it to the rest.
+    fn send(&self, push: &mut WaitingPush, timeout: Duration) -> Result<(), PushFault> {
+        let batch = &mut push.batch;
+        if self.accounts.is_some() && batch.user != UserId::NIL && push.since.elapsed() > FRESH_TIME {
+            let Some(ManagementResult::PushTokens(current)) = self.ask(Management::ListPushTokens(batch.user), timeout)
+            else {
+                return Err(PushFault::Unavailable("the account database is unavailable".to_owned()));
+            };
+            let current: BTreeSet<&str> = current.iter().map(|to| &*to.token).collect();
+            let removed = batch.to.extract_if(.., |to| !current.contains(&*to.token)).count();
+            self.count(PushOutcome::Dropped, removed);
+        }
+        if batch.to.is_empty() { Ok(()) } else { self.server.push(batch, timeout) }
+    }
+
+    /// Runs an operation on the account database and waits for its result.
+    fn ask(&self, operation: Management, timeout: Duration) -> Option<ManagementResult> {
+        let (reply, result) = bounded(1);
+        let is_queued = self.accounts.as_ref()?.manage(operation, move |result| drop(reply.send(result)));
+        if is_queued { result.recv_timeout(timeout).ok()? } else { None }
+    }
+
+    fn count(&self, outcome: PushOutcome, phones: usize) {
+        self.metrics.pushes.add(outcome, phones as u64);
+    }
+
+    fn log(&mut self, reason: String) {
+        if self.log_until <= Instant::now() {
+            self.log_until = Instant::now() + LOG_PAUSE;
+            self.logged.clear();
+        }
+        if self.logged.len() < LOGGED_MAX && !self.logged.contains(&reason) {
+            warn!("push notification failed: {reason}");
+            self.logged.insert(reason);
         }
     }
 
-    /// Tries everything once more, as far as the time goes that an end may take.
-    fn end(self) {
+    /// Tries every waiting push once more, until the shutdown timeout.
+    fn end(mut self) {
         let until = Instant::now() + self.limits.end_time;
         let mut lost = 0;
-        for WaitingPush { push, .. } in self.waiting {
+        while let Some(mut push) = self.waiting.pop() {
             let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() || self.server.push(&push, left).is_err() {
-                lost += push.to.len();
+            if left.is_zero() || self.send(&mut push, left).is_err() {
+                lost += push.batch.to.len();
             }
         }
         if lost > 0 {
-            warn!("{lost} pushes to phones are lost: the push server has not taken them before the end");
+            warn!("{lost} push notifications were lost: the push server did not accept them before shutdown");
         }
     }
 }

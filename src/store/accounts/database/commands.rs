@@ -1,12 +1,13 @@
-//! What the commands do with accounts, beside a relay or without one.
+//! Runs the operations that manage accounts and credentials.
 
 use uuid::Uuid;
 
-use super::{AccountsDatabase, hash_start, values};
+use super::{AccountsDatabase, credentials, devices, values};
 use crate::store::accounts::ids::{CredentialId, UserId};
+use crate::store::accounts::management::{Management, ManagementResult};
 use crate::store::accounts::rows::Scopes;
-use crate::store::accounts::secret::{SecretHash, draw};
-use crate::store::accounts::sql::{SqlError, SqlValue};
+use crate::store::accounts::secret::SecretHash;
+use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
 impl AccountsDatabase {
@@ -15,9 +16,7 @@ impl AccountsDatabase {
     /// # Errors
     /// The database did not do it.
     pub fn add_account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
-        let user = Uuid::new_v4();
-        let added = self.transaction(|accounts| accounts.row(statements::ADD_ACCOUNT, values![user, name]))?;
-        Ok(added.map(|_| UserId(user)))
+        self.transaction(|db| add_account(db, name))
     }
 
     /// The account of that name.
@@ -35,12 +34,8 @@ impl AccountsDatabase {
     /// # Errors
     /// The database did not do it, or there is nothing random.
     pub fn issue(&mut self, user: UserId, scopes: Option<Scopes>) -> Result<(CredentialId, String), SqlError> {
-        let secret = draw().map_err(|error| SqlError::Failed(error.to_string()))?;
-        let (credential, hash) = (Uuid::new_v4(), SecretHash::of(secret.as_bytes()).hex());
-        let Scopes { rpc, read, write } = scopes.unwrap_or(Scopes::ALL);
-        let values = values![credential, user.0, hash_start(&hash), &*hash, scopes.is_none(), rpc, read, write];
-        self.transaction(|accounts| accounts.sql.run(statements::ADD_CREDENTIAL, values))?;
-        Ok((CredentialId(credential), secret))
+        let (credential, secret) = self.transaction(|db| credentials::issue(db, user, scopes, None))?;
+        Ok((credential.id, secret))
     }
 
     /// Ends a user's own token, or else a key. Relays that run learn of it. Returns whether there was such a one.
@@ -48,9 +43,68 @@ impl AccountsDatabase {
     /// # Errors
     /// The database did not do it.
     pub fn end(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
-        self.transaction(|accounts| {
-            let found = accounts.row(statements::CREDENTIAL, values![credential.0, is_token])?.is_some();
-            Ok(found && accounts.revoke(credential)?)
-        })
+        self.transaction(|db| credentials::revoke_kind(db, credential, is_token))
     }
+
+    /// Runs an operation in a transaction of its own.
+    pub(crate) fn manage(&mut self, operation: &Management) -> Result<ManagementResult, SqlError> {
+        self.transaction(|db| db.apply(operation))
+    }
+
+    /// Runs an operation in the current transaction.
+    pub(in crate::store::accounts) fn apply(&mut self, operation: &Management) -> SqlResult<ManagementResult> {
+        match operation {
+            Management::AddAccount(name) => {
+                let added = add_account(self, name)?;
+                Ok(added.map_or(ManagementResult::NameTaken, |user| ManagementResult::Account(user, name.clone())))
+            }
+            Management::ListAccounts(range) => {
+                let rows = self.sql.run(statements::ACCOUNTS, values![&*range.after, range.limit as i64])?;
+                let account = |mut row: SqlRow| Ok((UserId(row.next(SqlValue::uuid)?), row.next(SqlValue::text)?));
+                rows.into_iter().map(account).collect::<SqlResult<_>>().map(ManagementResult::Accounts)
+            }
+            Management::DeleteAccount(account) => with_account(self, account, |db, user| {
+                credentials::revoke_all(db, user)?;
+                for statement in statements::DELETE_ACCOUNT {
+                    db.sql.run(statement, values![user.0])?;
+                }
+                Ok(ManagementResult::Done)
+            }),
+            Management::Issue { account, scopes, lifetime } => with_account(self, account, |db, user| {
+                let (credential, secret) = credentials::issue(db, user, *scopes, *lifetime)?;
+                Ok(ManagementResult::Issued(credential, secret))
+            }),
+            Management::ListCredentials { account, is_token, range } => with_account(self, account, |db, user| {
+                credentials::list(db, user, *is_token, range).map(ManagementResult::Credentials)
+            }),
+            Management::Revoke { credential, is_token } => {
+                let found = credentials::revoke_kind(self, *credential, *is_token)?;
+                Ok(if found { ManagementResult::Done } else { ManagementResult::NoSuchCredential })
+            }
+            Management::RevokeAll(account) => {
+                with_account(self, account, |db, user| credentials::revoke_all(db, user).map(ManagementResult::Revoked))
+            }
+            Management::ListPushTokens(user) => devices::push_tokens(self, *user).map(ManagementResult::PushTokens),
+            Management::DropPushTokens(tokens) => {
+                for token in tokens {
+                    let hash = SecretHash::of(token.token.as_bytes()).hex();
+                    self.sql.run(statements::DROP_DEAD_PUSH_TOKEN, values![&*hash])?;
+                }
+                Ok(ManagementResult::Done)
+            }
+        }
+    }
+}
+
+fn add_account(db: &mut AccountsDatabase, name: &str) -> SqlResult<Option<UserId>> {
+    let user = Uuid::new_v4();
+    Ok(db.row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
+}
+
+fn with_account(
+    db: &mut AccountsDatabase,
+    name: &str,
+    work: impl FnOnce(&mut AccountsDatabase, UserId) -> SqlResult<ManagementResult>,
+) -> SqlResult<ManagementResult> {
+    db.account(name)?.map_or(Ok(ManagementResult::NoSuchAccount), |user| work(db, user))
 }

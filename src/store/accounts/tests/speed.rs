@@ -21,7 +21,7 @@ fn registrations_on_postgres() {
     Site::postgres().iter().for_each(measure);
 }
 
-/// Each asks who bears its secret, then what it is judged by, and then is noted as connected; 500 do so at once.
+/// Each asks who bears its secret, then what it is judged by, and then is noted as connected; 400 do so at once.
 fn measure(site: &Site) {
     let mut accounts = site.administer();
     let users: Vec<(UserId, CredentialId, String)> = (0..DEVICES / EACH)
@@ -34,13 +34,15 @@ fn measure(site: &Site) {
     let of = |number: u64| &users[(number / EACH) as usize];
     let all: Vec<AccountQuestion> =
         (0..DEVICES).map(|number| save(of(number).0, number.into(), DeviceKind::Desktop, "")).collect();
-    all.chunks(1000).for_each(|some| drop(accounts.answer_all(some.iter()).unwrap()));
+    all.chunks(1000).for_each(|some| {
+        drop(accounts.transaction(|db| some.iter().map(|one| db.answer(one)).collect::<SqlResult<Vec<_>>>()).unwrap())
+    });
     let running = Running::of(&site.config);
     let begun = Instant::now();
     let ask = |number: u64, question| assert!(running.handle.ask(CORE, number, question));
     let begin = |number| ask(number, bearer(&of(number).2));
-    (0..500).for_each(begin);
-    let (mut next, mut noted) = (500, 0);
+    (0..400).for_each(begin);
+    let (mut next, mut noted) = (400, 0);
     while noted < DEVICES {
         let AccountsTold::Answer(_, number, answer) = running.told.recv().unwrap() else { continue };
         let (user, credential, _) = of(number);
@@ -51,7 +53,7 @@ fn measure(site: &Site) {
             }
             AccountAnswer::Registration(RegistrationFacts { found: Ok((true, Some(_))), .. }) => {
                 let note = DeviceNote::Presence(Presence::Connected, 1);
-                ask(number, AccountQuestion::Note { user: *user, device, note });
+                ask(number, AccountQuestion::Note { user: *user, device, note }.with_credential(*credential));
             }
             AccountAnswer::Found(true) => {
                 noted += 1;

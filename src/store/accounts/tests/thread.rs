@@ -147,3 +147,35 @@ fn what_would_be_lost_with_its_directory_is_refused() {
     assert_eq!(answer, AccountAnswer::Failed(AccountFault::Query));
     running.end();
 }
+
+#[test]
+fn a_busy_account_leaves_room_and_turns_for_others() {
+    let [busy, quiet] = [1, 2].map(|number| UserId(device(number).0));
+    let login = |user: UserId| bearer(&user.to_string());
+    for flood in [AccountQuestion::PushTokens, AccountQuestion::Devices, login] {
+        let mut accounts = SteppedAccounts::new();
+        let handle = accounts.handle();
+        while handle.ask(CORE, 0, flood(busy)) {}
+        assert!(handle.ask(CORE, 7, flood(quiet)) && handle.ask(CORE, 8, AccountQuestion::Devices(quiet)));
+        assert!(matches!(accounts.step(usize::MAX)[1], AccountsTold::Answer(_, 7, _)));
+    }
+}
+
+#[test]
+fn the_recheck_covers_more_credentials_than_one_query_takes() {
+    let site = Site::sqlite();
+    let limits = AccountsLimits { look_interval: Duration::from_millis(50), ..AccountsLimits::default() };
+    let running = Running::of(&site.bounded(limits));
+    let mut accounts = site.administer();
+    let ada = accounts.add_account("ada").unwrap().unwrap();
+    running.ask(save(ada, 1, DeviceKind::Phone, ""));
+    let mut issued: Vec<_> = (0..=statements::RECHECK_BATCH).map(|_| accounts.issue(ada, None).unwrap().0).collect();
+    for &credential in &issued {
+        running.ask(AccountQuestion::Registration { credential, device: Some(device(1)) });
+    }
+    issued.sort();
+    let last = issued.pop().unwrap();
+    site.run(&format!("DELETE FROM credential WHERE id = '{last}'"));
+    assert_eq!(running.told.recv_timeout(Duration::from_secs(20)), Ok(AccountsTold::Revoked(ada, last)));
+    running.end();
+}

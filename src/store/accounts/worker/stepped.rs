@@ -85,7 +85,8 @@ impl SteppedAccounts {
 
     /// Ends a user's own token, or else a key, as the commands do: it is told at the next look.
     pub(crate) fn end(&mut self, credential: CredentialId, is_token: bool) {
-        assert!(self.worker.database.end(credential, is_token).unwrap());
+        // Deleting a device may have revoked it already.
+        self.worker.database.end(credential, is_token).unwrap();
     }
 
     /// Enters a device.

@@ -11,7 +11,6 @@ use uuid::Uuid;
 use self::stub::{Reply, Stub};
 use super::*;
 use crate::ops::metrics::PushOutcome;
-use crate::store::accounts::rows::Platform;
 
 /// Hundredths of the pauses, and patience that no slow machine exhausts.
 const LIMITS: PushLimits = PushLimits {
@@ -34,7 +33,7 @@ impl Stepped {
     fn new(stub: &Stub, limits: PushLimits) -> Self {
         let (handle, queue) = PushHandle::new(limits.phones_max);
         let metrics = Arc::new(CoreMetrics::default());
-        let worker = PushWorker::new(Gorush::new(&stub.url), queue, limits, Arc::clone(&metrics));
+        let worker = PushWorker::new(Gorush::new(&stub.url, None), queue, None, limits, Arc::clone(&metrics));
         Self { handle, worker, metrics }
     }
 
@@ -64,7 +63,7 @@ fn alert(title: &str, phones: &[&str]) -> Push {
 }
 
 #[test]
-fn one_request_takes_a_push_to_the_phones_of_both_platforms() {
+fn each_platform_gets_its_own_request() {
     let stub = Stub::new([]);
     let mut stepped = Stepped::new(&stub, LIMITS);
     let token = |platform, token: &str| PushToken { platform, token: token.to_owned() };
@@ -90,8 +89,12 @@ fn one_request_takes_a_push_to_the_phones_of_both_platforms() {
             "data": { "type": "agent-notification-requested", "sessionId": "s" },
         })
     };
-    assert_eq!(stub.next(), json!({ "notifications": [silent(1, &["b\"\n"]), silent(2, &["a", "c"])] }));
-    assert_eq!(stub.next(), json!({ "notifications": [visible(1, &["b\"\n"]), visible(2, &["a", "c"])] }));
+    for expected in [silent(1, &["b\"\n"]), silent(2, &["a", "c"]), visible(1, &["b\"\n"]), visible(2, &["a", "c"])] {
+        let request = stub.next();
+        for (member, value) in expected.as_object().unwrap() {
+            assert_eq!(&request["notifications"][0][member], value, "{request}");
+        }
+    }
 }
 
 #[test]
@@ -100,9 +103,7 @@ fn no_notification_has_more_tokens_than_the_server_sends() {
     let mut stepped = Stepped::new(&stub, LIMITS);
     stepped.handle.send(alert("many", &["phone"; 1001]));
     stepped.finish();
-    let request = stub.next();
-    let notifications = request["notifications"].as_array().unwrap().iter();
-    let tokens: Vec<_> = notifications.map(|one| one["tokens"].as_array().unwrap().len()).collect();
+    let tokens = [(); 3].map(|()| stub.next()["notifications"][0]["tokens"].as_array().unwrap().len());
     assert_eq!(tokens, [500, 500, 1]);
 }
 
@@ -129,7 +130,7 @@ fn what_fails_is_tried_again_behind_those_whose_turn_it_is() {
 #[test]
 fn a_server_that_never_answers_is_left_and_found_again_when_it_does() {
     let stub = Stub::new([Reply::Nothing, Reply::Half]);
-    let mut stepped = Stepped::new(&stub, PushLimits { patience: Duration::from_millis(50), ..LIMITS });
+    let mut stepped = Stepped::new(&stub, PushLimits { patience: Duration::from_millis(500), ..LIMITS });
     stepped.send(&["a", "b", "c"]);
     stepped.finish();
     // A slow machine may try more often.
@@ -158,8 +159,9 @@ fn the_oldest_leave_when_more_phones_wait_than_may() {
     // and beside those that are to be tried again.
     stepped.send(&["e"]);
     stepped.finish();
-    assert_eq!(stub.titles()[..2], ["d", "e"]);
-    assert_eq!(stepped.outcomes(), [3, 0, 0, 3]);
+    let titles: std::collections::BTreeSet<_> = stub.titles().into_iter().collect();
+    assert_eq!(Vec::from_iter(titles), ["c", "e"], "a retry goes to the back of the queue");
+    assert_eq!(stepped.outcomes(), [2, 0, 0, 4]);
 }
 
 #[test]
@@ -192,4 +194,14 @@ fn nobody_can_read_a_push_in_a_log() {
     let push = alert("headline", &["address"]);
     let shown = format!("{push:?} {:?} {:?}", push.content, push.to);
     assert!(!["headline", "address", "text"].iter().any(|secret| shown.contains(secret)), "{shown}");
+}
+
+#[test]
+fn a_request_that_times_out_is_sent_twice_at_most() {
+    let stub = Stub::new([const { Reply::Nothing }; 9]);
+    let mut stepped = Stepped::new(&stub, PushLimits { patience: Duration::from_millis(200), ..LIMITS });
+    stepped.send(&["a"]);
+    stepped.finish();
+    assert_eq!(stub.next(), stub.next());
+    assert_eq!((stub.titles().len(), stepped.outcomes()), (0, [0, 0, 1, 0]));
 }

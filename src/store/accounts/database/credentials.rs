@@ -1,0 +1,139 @@
+//! Issues, looks up and revokes user tokens and API keys.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::{AccountsDatabase, now_ms, values};
+use crate::store::accounts::ids::{CredentialId, UserId};
+use crate::store::accounts::management::{CredentialRow, ListRange};
+use crate::store::accounts::rows::{Bearer, Scopes};
+use crate::store::accounts::secret::{SecretHash, draw, is_same};
+use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
+use crate::store::accounts::statements;
+
+/// A secret is looked up by this many digits of its hash. The whole hash is then compared in constant time.
+const HASH_START_DIGITS: usize = 16;
+/// The length of the revocation log, from which other processes learn of revocations.
+const REVOKED_MAX: i64 = 10_000;
+
+/// Issues an API key, or a user token if there are no scopes. Returns it with its secret.
+pub(super) fn issue(
+    db: &mut AccountsDatabase,
+    user: UserId,
+    scopes: Option<Scopes>,
+    lifetime: Option<Duration>,
+) -> SqlResult<(CredentialRow, String)> {
+    let account = db.row(statements::LOCK_ACCOUNT, values![user.0])?;
+    let epoch = account.ok_or_else(|| SqlError::Failed("no such account".to_owned()))?.next(SqlValue::integer)?;
+    let now = now_ms();
+    for statement in statements::PURGE_EXPIRED {
+        db.sql.run(statement, values![user.0, now])?;
+    }
+    let secret = draw().map_err(|error| SqlError::Failed(error.to_string()))?;
+    let (id, hash) = (Uuid::new_v4(), SecretHash::of(secret.as_bytes()).hex());
+    let expiry = lifetime.map(|lifetime| now + lifetime.as_millis() as i64);
+    let (is_token, scopes) = (scopes.is_none(), scopes.unwrap_or(Scopes::ALL));
+    let Scopes { rpc, read, write } = scopes;
+    let values = values![id, user.0, hash_start(&hash), &*hash, is_token, rpc, read, write, epoch, now, expiry];
+    db.sql.run(statements::ADD_CREDENTIAL, values)?;
+    Ok((CredentialRow { id: CredentialId(id), scopes, issued_at_ms: Some(now), expires_at_ms: expiry }, secret))
+}
+
+/// Finds the valid credential whose secret has this hash.
+pub(super) fn bearer(db: &mut AccountsDatabase, hash: &SecretHash) -> SqlResult<Option<Bearer>> {
+    let hash = hash.hex();
+    for mut row in db.sql.run(statements::BEARER, values![hash_start(&hash), now_ms()])? {
+        if is_same(&row.next(SqlValue::text)?, &hash) {
+            return Ok(Some(Bearer {
+                user: UserId(row.next(SqlValue::uuid)?),
+                credential: CredentialId(row.next(SqlValue::uuid)?),
+                scopes: scopes(&mut row)?,
+                is_signed_in: row.next(SqlValue::truth)?,
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// Lists an account's valid tokens or keys, ordered by id.
+pub(super) fn list(
+    db: &mut AccountsDatabase,
+    user: UserId,
+    is_token: bool,
+    range: &ListRange,
+) -> SqlResult<Vec<CredentialRow>> {
+    let values = values![user.0, is_token, now_ms(), &*range.after, range.limit as i64];
+    let credential = |mut row: SqlRow| {
+        Ok(CredentialRow {
+            id: CredentialId(row.next(SqlValue::uuid)?),
+            scopes: scopes(&mut row)?,
+            issued_at_ms: row.next(|value| Some(value.integer()))?,
+            expires_at_ms: row.next(|value| Some(value.integer()))?,
+        })
+    };
+    db.sql.run(statements::CREDENTIALS, values)?.into_iter().map(credential).collect()
+}
+
+/// Returns the credentials among `ids` that are still valid. Takes at most [`statements::RECHECK_BATCH`] ids.
+pub(in crate::store::accounts) fn valid_among(
+    db: &mut AccountsDatabase,
+    ids: &[CredentialId],
+) -> SqlResult<Vec<CredentialId>> {
+    let padded = (0..statements::RECHECK_BATCH).map(|index| ids.get(index).map(|id| id.0).into());
+    let values: Vec<SqlValue> = std::iter::once(now_ms().into()).chain(padded).collect();
+    let rows = db.sql.run(&statements::VALID_CREDENTIALS, &values)?;
+    rows.into_iter().map(|mut row| row.next(SqlValue::uuid).map(CredentialId)).collect()
+}
+
+/// Revokes a credential if it is of the given kind. Returns whether it was.
+pub(super) fn revoke_kind(db: &mut AccountsDatabase, credential: CredentialId, is_token: bool) -> SqlResult<bool> {
+    Ok(db.row(statements::CREDENTIAL, values![credential.0, is_token])?.is_some() && revoke(db, credential)?)
+}
+
+/// Revokes a credential. Returns whether it existed.
+pub(super) fn revoke(db: &mut AccountsDatabase, credential: CredentialId) -> SqlResult<bool> {
+    let Some(mut ended) = db.row(statements::END_CREDENTIAL, values![credential.0])? else { return Ok(false) };
+    let (user, is_token) = (ended.next(SqlValue::uuid)?, ended.next(SqlValue::truth)?);
+    if is_token {
+        db.sql.run(statements::DROP_TOKEN_USES, values![credential.0])?;
+        // Any phone whose token is not known may have held this one.
+        db.sql.run(statements::SUSPEND_UNBOUND_PUSH_TOKENS, values![user])?;
+    }
+    let number = advance_log(db, 1)?;
+    db.sql.run(statements::ADD_REVOKED, values![number, user, credential.0])?;
+    db.revoked.push((UserId(user), credential));
+    Ok(true)
+}
+
+/// Revokes every token and key of an account. Returns how many there were.
+pub(super) fn revoke_all(db: &mut AccountsDatabase, user: UserId) -> SqlResult<usize> {
+    for statement in [statements::LOCK_ACCOUNT, statements::DROP_ACCOUNT_USES, statements::SUSPEND_UNBOUND_PUSH_TOKENS]
+    {
+        db.sql.run(statement, values![user.0])?;
+    }
+    let last = advance_log(db, 0)?;
+    db.sql.run(statements::ADD_ALL_REVOKED, values![last, user.0])?;
+    let ended = db.sql.run(statements::END_ALL_CREDENTIALS, values![user.0])?;
+    let count = ended.len();
+    advance_log(db, count as i64)?;
+    for mut row in ended {
+        db.revoked.push((user, CredentialId(row.next(SqlValue::uuid)?)));
+    }
+    Ok(count)
+}
+
+/// Locks the revocation log, makes room for `count` entries, and returns the number of the last one.
+fn advance_log(db: &mut AccountsDatabase, count: i64) -> SqlResult<i64> {
+    let number = db.number(statements::COUNT_REVOCATION, values![count])?;
+    db.sql.run(statements::DROP_REVOKED, values![number - REVOKED_MAX])?;
+    Ok(number)
+}
+
+fn scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
+    Ok(Scopes { rpc: row.next(SqlValue::truth)?, read: row.next(SqlValue::truth)?, write: row.next(SqlValue::truth)? })
+}
+
+fn hash_start(hash: &str) -> &str {
+    hash.get(..HASH_START_DIGITS).unwrap_or(hash)
+}

@@ -1,0 +1,124 @@
+//! Shares queues fairly between tenants. A tenant is usually an account.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use uuid::Uuid;
+
+/// Returns whether a tenant that holds `held` units of a resource may take more while `free` units are left.
+///
+/// A single tenant can take four fifths. Each further busy tenant lowers the limit for all of them, so room remains
+/// for tenants that hold little.
+pub(crate) const fn is_within_share(held: usize, free: usize) -> bool {
+    held < free.saturating_mul(4)
+}
+
+/// A queue that serves tenants in turn, and each tenant's items in order.
+#[derive(Debug)]
+pub(crate) struct FairQueue<T> {
+    tenants: BTreeMap<Uuid, TenantQueue<T>>,
+    /// The tenants in the order in which they are served.
+    turns: BTreeMap<u64, Uuid>,
+    /// Each tenant's weight and turn.
+    by_weight: BTreeSet<(usize, u64)>,
+    next_turn: u64,
+    weight: usize,
+}
+
+#[derive(Debug)]
+struct TenantQueue<T> {
+    items: VecDeque<(T, usize)>,
+    weight: usize,
+    turn: u64,
+}
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> Self {
+        Self { tenants: BTreeMap::new(), turns: BTreeMap::new(), by_weight: BTreeSet::new(), next_turn: 0, weight: 0 }
+    }
+}
+
+impl<T> FairQueue<T> {
+    /// Appends an item to its tenant's queue.
+    pub(crate) fn push(&mut self, tenant: Uuid, item: T, weight: usize) {
+        self.next_turn += 1;
+        let empty = TenantQueue { items: VecDeque::new(), weight: 0, turn: self.next_turn };
+        let mut queue = self.detach(tenant).unwrap_or(empty);
+        queue.items.push_back((item, weight));
+        queue.weight += weight;
+        self.attach(tenant, queue);
+    }
+
+    /// Removes the next item.
+    pub(crate) fn pop(&mut self) -> Option<T> {
+        self.pop_ready(|_| true)
+    }
+
+    /// Removes the next item that is ready, and sends its tenant to the back of the line.
+    pub(crate) fn pop_ready(&mut self, is_ready: impl Fn(&T) -> bool) -> Option<T> {
+        let (tenant, index) = self.turns.values().find_map(|tenant| {
+            Some((*tenant, self.tenants.get(tenant)?.items.iter().position(|(item, _)| is_ready(item))?))
+        })?;
+        self.next_turn += 1;
+        self.remove(tenant, index, self.next_turn)
+    }
+
+    /// Removes the first item of the heaviest tenant if the total weight exceeds `weight_max`.
+    pub(crate) fn evict_above(&mut self, weight_max: usize) -> Option<T> {
+        let (_, turn) = *self.by_weight.last().filter(|_| self.weight > weight_max)?;
+        self.remove(*self.turns.get(&turn)?, 0, turn)
+    }
+
+    /// Returns the total weight of all items.
+    pub(crate) const fn weight(&self) -> usize {
+        self.weight
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tenants.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.tenants.values().flat_map(|queue| &queue.items).map(|(item, _)| item)
+    }
+
+    fn remove(&mut self, tenant: Uuid, index: usize, next_turn: u64) -> Option<T> {
+        let mut queue = self.detach(tenant)?;
+        let (item, weight) = queue.items.remove(index)?;
+        (queue.weight, queue.turn) = (queue.weight - weight, next_turn);
+        self.attach(tenant, queue);
+        Some(item)
+    }
+
+    fn detach(&mut self, tenant: Uuid) -> Option<TenantQueue<T>> {
+        let queue = self.tenants.remove(&tenant)?;
+        self.turns.remove(&queue.turn);
+        self.by_weight.remove(&(queue.weight, queue.turn));
+        self.weight -= queue.weight;
+        Some(queue)
+    }
+
+    fn attach(&mut self, tenant: Uuid, queue: TenantQueue<T>) {
+        if !queue.items.is_empty() {
+            self.turns.insert(queue.turn, tenant);
+            self.by_weight.insert((queue.weight, queue.turn));
+            self.weight += queue.weight;
+            self.tenants.insert(tenant, queue);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenants_take_turns_and_the_heaviest_loses_its_oldest_item() {
+        let mut queue = FairQueue::default();
+        for (tenant, item) in [(3, "c1"), (1, "a1"), (1, "a2"), (1, "a3"), (1, "a4"), (2, "b1"), (2, "b2")] {
+            queue.push(Uuid::from_u128(tenant), item, 10);
+        }
+        assert_eq!([queue.evict_above(60), queue.evict_above(60)], [Some("a1"), None]);
+        assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), ["c1", "a2", "b1", "a3", "b2", "a4"]);
+        assert_eq!((queue.weight(), queue.turns.len(), queue.by_weight.len()), (0, 0, 0));
+    }
+}

@@ -1,0 +1,92 @@
+//! One connection to one PostgreSQL host.
+//!
+//! The connection keeps no session state: no named prepared statements and no `SET`. A pooler such as PgBouncer may
+//! therefore run each transaction on a different server connection.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Column, Config, Error, Row};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use super::tls::PostgresTls;
+use super::{combined, sql_error};
+use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
+
+/// Timeout for delivering a cancel request.
+const CANCEL_TIME: Duration = Duration::from_millis(250);
+
+/// An open connection.
+pub(super) struct PostgresConnection {
+    client: Client,
+    connector: MakeRustlsConnect,
+    /// The task that reads and writes the socket.
+    task: JoinSet<()>,
+}
+
+impl PostgresConnection {
+    /// Connects to a host. The URL's `connect_timeout`, or else `default_time`, covers DNS, TLS and the login.
+    pub(super) async fn open(host: &Config, tls: &PostgresTls, default_time: Duration) -> SqlResult<Self> {
+        let time = host.get_connect_timeout().copied().unwrap_or(default_time);
+        let mut host = host.clone();
+        // The driver applies this to each address of the host name. Leave time for a second address.
+        host.connect_timeout(time * 2 / 3);
+        let late = |_| SqlError::Unreachable(format!("connecting timed out after {time:.1?}"));
+        timeout(time, Self::negotiate(host, tls)).await.map_err(late)?
+    }
+
+    async fn negotiate(mut host: Config, tls: &PostgresTls) -> SqlResult<Self> {
+        let connector = tls.connector().map_err(SqlError::Failed)?;
+        // PostgreSQL offers no TLS on Unix sockets.
+        let attempts = if matches!(host.get_hosts(), [Host::Unix(_)]) { &[SslMode::Disable] } else { tls.attempts };
+        let mut errors = Vec::new();
+        for mode in attempts {
+            match host.ssl_mode(*mode).connect(connector.clone()).await {
+                Ok((client, socket)) => {
+                    let mut task = JoinSet::new();
+                    // If the socket fails, the next query reports it.
+                    task.spawn(async { drop(socket.await) });
+                    return Ok(Self { client, connector, task });
+                }
+                Err(error) => errors.push(sql_error(&error)),
+            }
+        }
+        Err(combined(errors))
+    }
+
+    /// Runs one statement in a single round trip.
+    pub(super) async fn run(&self, statement: &str, values: &[SqlValue]) -> Result<Vec<SqlRow>, Error> {
+        let values = values.iter().map(|value| match value {
+            SqlValue::Integer(value) => (value as &(dyn ToSql + Sync), Type::INT8),
+            SqlValue::Text(value) => (value as _, Type::TEXT),
+        });
+        let rows = self.client.query_typed(statement, &values.collect::<Vec<_>>()).await?;
+        rows.iter().map(read).collect()
+    }
+
+    /// Runs statements that have no parameters.
+    pub(super) async fn run_all(&self, statements: &str) -> Result<(), Error> {
+        self.client.batch_execute(statements).await
+    }
+
+    /// Asks the server to stop the running statement. Closing the socket does not stop one that waits for a lock.
+    pub(super) async fn cancel(&self) {
+        let _best_effort = timeout(CANCEL_TIME, self.client.cancel_token().cancel_query(self.connector.clone())).await;
+    }
+
+    /// Closes the socket now, which releases the locks of an open transaction.
+    pub(super) async fn close(mut self) {
+        self.task.shutdown().await;
+    }
+}
+
+fn read(row: &Row) -> Result<SqlRow, Error> {
+    let value = |(at, column): (usize, &Column)| {
+        let is_integer = *column.type_() == Type::INT8;
+        Ok(if is_integer { SqlValue::Integer(row.try_get(at)?) } else { SqlValue::Text(row.try_get(at)?) })
+    };
+    row.columns().iter().enumerate().map(value).collect::<Result<_, _>>().map(SqlRow::new)
+}

@@ -1,0 +1,73 @@
+//! Splits a PostgreSQL URL into TLS parameters and one driver configuration per host.
+//!
+//! The driver knows only three `sslmode` values, and its connect timeout covers only the TCP handshake. The relay
+//! therefore handles the TLS parameters and the list of hosts itself.
+
+use tokio_postgres::Config;
+use tokio_postgres::config::Host;
+
+use super::tls::PostgresTls;
+use super::why;
+use crate::wire::url::form_decode;
+
+/// Returns the configuration of each host (at least one) and the TLS parameters. Errors never contain the password.
+pub(super) fn parse(url: &str) -> Result<(Vec<Config>, PostgresTls), String> {
+    // The driver ends the password at the first `@`, so a password may contain `/` and `?`.
+    let hosts_at = url.find('@').map(|at| at + 1).or_else(|| url.find("://").map(|at| at + 3));
+    let (login, rest) = url.split_at(hosts_at.ok_or("it must start with postgres://")?);
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let database = location.find('/').map_or("", |at| &location[at..]);
+
+    let (mut mode, mut roots) = (None, None);
+    // A later parameter overrides this default.
+    let mut common = String::from("?target_session_attrs=read-write");
+    let mut addresses = String::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        match pair.split_once('=') {
+            Some(("sslmode", value)) => mode = Some(decode(value)?),
+            Some(("sslrootcert", value)) => roots = Some(decode(value)?).filter(|path| !path.is_empty()),
+            Some(("target_session_attrs", "primary")) => {}
+            Some(("host" | "hostaddr" | "port", _)) => addresses.extend(["&", pair]),
+            _ => common.extend(["&", pair]),
+        }
+    }
+    let config = |url: String| url.parse::<Config>().map_err(|error| why(&error));
+    let all = config(format!("{login}{location}{common}{addresses}"))?;
+    let hosts = per_host(&all, &config(format!("{login}{database}{common}"))?)?;
+    Ok((hosts, PostgresTls::new(mode.as_deref(), roots.as_deref())?))
+}
+
+fn decode(value: &str) -> Result<String, &'static str> {
+    // Unlike in a form, `+` does not mean a space here.
+    form_decode(&value.replace('+', "%2B")).map(String::from).map_err(|_| "a parameter has invalid percent-encoding")
+}
+
+/// Returns a copy of `common` for each host in `all`.
+fn per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> {
+    let (names, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
+    let count = names.len().max(addresses.len());
+    if count == 0 {
+        return Err("it has no host; use postgres://USER:PASSWORD@HOST:PORT/DATABASE");
+    }
+    let fits = |length| length == 0 || length == count;
+    if !(fits(names.len()) && fits(addresses.len()) && (fits(ports.len()) || ports.len() == 1)) {
+        return Err("its lists of hosts, addresses and ports differ in length");
+    }
+    let host = |index: usize| {
+        let mut config = common.clone();
+        match names.get(index) {
+            Some(Host::Tcp(name)) => config.host(name),
+            Some(Host::Unix(path)) => config.host_path(path),
+            // TLS needs a name.
+            None => config.host(addresses[index].to_string()),
+        };
+        if let Some(address) = addresses.get(index) {
+            config.hostaddr(*address);
+        }
+        if let Some(port) = ports.get(index).or(ports.first()) {
+            config.port(*port);
+        }
+        config
+    };
+    Ok((0..count).map(host).collect())
+}

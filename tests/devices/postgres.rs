@@ -1,0 +1,130 @@
+//! PostgreSQL as providers run it: with TLS, a standby, a pooler and restricted roles.
+
+use std::fs;
+use std::net::TcpListener;
+
+use crate::access::{self, add_phone};
+use crate::gorush::PushServer;
+use crate::postgres_servers::{Postgres, find, psql, url};
+use crate::server::{Server, new_id, scratch};
+use crate::support::{Options, wait_until};
+use crate::{account_api, storage};
+
+/// Runs `account list` with one setting, and expects this error, or success if it is empty.
+#[track_caller]
+fn expect_with(variable: &str, value: &str, error: &str) {
+    let output = Options::default().env(variable, value).command().args(["account", "list"]).output().unwrap();
+    let line = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() == error.is_empty() && line.contains(error), "{value}: {line}");
+    assert!(!line.contains("p@ss") && !line.contains("p%40ss"), "{line}");
+}
+
+#[track_caller]
+fn expect(url: &str, error: &str) {
+    expect_with("AEP_DATABASE_URL", url, error);
+}
+
+#[test]
+fn every_sslmode_connects_or_fails_as_documented() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url =
+        |rest: &str| url(&[postgres.port], &rest.replace("ROOT=", &format!("sslrootcert={}", postgres.files.path(""))));
+    for (rest, error) in [
+        ("secure", ""),
+        ("plain", ""),
+        ("secure?sslmode=disable", "no encryption"),
+        ("plain?sslmode=disable", ""),
+        ("secure?sslmode=allow", ""),
+        ("secure?sslmode=require&channel_binding=require", ""),
+        ("plain?sslmode=require", "pg_hba.conf"),
+        ("secure?sslmode=require&ROOT=other.crt", "UnknownIssuer"),
+        ("secure?sslmode=verify-ca&ROOT=other.crt", "UnknownIssuer"),
+        ("secure?sslmode=verify-ca", "requires sslrootcert"),
+        ("secure?sslmode=verify-full&ROOT=ca.crt", ""),
+        ("secure?sslmode=verify-full&ROOT=missing.crt", "cannot read sslrootcert"),
+        ("secure?sslmode=verify-full&ROOT=ca.key", "has no certificates"),
+        ("secure?sslrootcert=system", "certificate"),
+        ("secure?sslmode=require&sslrootcert=system", "requires sslmode=verify-full"),
+        ("secure?sslmode=on", "sslmode must be"),
+    ] {
+        expect(&url(rest), error);
+    }
+    let misnamed = |mode| {
+        url(&format!("secure?sslmode={mode}&ROOT=ca.crt&hostaddr=127.0.0.1")).replace("@127.0.0.1", "@localhost")
+    };
+    expect(&misnamed("verify-ca"), "");
+    expect(&misnamed("verify-full"), "not valid for name");
+    expect(&format!("postgres://app@/plain?host={}&port={}", postgres.files.path(""), postgres.port), "");
+
+    let (file, saved) = (postgres.files.path("url"), format!("\u{feff}{}\r\n\r\n", url("secure")));
+    for bytes in [saved.clone().into_bytes(), saved.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        fs::write(&file, bytes).unwrap();
+        expect_with("AEP_DATABASE_URL_FILE", &file, "");
+    }
+
+    postgres.admin("postgres", "ALTER SYSTEM SET ssl_cert_file = '../other.crt'");
+    postgres.admin("postgres", "ALTER SYSTEM SET ssl_key_file = '../other.key'");
+    postgres.control("restart -D primary");
+    expect(&url("secure?sslmode=verify-full&ROOT=other.crt"), "");
+    expect(&url("secure?sslmode=verify-full&ROOT=ca.crt"), "invalid peer certificate");
+}
+
+#[test]
+fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
+    let Some(postgres) = Postgres::start() else { return };
+    let standby = postgres.standby();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    expect(&url(&[silent.local_addr().unwrap().port(), standby, postgres.port], "secure"), "");
+    expect(&url(&[standby], "secure"), "does not allow writes");
+
+    let server = Server::on(scratch("failover"), &url(&[standby, postgres.port], "secure"), |_| {});
+    let ann = server.account("ann");
+    let on_standby = |sql: &str| psql(&url(&[standby], "secure"), sql);
+    let written = postgres.admin("secure", "SELECT pg_current_wal_lsn()");
+    wait_until("the standby catches up", || {
+        on_standby(&format!("SELECT pg_last_wal_replay_lsn() >= '{written}'")) == "t"
+    });
+    // The old primary turns read-only and keeps its connections.
+    postgres.control("promote -D standby");
+    postgres.admin("postgres", "ALTER SYSTEM SET default_transaction_read_only = on");
+    postgres.control("reload -D primary");
+    wait_until("it is demoted", || postgres.admin("secure", "SHOW transaction_read_only") == "on");
+    let id = new_id();
+    let statuses = [(); 2].map(|()| add_phone(&ann, &id));
+    assert!(matches!(statuses, [503, 201] | [201, 200]), "at most one write fails: {statuses:?}");
+    assert_eq!(on_standby("SELECT id FROM device"), id);
+}
+
+#[test]
+fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
+    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
+    let pooled = url(&[port], "plain");
+    let server = Server::managed(&pooled, &pushes.url);
+    access::pushes_end_with_access(&server, &pushes);
+    assert_eq!(
+        psql(&pooled, "SELECT current_setting('statement_timeout'), count(*) FROM pg_prepared_statements"),
+        "0|0"
+    );
+    psql(&url(&[port], "pgbouncer"), "RECONNECT");
+    access::deleted_phones_stay_out(&server);
+    access::deleted_ids_change_accounts(&server);
+    account_api::account_lifecycle(&server);
+    storage::revocation_survives_a_restore(&server, |sql| drop(psql(&pooled, sql)));
+    assert_eq!(server.metric("account_failures", ""), 0);
+}
+
+#[test]
+fn schema_1_is_migrated_by_its_owner_and_then_served_by_a_role_without_create() {
+    let Some(postgres) = Postgres::start() else { return };
+    let (restricted, pushes) = (url(&[postgres.port], "secure"), PushServer::start(&[]));
+    postgres.admin(
+        "secure",
+        "ALTER DATABASE secure OWNER TO admin; REVOKE CREATE ON SCHEMA public FROM PUBLIC;
+         ALTER DEFAULT PRIVILEGES GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO app",
+    );
+    postgres.admin("secure", storage::SCHEMA_1);
+    expect(&restricted, "cannot create or upgrade the tables");
+    expect(&postgres.admin_url("secure"), "");
+    storage::migrated_data_is_whole(&Server::managed(&restricted, &pushes.url), &pushes);
+}
