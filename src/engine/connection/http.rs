@@ -305,11 +305,6 @@ impl Http {
         matches!(&self.state, HttpState::Body(body) if body.exchange.gzip)
     }
 
-    /// Whether content that nobody wants is being read past.
-    pub(in crate::engine) const fn is_discarding(&self) -> bool {
-        matches!(self.state, HttpState::Discard { .. })
-    }
-
     fn await_answer(&mut self) {
         self.state = HttpState::Answer(match std::mem::take(&mut self.state) {
             HttpState::Answer(exchange) => exchange,

@@ -4,6 +4,7 @@
 //! a stream is the last answer of its connection.
 
 use crate::engine::connection::event_stream::EventStream;
+use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::connection::{Connection, Half};
 use crate::engine::connections::ConnectionMut;
@@ -45,7 +46,7 @@ impl ConnectionMut<'_> {
 
     /// An answer was given; the next request has its time.
     pub(in crate::engine) fn await_request(&mut self) {
-        let discarding = matches!(&self.conn.half, Half::Http(half) if half.is_discarding());
+        let discarding = matches!(&self.conn.half, Half::Http(half) if half.waiting() == WaitingFor::Discard);
         let time = if discarding { DISCARD_TIME } else { self.means.limits.keep_alive_time };
         self.set_deadline(self.means.clock.now().after(time));
         self.schedule_input();
