@@ -1,10 +1,9 @@
-//! Every bound that can be set, by floor: unit, default, and what the peer sees when it is reached (contract §1).
+//! All configurable limits, with their units, their defaults and what a client sees when it reaches one.
 //!
-//! [`Limits`] is a plain value made once by `ops/config.rs` and handed down; nothing below reads a setting from
-//! elsewhere. Bounds of memory that nobody need set are constants here; others stand beside what they bound.
-//! [`Limits::memory_budget`] adds up what they allow.
+//! `ops/config.rs` builds one [`Limits`] value and passes it down; lower layers read no other settings. Fixed memory
+//! limits are constants in this module. [`Limits::memory_budget`] adds up the memory that all limits allow.
 //!
-//! Invariants, kept by `ops/config.rs` for settings and by the assertions below for constants:
+//! `ops/config.rs` and the assertions below enforce these relations:
 //! - `body_bytes_max ≤ MESSAGE_BYTES_MAX`, so that offsets into a batch or a block fit 32 bits;
 //! - `largest_message_bytes + FRAMING_BYTES ≤ write_queue_bytes_max ≤ backlog_bytes_max`, and the first of these fits
 //!   `delivery_bytes_max`: one message of the largest accepted size can always be delivered (§9);
@@ -105,6 +104,10 @@ pub struct Limits {
     pub session_recovery_time: Duration,
     /// Silence on a session's streams after which a heartbeat comment goes out, unless its clients ask for another.
     pub session_heartbeat: Duration,
+    /// How long a tracked subscription lasts without a client. Zero ends it when its session times out.
+    pub subscription_expiry: Duration,
+    /// Tracked subscriptions of timed-out sessions. Above this limit, the oldest expire early.
+    pub dormant_subscriptions_max: usize,
 
     // ── device relay ──
     /// All of them.
@@ -286,6 +289,8 @@ impl Default for Limits {
             session_idle_time: Duration::from_secs(300),
             session_recovery_time: Duration::from_secs(300),
             session_heartbeat: Duration::from_secs(15),
+            subscription_expiry: Duration::from_secs(7 * 86_400),
+            dormant_subscriptions_max: 50_000,
             devices: DeviceLimits::default(),
         }
     }
@@ -413,18 +418,18 @@ impl Limits {
                 ("requests and messages being received", self.receiving_bytes_max.saturating_add(lent)),
                 ("events on their way between cores", on_their_way.saturating_mul(cores)),
                 ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
-                ("what connections say of themselves, subscribe to and claim", self.remembered_bytes_max),
+                ("hellos, subscriptions and claims", self.remembered_bytes_max),
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
             ],
         };
         if self.sessions {
             let open = SESSION_BYTES.saturating_mul(self.open_sessions_max);
-            budget.items.push(("logs and deliveries of sessions", self.session_bytes_max));
+            budget.items.push(("session logs and pending deliveries", self.session_bytes_max));
             budget.items.push(("open sessions", open));
-            budget.items.push(("what is to be stored", STORE_BYTES));
+            budget.items.push(("queued database writes", STORE_BYTES));
         }
         if self.devices.on {
-            budget.items.push(("updates that wait for phones", self.devices.waiting_bytes_max));
+            budget.items.push(("updates queued for phones", self.devices.waiting_bytes_max));
         }
         budget
     }
@@ -497,7 +502,7 @@ mod tests {
             budget.to_string(),
             "at most 51 MiB: replay buffers 4 MiB, delivery blocks 6 MiB, backlogs of slow consumers 2 MiB, \
              requests and messages being received 3 MiB, events on their way between cores 4 MiB, connections 17 MiB, \
-             what connections say of themselves, subscribe to and claim 5 MiB, the process itself 10 MiB"
+             hellos, subscriptions and claims 5 MiB, the process itself 10 MiB"
         );
     }
 

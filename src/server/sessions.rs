@@ -14,7 +14,7 @@ use crate::sessions::Sessions;
 use crate::sessions::event::TypeRule;
 use crate::sessions::mail::SessionMail;
 use crate::sessions::owner::SEQUENCES_RESERVED;
-use crate::sessions::recovery::recover;
+use crate::sessions::recovery::recover_with_state;
 use crate::sessions::shared::SessionsShared;
 use crate::store::{OpenStore, StoreError};
 
@@ -41,7 +41,7 @@ impl SessionCores {
         let shared = Arc::new(SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone()));
         let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
         let mut cores: Vec<Sessions> = shared.owners.every_core().map(core).collect();
-        recover(|take| store.each_pending(take), recovered, &mut cores, SystemTime::now())?;
+        recover_with_state(|take| store.each_pending(take), recovered, store.state()?, &mut cores, SystemTime::now())?;
         Ok(Some(Self { store, cores }))
     }
 

@@ -25,6 +25,14 @@ pub const REPLAY_WINDOW: Duration = Duration::from_secs(86_400);
 /// The same in events.
 pub const RETENTION_EVENTS_MAX: u64 = 1_000_000;
 
+/// Precedes the cursor in the id of an event that is sent outside the log.
+const CURSOR_MARK: &str = "_at_";
+
+/// Returns the cursor in an id made by [`Announcer::unlogged`].
+pub(crate) fn cursor_in(id: &str) -> Option<&str> {
+    Some(id.strip_prefix("evt_")?.split_once(CURSOR_MARK)?.1)
+}
+
 /// Makes ids that can be sorted by time.
 #[derive(Debug)]
 pub struct IdMaker {
@@ -98,9 +106,35 @@ impl Announcer {
         time: SystemTime,
     ) -> SessionEvent {
         let id = self.ids.next("evt", time);
+        self.event_with_id(&id, kind, session, cause, payload, time)
+    }
+
+    /// Makes an event that is sent outside the log. Its id ends with the stream's `cursor`, because some clients resume
+    /// from the id inside the last event that they received.
+    pub(crate) fn unlogged(
+        &mut self,
+        kind: &str,
+        session: &str,
+        cursor: &str,
+        payload: &[u8],
+        time: SystemTime,
+    ) -> SessionEvent {
+        let id = format!("{}{CURSOR_MARK}{cursor}", self.ids.next("evt", time));
+        self.event_with_id(&id, kind, session, None, payload, time)
+    }
+
+    fn event_with_id(
+        &mut self,
+        id: &str,
+        kind: &str,
+        session: &str,
+        cause: Option<&SessionEvent>,
+        payload: &[u8],
+        time: SystemTime,
+    ) -> SessionEvent {
         let mut event = ObjectWriter::with_capacity(payload.len() + 384);
         event.string("aep_version", "0.1");
-        event.string("id", &id);
+        event.string("id", id);
         event.string("type", kind);
         event.string("source", SOURCE);
         event.string("created_at", &date_time(milliseconds(time)));
@@ -207,10 +241,26 @@ pub fn redelivered(event: &str, subscription: &str, attempt: u32) -> Vec<u8> {
 /// `event.replayed`.
 #[must_use]
 pub fn replayed(from: &str, to: &str, events: u64) -> Vec<u8> {
+    replayed_with_gap(from, to, events, None)
+}
+
+/// `event.replayed`. If events were missing, `earliest` is the cursor after which the replay was complete.
+pub(crate) fn replayed_with_gap(from: &str, to: &str, events: u64, earliest: Option<&str>) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(160);
     payload.string("from_cursor", from);
     payload.string("to_cursor", to);
     payload.number("events_replayed", events);
+    if let Some(earliest) = earliest {
+        payload.raw("gap", b"true");
+        payload.string("earliest_cursor", earliest);
+    }
+    payload.finish()
+}
+
+/// `subscription.expired`.
+pub(crate) fn expired(subscription: &str) -> Vec<u8> {
+    let mut payload = ObjectWriter::default();
+    payload.string("subscription_id", subscription);
     payload.finish()
 }
 

@@ -40,6 +40,8 @@ pub enum SessionEndpoint {
     Redrive,
     /// `DELETE /aep/api/dlq/{id}`
     Drop,
+    /// `DELETE /aep/api/subscriptions/{id}`
+    Unsubscribe,
 }
 
 /// The protocol's table.
@@ -52,6 +54,7 @@ pub(super) const PATHS: &[Path<SessionEndpoint>] = &[
     list("/aep/api/stats", &[("GET", Auth::Token, SessionEndpoint::Stats)]),
     list("/aep/api/pending", &[("GET", Auth::Token, SessionEndpoint::List(AdminList::Pending))]),
     list("/aep/api/subscriptions", &[("GET", Auth::Token, SessionEndpoint::List(AdminList::Subscriptions))]),
+    list("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionEndpoint::Unsubscribe)]),
     list("/aep/api/dlq", &[("GET", Auth::Token, SessionEndpoint::List(AdminList::DeadLetters))]),
     list("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionEndpoint::Redrive)]),
     list("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionEndpoint::Drop)]),
@@ -75,11 +78,20 @@ pub(super) fn session_of(target: Target<'_>) -> Result<SessionName, Response> {
         Some(Ok(name)) if is_name(&name) => Ok(Some(Arc::from(name.as_ref()))),
         Some(_) => Err(error::refusal(
             400,
-            format!("{parameter}: 1 to {NAME_BYTES_MAX} bytes of UTF-8 without control characters"),
+            format!("{parameter}: must be 1 to {NAME_BYTES_MAX} bytes of UTF-8 without control characters"),
         )),
     };
     let name = named("session_id")?;
     Ok(SessionName { name: name.unwrap_or_else(|| Arc::from(LOCAL)), tenant: named("tenant_id")? })
+}
+
+/// Returns whether a redrive asks for `to=all`.
+pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
+    match target.first("to") {
+        None => Ok(false),
+        Some(Ok(to)) if to == "all" => Ok(true),
+        Some(_) => Err(error::refusal(400, "to: must be \"all\"; omit it to redrive to the original session")),
+    }
 }
 
 /// Whether a text may name a session, a tenant or an event.
@@ -94,7 +106,9 @@ pub(super) fn is_name(text: &str) -> bool {
 pub(super) fn heartbeat_of(target: Target<'_>) -> Result<Option<Duration>, Response> {
     let Some(asked) = target.first("heartbeat_interval_ms") else { return Ok(None) };
     let interval = asked.ok().as_deref().and_then(heartbeat);
-    interval.map(Some).ok_or_else(|| error::refusal(400, "heartbeat_interval_ms: a whole number of milliseconds"))
+    interval
+        .map(Some)
+        .ok_or_else(|| error::refusal(400, "heartbeat_interval_ms: must be a whole number of milliseconds"))
 }
 
 /// The heartbeat that a whole number of milliseconds stands for, drawn into its bounds.

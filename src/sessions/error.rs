@@ -113,19 +113,23 @@ pub fn refusal(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
 #[must_use]
 pub fn refused(refused: Refused) -> Response {
     match refused {
-        Refused::Method => refusal(405, "see Allow"),
-        Refused::Unauthorized => refusal(401, "a bearer token is needed"),
-        Refused::Forbidden => refusal(403, "AEP_TOKEN is not set: nothing may be changed here"),
+        Refused::Method => refusal(405, "this path does not support the method; see the Allow header"),
+        Refused::Unauthorized => refusal(401, "the token is missing or wrong; send Authorization: Bearer TOKEN"),
+        Refused::Forbidden => refusal(403, "AEP_TOKEN is not set; start the relay with a token to allow this request"),
         Refused::Fault(fault) => match fault {
-            HttpFault::BodyTooLarge(max) => refusal(413, format!("AEP_MAX_BODY: more than {max} bytes in one body")),
-            HttpFault::Timeout => refusal(408, "the request came in too slowly"),
-            HttpFault::Expectation => refusal(417, "expect: only 100-continue"),
-            HttpFault::NoRoom => refusal(503, "AEP_RECEIVE_BYTES: no memory for this body beside others"),
-            HttpFault::Draining => refusal(503, "the relay is shutting down"),
-            HttpFault::Busy => refusal(503, "AEP_MAX_CONNECTIONS: too many connections"),
+            HttpFault::BodyTooLarge(max) => {
+                refusal(413, format!("AEP_MAX_BODY: the body is larger than {max} bytes; send smaller batches"))
+            }
+            HttpFault::Timeout => refusal(408, "the request did not arrive in time; send it again"),
+            HttpFault::Expectation => refusal(417, "expect: only 100-continue is supported"),
+            HttpFault::NoRoom => {
+                refusal(503, "AEP_RECEIVE_BYTES: other uploads are using all receive memory; retry shortly")
+            }
+            HttpFault::Draining => refusal(503, "the relay is shutting down; retry shortly"),
+            HttpFault::Busy => refusal(503, "AEP_MAX_CONNECTIONS: too many connections; retry shortly"),
             HttpFault::Malformed(rule) => refusal(400, rule),
             HttpFault::Version | HttpFault::UriTooLong | HttpFault::HeadTooLarge | HttpFault::TooManyFields => {
-                refusal(400, "the request head is not served")
+                refusal(400, "the URL or headers are too large, or the HTTP version is not supported")
             }
         },
     }

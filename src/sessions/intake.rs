@@ -50,6 +50,8 @@ struct BodyReading {
     rejected: Vec<(u32, SessionFault)>,
     /// Whether the first event but `capabilities.requested` is a `session.opened`, once there is such an event.
     opens: Option<bool>,
+    /// Whether the body begins like a JSON array.
+    is_array: bool,
 }
 
 /// What reading a body has come to.
@@ -85,6 +87,8 @@ struct Posting {
     rejected: Vec<(u32, SessionFault)>,
     /// Stores that have not answered yet. One may answer before its owner has told of it.
     stores: i64,
+    /// Events whose publisher asked for tracked delivery.
+    marked: Vec<(u32, Arc<SessionEvent>)>,
 }
 
 /// See the module.
@@ -98,6 +102,8 @@ pub struct PostIntake {
     /// Those with a part that could be handed over.
     ready: VecDeque<u64>,
     next_post: u64,
+    /// See [`PostIntake::take_unmatched`].
+    unmatched: u64,
 }
 
 impl PostIntake {
@@ -123,6 +129,7 @@ impl PostIntake {
             events: VecDeque::new(),
             rejected: Vec::new(),
             opens: None,
+            is_array: false,
         });
     }
 
@@ -139,6 +146,9 @@ impl PostIntake {
             budget -= given - left;
             match read {
                 ReadOut::Unfinished => self.reading.push_back(body),
+                ReadOut::Whole if body.is_array && body.events.is_empty() => {
+                    self.post(body, Some(error::refusal(400, ARRAY_BODY)))
+                }
                 ReadOut::Whole => self.post(body, None),
                 ReadOut::NoJson(refusal) => self.post(body, Some(refusal)),
                 ReadOut::Refused(response) => refused.push((body.conn, response)),
@@ -152,6 +162,7 @@ impl PostIntake {
         let (events, rejected) = if refusal.is_some() { (VecDeque::new(), Vec::new()) } else { (events, rejected) };
         let opens = refusal.is_none() && opens == Some(true);
         let posting = Posting {
+            marked: events.iter().filter(|(_, event)| event.lacks_subscriber()).cloned().collect(),
             conn,
             session,
             opens,
@@ -235,7 +246,17 @@ impl PostIntake {
     fn finish(&mut self, number: u64) -> Option<(ConnId, Response)> {
         let posting = self.posts.get(&number)?;
         let is_over = !posting.is_out && posting.events.is_empty() && posting.stores == 0;
-        is_over.then(|| self.posts.remove(&number)).flatten().map(Posting::answer)
+        let mut posting = is_over.then(|| self.posts.remove(&number)).flatten()?;
+        posting.rejected.sort_by_key(|(index, _)| *index);
+        let is_accepted = |index: &u32| posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err();
+        let unmatched = posting.marked.iter().filter(|(index, event)| event.lacks_subscriber() && is_accepted(index));
+        self.unmatched += unmatched.count() as u64;
+        Some(posting.answer())
+    }
+
+    /// Returns how many accepted events asked for tracked delivery in vain since the last call.
+    pub(crate) fn take_unmatched(&mut self) -> u64 {
+        std::mem::take(&mut self.unmatched)
     }
 
     /// Whether there is something to read.
@@ -252,13 +273,16 @@ impl PostIntake {
 /// What an event is rejected with that was taken and could not be stored.
 pub const NOT_STORED: &str = "the event could not be stored";
 
+const ARRAY_BODY: &str =
+    "the body is a JSON array; send NDJSON instead: one event per line, with Content-Type: application/x-ndjson";
+
 impl BodyReading {
     fn read(&mut self, reader: &mut EventReader, events_max: usize, budget: &mut usize) -> ReadOut {
         match self.lines.count(events_max, budget) {
             None if !self.lines.is_counted() => return ReadOut::Unfinished,
-            Some(0) => return ReadOut::NoJson(error::refusal(400, "the body holds no event")),
+            Some(0) => return ReadOut::NoJson(error::refusal(400, "the body is empty; send at least one event")),
             Some(lines) if lines > events_max => {
-                let rule = format!("AEP_MAX_BATCH: more than {events_max} events in one batch");
+                let rule = format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch");
                 return ReadOut::Refused(error::refusal(413, rule));
             }
             _ => {}
@@ -266,6 +290,7 @@ impl BodyReading {
         while *budget > 0
             && let Some((number, line)) = self.lines.line()
         {
+            self.is_array |= self.index == 0 && self.scan.is_none() && line.trim_ascii_start().starts_with(b"[");
             let read = if line.len() < LARGE_LINE_BYTES {
                 *budget = budget.saturating_sub(line.len() + LINE_COST);
                 if is_blank(line) {
@@ -292,6 +317,7 @@ impl BodyReading {
                     self.opens.get_or_insert(false);
                     self.rejected.push((self.index, fault));
                 }
+                Err(LineFault::Json(_)) if self.is_array => return ReadOut::NoJson(error::refusal(400, ARRAY_BODY)),
                 Err(LineFault::Json(fault)) => {
                     return ReadOut::NoJson(error::refusal(400, format!("line {number}: {fault}")));
                 }
@@ -338,11 +364,10 @@ impl Posting {
     }
 
     fn answer(self) -> (ConnId, Response) {
-        let Self { conn, refusal, accepted, mut rejected, .. } = self;
+        let Self { conn, refusal, accepted, rejected, .. } = self;
         if let Some(refusal) = refusal {
             return (conn, refusal);
         }
-        rejected.sort_by_key(|(index, _)| *index);
         let is_at_fault = rejected.iter().any(|(_, fault)| fault.code == ErrorCode::InternalError);
         let errors = array(rejected.iter().map(|(index, fault)| {
             let mut error = ObjectWriter::default();

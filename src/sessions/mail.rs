@@ -131,6 +131,31 @@ pub enum SessionMail {
         /// The session.
         session: SessionRef,
     },
+    /// Owner → core: the session's live streams are behind. They go back to reading pages at their own pace.
+    Pause {
+        /// The session.
+        session: SessionRef,
+        /// Where they continue.
+        from: LogPlace,
+    },
+    /// Owner → core: an instruction for one stream.
+    Stream {
+        /// The stream.
+        conn: ConnId,
+        /// What to do with it.
+        order: StreamOrder,
+    },
+}
+
+/// An instruction for one stream.
+#[derive(Debug)]
+pub enum StreamOrder {
+    /// Send these messages, a shared delivery, after everything that the stream has been given.
+    Send(Vec<u8>),
+    /// End the stream, because its session has timed out.
+    End,
+    /// Whether the socket may stay full for a long time, because its client is working through a backlog.
+    TolerateStalls(bool),
 }
 
 /// Some of the events of a POST, all for one session. Of one POST one part is under way.
@@ -259,6 +284,7 @@ impl Mail for SessionMail {
             Self::Routed(routed) => events(&routed.events),
             Self::Page { page, .. } => page.text.len(),
             Self::Live { text, .. } => text.len(),
+            Self::Stream { order: StreamOrder::Send(text), .. } => text.len(),
             _ => 0,
         };
         size_of::<Self>() + payload

@@ -1,14 +1,13 @@
-//! The session transport of one core: a state machine over parsed input (`sessions/PROTOCOL.md`).
+//! The session transport: publish and subscribe with acknowledgements (`docs/protocol-sessions.md`).
 //!
-//! Programs that must not lose a task use it to speak with each other: one posts events into a session, others
-//! subscribe by pattern, and what is subscribed as tracked stays on disk until it is acknowledged, is sent again with
-//! back-off, and is laid aside as a dead letter in the end.
+//! Clients post events into sessions and subscribe to them by pattern. An event that matches a tracked subscription
+//! stays on disk until it is acknowledged. It is retried with backoff and becomes a dead letter if every attempt fails.
 //!
-//! Three roles live on every core and talk only by mail, so that one core runs the same code as many: [`intake`] takes
-//! bodies in, the [`owner`] has the sessions whose names lead to it, [`streams`] has the event streams of this core.
+//! Each core has three roles, which communicate only through [`mail`]. [`intake`] parses request bodies, [`owner`]
+//! holds the sessions whose names hash to this core, and [`streams`] writes to this core's event streams.
 //!
-//! This file is what the transport hears ([`Protocol`]) and the order of a turn (`on_turn`). It knows the seam, not the
-//! engine, and of the store only its queue: no socket, no clock, no file.
+//! [`Sessions`] implements [`Protocol`] and runs the roles once per event-loop iteration. It is a state machine without
+//! sockets, clocks or files. `docs/sessions-internals.md` follows an event through it.
 
 pub mod admin;
 pub mod announce;
@@ -136,6 +135,10 @@ impl Sessions {
                 SessionMail::Heartbeat { session, interval } => {
                     slice.spend(self.streams.set_heartbeat(out, from, session, interval));
                 }
+                SessionMail::Pause { session, from: place } => {
+                    self.streams.pause(out, &mut self.sent, from, session, place)
+                }
+                SessionMail::Stream { conn, order } => self.streams.obey(out, &mut self.sent, conn, order),
                 SessionMail::Over { session } => self.streams.end(out, from, session),
                 SessionMail::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
                 SessionMail::Stored { post: Some(post), failed } => respond(out, self.intake.on_stored(post, failed)),
@@ -261,8 +264,12 @@ impl Protocol for Sessions {
                 }
                 Verdict::Later
             }),
-            SessionEndpoint::Redrive => {
-                self.admin.redrive(conn, request.segment.unwrap_or_default()).map(|()| Verdict::Later)
+            SessionEndpoint::Redrive => endpoints::redrives_to_all(request.target)
+                .and_then(|to_all| self.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all))
+                .map(|()| Verdict::Later),
+            SessionEndpoint::Unsubscribe => {
+                self.admin.unsubscribe(conn, request.segment.unwrap_or_default());
+                Ok(Verdict::Later)
             }
             SessionEndpoint::Drop => {
                 self.admin.drop_dead_letter(conn, request.segment.unwrap_or_default()).map(|()| Verdict::Later)
@@ -324,6 +331,7 @@ impl Protocol for Sessions {
     fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
         let at = Moment { now: out.out().now(), time: out.out().time_of_day() };
         self.run_clients(out.outbox());
+        self.owner.desk().metrics.session_unmatched.add(self.intake.take_unmatched());
         self.streams.settle_all(out.outbox());
         for (conn, response) in self.intake.read(&mut self.reader, self.shared.limits.batch_events_max) {
             out.outbox().respond(conn, response);
@@ -376,6 +384,10 @@ impl Protocol for Sessions {
     }
 
     fn on_goodbye(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
-        self.streams.say_goodbye(out.outbox())
+        let work = self.streams.say_goodbye(out.outbox());
+        if matches!(work, Work::Idle) {
+            recovery::save_positions(self.owner.desk());
+        }
+        work
     }
 }

@@ -1,26 +1,32 @@
-//! What a restart finds in the store, given back to the cores that own it now (contract §5).
+//! Restores sessions from the store at startup, and saves their positions at shutdown (contract §5).
 //!
-//! Sessions are as they were, apart from their streams and the logs in memory: these go on with a new `session.ready`,
-//! behind every sequence that may have been used.
+//! Only streams and the logs in memory are lost. After a clean stop, a log continues with its next sequence. After a
+//! crash, it skips every sequence that may have been used.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::base::time::{Deadline, Now};
-use crate::store::{PendingRow, PolicyRow, Recovered, SessionRow, StoreError, SubscriptionRow};
+use crate::base::time::{Deadline, Now, whole_ms};
+use crate::store::{
+    ENDED_KEPT_MS, Edit, PendingRow, PolicyRow, Recovered, RecoveredState, RejectionRow, SessionRow, SessionStateRow,
+    StoreError, SubscriptionRow,
+};
 use crate::wire::json;
 
 use super::Sessions;
+use super::announce::REPLAY_WINDOW;
 use super::filter::SessionFilter;
 use super::mail::{SessionName, SessionRef};
 use super::mode::DeliveryMode;
-use super::owner::book::session::{OpenSession, SessionStage, SessionSubscription};
+use super::owner::book::session::{Dormancy, HistorySpan, OpenSession, SessionStage, SessionSubscription};
+use super::owner::book::{SessionEnd, SessionStanding, dormant};
 use super::owner::desk::Desk;
+use super::owner::ledger::rows;
 use super::owner::matching::SubscriptionRef;
-use super::owner::{SEQUENCES_RESERVED, lives, routing};
+use super::owner::{SEQUENCES_RESERVED, SessionOwner, lives, routing, subscriptions, timeouts};
 use super::pending::retry::RetryPolicy;
-use super::pending::{Pending, PendingKey};
+use super::pending::{Nack, Pending, PendingKey};
 use crate::protocol::moment::{Moment, milliseconds};
 
 /// Gives every core its sessions, subscriptions and pending deliveries. `cores` are all of them, in order.
@@ -33,49 +39,133 @@ pub fn recover(
     cores: &mut [Sessions],
     time: SystemTime,
 ) -> Result<(), StoreError> {
+    recover_with_state(each_pending, found, RecoveredState::default(), cores, time)
+}
+
+/// Does what [`recover`] does, and also restores session states, nacks and the age of replayable history.
+pub(crate) fn recover_with_state(
+    each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), StoreError>,
+    mut found: Recovered,
+    state: RecoveredState,
+    cores: &mut [Sessions],
+    time: SystemTime,
+) -> Result<(), StoreError> {
+    let Some(shared) = cores.first().map(|core| Arc::clone(&core.shared)) else { return Ok(()) };
+    let core_of = |name: &str| usize::from(shared.owners.owner_of(name.as_bytes()).0);
+    let at = Moment { now: START, time };
+    for row in state.ended {
+        let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
+        let book = &mut cores[core_of(&row.name)].owner.desk().book;
+        book.remember_end(row.name.into(), end, deadline(row.ended_at_ms + ENDED_KEPT_MS, time));
+    }
+    let states: HashMap<_, _> = state.sessions.into_iter().map(|row| (row.session, row)).collect();
+    let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();
+    found.subscriptions.into_iter().for_each(|row| subscriptions.entry(row.session).or_default().push(row));
+    // Dormant sessions come first, because each frees its name again.
+    let is_open = |row: &SessionRow| states.get(&row.incarnation).is_none_or(|state| state.dormant_since_ms.is_none());
+    found.sessions.sort_by_key(|row| (is_open(row), row.created_at_ms));
     let mut owners = HashMap::with_capacity(found.sessions.len());
     for row in found.sessions {
-        let owner = cores.first().map_or(0, |core| usize::from(core.shared.owners.owner_of(row.name.as_bytes()).0));
-        let incarnation = row.incarnation;
-        if let Some(session) = cores.get_mut(owner).map(|core| session(core.owner.desk(), row, time)) {
-            owners.insert(incarnation, (owner, session));
-        }
-    }
-    for row in found.subscriptions {
-        if let Some(&(owner, session)) = owners.get(&row.session)
-            && let Some(core) = cores.get_mut(owner)
-        {
-            subscription(core.owner.desk(), session, row);
-        }
+        let (core, incarnation) = (core_of(&row.name), row.incarnation);
+        let owner = &mut cores[core].owner;
+        let of = session(owner, row, states.get(&incarnation), at);
+        subscriptions.remove(&incarnation).into_iter().flatten().for_each(|row| subscription(owner.desk(), of, row));
+        owners.insert(incarnation, (core, of));
     }
     each_pending(&mut |row| {
-        if let Some(&(owner, session)) = owners.get(&row.session)
-            && let Some(core) = cores.get_mut(owner)
-        {
-            delivery(core.owner.desk(), session, row, time);
+        if let Some(&(core, of)) = owners.get(&row.session) {
+            delivery(cores[core].owner.desk(), of, row, time);
         }
-    })
+    })?;
+    for row in state.rejections {
+        if let Some(&(core, of)) = owners.get(&row.session) {
+            rejection(cores[core].owner.desk(), of, row, time);
+        }
+    }
+    for row in state.history.into_iter().rev() {
+        let Some(&(core, of)) = owners.get(&row.session) else { continue };
+        let Some(session) = cores[core].owner.desk().book.get_mut(of) else { continue };
+        let events_from_here = row.events + session.restored.front().map_or(0, |span| span.events_from_here);
+        let expires_at = deadline(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), time);
+        session.restored.push_front(HistorySpan { end: row.last_sequence + 1, expires_at, events_from_here });
+    }
+    for (core, of) in owners.into_values() {
+        routing::trim_history(cores[core].owner.desk(), at, of);
+        cores[core].owner.desk().book.review(of);
+    }
+    Ok(())
+}
+
+/// Stores each session's exact next sequence and state, when the process stops and no more events can arrive.
+pub(super) fn save_positions(desk: &mut Desk) {
+    let alive: Vec<_> = desk.book.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
+    for of in alive {
+        // This may be called again while other protocols are still closing their connections.
+        let Some(session) = desk.book.get_mut(of).filter(|one| one.reserved != one.log.next()) else { continue };
+        session.reserved = session.log.next();
+        let reached = session.subscriptions.iter().map(|(&subscription, known)| Edit::Reach {
+            session: session.incarnation,
+            subscription,
+            sequence: known.last_sequence,
+        });
+        rows::session_with_state(session).into_iter().chain(reached).for_each(|edit| desk.ledger.keep(edit));
+    }
+    desk.ledger.commit();
 }
 
 /// The clock of a process begins with it.
 const START: Now = Now(0);
 
-/// A session that was open.
-fn session(desk: &mut Desk, row: SessionRow, time: SystemTime) -> SessionRef {
-    let at = Moment { now: START, time };
+/// Converts milliseconds since 1970 to the clock of a process that started at `time`.
+fn deadline(wall_ms: u64, time: SystemTime) -> Deadline {
+    Deadline(wall_ms.saturating_sub(milliseconds(time)))
+}
+
+/// Restores an open or dormant session.
+fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStateRow>, at: Moment) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
+    // The process may have died while an earlier session of this name was ending or timing out.
+    if let Some(earlier) = dormant::exact(&owner.desk().book, &wanted) {
+        timeouts::expire(owner, at, earlier, "the session was ending when the relay stopped");
+    }
+    let desk = owner.desk();
+    if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, START) {
+        park(desk, other, milliseconds(at.time), at.time);
+    }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
     session.created_at_ms = row.created_at_ms;
-    session.stage = SessionStage::Ready;
+    session.stage = if state.is_none_or(|state| state.is_ready) { SessionStage::Ready } else { SessionStage::Opened };
     session.reserved = row.sequence_reserved + SEQUENCES_RESERVED;
     session.replayable_since = row.replayable_since;
     session.stays_until = START.after(desk.shared.limits.session_recovery_time);
     desk.shared.recover_session();
-    let payload = lives::capabilities(desk, &session);
     let recovered = desk.book.enter(session);
-    routing::tell(desk, at, recovered, "session.ready", None, &payload);
+    match state.and_then(|state| state.dormant_since_ms) {
+        Some(since_ms) => park(desk, recovered, since_ms, at.time),
+        None => lives::announce_ready(desk, at, recovered),
+    }
     recovered
+}
+
+/// Makes a restored session dormant. No client could connect while the relay was down, so a session whose expiry has
+/// passed still gets the recovery time.
+fn park(desk: &mut Desk, of: SessionRef, since_ms: u64, time: SystemTime) {
+    let limits = &desk.shared.limits;
+    let expires_at = match deadline(since_ms + whole_ms(limits.subscription_expiry), time) {
+        Deadline(0) => START.after(limits.session_recovery_time.min(limits.subscription_expiry)),
+        later => later,
+    };
+    dormant::park(&mut desk.book, of, Dormancy { since_ms, expires_at });
+}
+
+/// Restores the nack of a pending delivery.
+fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, time: SystemTime) {
+    let Some(session) = desk.book.get_mut(of) else { return };
+    let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
+    let Some(pending) = session.deliveries.remove(key) else { return };
+    let nack = Nack { error: row.error.into(), retryable: row.retryable };
+    session.deliveries.track(key, pending.rejected_earlier(nack, milliseconds(time).saturating_sub(row.at_ms), START));
 }
 
 /// One of its subscriptions.
@@ -83,12 +173,19 @@ fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
     let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
+    let mode = DeliveryMode::of(&row.mode).unwrap_or_default();
+    // Earlier versions stored these members without validating them.
+    if let Some(Ok(Some(options))) =
+        json::value_at(&row.filter, 0).map(|payload| subscriptions::queue_options(payload, mode))
+    {
+        session.deliveries.queues_mut().add(row.number, options);
+    }
     let subscription = SessionSubscription {
         id: row.id.into(),
         source: row.source.into(),
         filter,
         posted: row.filter.into(),
-        mode: DeliveryMode::of(&row.mode).unwrap_or_default(),
+        mode,
         created_at_ms: row.created_at_ms,
         last_sequence: row.last_sequence,
         is_over: false,
@@ -103,12 +200,11 @@ fn delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, time: SystemTime) 
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
-    let expires_at = row.expires_at_ms.map(|at| Deadline(at.saturating_sub(milliseconds(time))));
+    let expires_at = row.expires_at_ms.map(|at| deadline(at, time));
     let policy = row.policy.map_or_else(RetryPolicy::default, policy);
     let pending = Pending::new(&row.event_id, policy, expires_at, row.previous_sequence);
     let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(0), START);
     session.deliveries.track(PendingKey { sequence: row.sequence, subscription: row.subscription }, pending);
-    desk.book.review(of);
 }
 
 fn policy(row: PolicyRow) -> RetryPolicy {

@@ -23,6 +23,8 @@ pub struct SessionsShared {
     pub owners: Owners,
     /// Open sessions of all cores.
     open: Arc<AtomicUsize>,
+    /// Dormant subscriptions of all cores.
+    pub(crate) dormant: Arc<AtomicUsize>,
     /// The cores whose sessions have subscriptions: they are sent what is posted. A core is in before anybody is told
     /// of its first subscription.
     pub subscribing: Arc<SharedCoreMask>,
@@ -40,6 +42,7 @@ impl SessionsShared {
             metrics,
             owners: Owners::new(cores),
             open: Arc::default(),
+            dormant: Arc::default(),
             subscribing: Arc::default(),
             letters: LetterClaims::default(),
         }

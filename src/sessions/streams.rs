@@ -18,7 +18,7 @@ use crate::protocol::run_group::RunGroup;
 use crate::protocol::shares::SESSIONS;
 use crate::wire::http1::chunk::StreamFraming;
 
-use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef};
+use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef, StreamOrder};
 
 /// Streams told in one turn that the process ends.
 const GOODBYES_PER_TURN: usize = 1024;
@@ -212,6 +212,49 @@ impl Streams {
         audience.is_over = true;
         for member in audience.groups.iter().flat_map(RunGroup::members) {
             out.end_event_stream(member.conn, b"");
+        }
+    }
+
+    /// Makes a session's live streams read pages again, each as soon as its socket has drained.
+    pub(crate) fn pause(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut Outbound,
+        owner: CoreId,
+        session: SessionRef,
+        from: LogPlace,
+    ) {
+        let watched = Watched { owner, session };
+        self.settle(out, watched);
+        let Some(audience) = self.audiences.get_mut(&watched) else { return };
+        let groups = std::mem::take(&mut audience.groups);
+        for conn in groups.iter().flat_map(RunGroup::members).map(|member| member.conn) {
+            self.take(sent, watched, conn);
+            if let Some(stream) = self.streams.get_mut(conn) {
+                stream.stage = StreamStage::Reading(watched, Some(from));
+                out.notify_drained(conn);
+            }
+        }
+    }
+
+    /// Carries out an instruction for one stream, unless the stream has gone.
+    pub(crate) fn obey(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId, order: StreamOrder) {
+        let Some(&mut SessionStream { framing, stage }) = self.streams.get_mut(conn) else { return };
+        match order {
+            StreamOrder::Send(text) => {
+                let StreamStage::Live(watched, _) = stage else { return };
+                self.settle(out, watched);
+                let mut framed = Vec::with_capacity(text.len() + 16);
+                framing.encode(&mut framed, &text);
+                // The owner limits how much of this is queued (`owner/book/flow.rs`).
+                out.push_always(conn, &framed, 0);
+            }
+            StreamOrder::End => {
+                out.tolerate_stalls(conn, false);
+                self.leave(out, sent, conn);
+                out.end_event_stream(conn, b"");
+            }
+            StreamOrder::TolerateStalls(tolerate) => out.tolerate_stalls(conn, tolerate),
         }
     }
 

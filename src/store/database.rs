@@ -2,6 +2,9 @@
 //!
 //! Invariant: what a transaction did that failed has left nothing, neither in the file nor here.
 
+pub(super) mod state;
+
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -21,6 +24,8 @@ pub(super) struct Database {
     dead_letters_max: u64,
     /// Sessions that have ended, and may have left events.
     ended: Vec<i64>,
+    /// The highest sequence that the current transaction has settled, by session and subscription.
+    settled: BTreeMap<(u64, u32), u64>,
 }
 
 /// Dead letters, counted.
@@ -30,19 +35,25 @@ pub(super) struct DeadLetterCount {
     pub(super) held: u64,
     /// Left since the start because there were too many.
     pub(super) pushed_out: u64,
+    /// Removed since the start by a late ack.
+    pub(super) acknowledged: u64,
 }
 
 /// Events that are deleted at a time when their session has ended: it may have had a million.
 const SWEPT_EVENTS: i64 = 1000;
 /// Free pages that the file may always have; beyond it, no more than it uses.
 const FREE_PAGES: i64 = 4096;
+/// Events of these sizes would leave up to half of each 4 KiB page empty, so they are stored in two parts.
+const SPLIT_BYTES: Range<usize> = 1200..2800;
+/// The size of the first part. Four such rows fill a page.
+const HEAD_BYTES: usize = 900;
 
 impl Database {
     /// The rows of a file that is open.
     pub(super) fn new(connection: Connection, dead_letters_max: u64) -> Result<Self> {
         connection.set_prepared_statement_cache_capacity(64);
         let held = connection.query_row("SELECT count(*) FROM dead_letter", [], |row| row.get::<_, i64>(0))?;
-        let dead_letters = DeadLetterCount { held: unsigned(held), pushed_out: 0 };
+        let dead_letters = DeadLetterCount { held: unsigned(held), pushed_out: 0, acknowledged: 0 };
         // Steps from session to session in the key, not from event to event.
         let ended = "WITH RECURSIVE holder (session) AS (
                          SELECT min(session) FROM event
@@ -53,7 +64,7 @@ impl Database {
                      SELECT session FROM holder
                      WHERE session IS NOT NULL AND session NOT IN (SELECT incarnation FROM session)";
         let ended = connection.prepare(ended)?.query_map([], |row| row.get(0))?.collect::<Result<_>>()?;
-        Ok(Self { connection, dead_letters, dead_letters_max, ended })
+        Ok(Self { connection, dead_letters, dead_letters_max, ended, settled: BTreeMap::new() })
     }
 
     /// The file as another process finds it.
@@ -113,7 +124,13 @@ impl Database {
 
     fn try_edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
         self.run("BEGIN IMMEDIATE", &[])?;
-        let done = edits.into_iter().try_for_each(|edit| self.apply(edit)).and_then(|()| self.run("COMMIT", &[]));
+        let applied = edits.into_iter().try_for_each(|edit| self.apply(edit));
+        // A subscription's cursor must outlive its last pending row.
+        let settled = std::mem::take(&mut self.settled).into_iter();
+        let mut cursors =
+            settled.map(|((session, subscription), sequence)| Edit::Reach { session, subscription, sequence });
+        let applied = applied.and_then(|()| cursors.try_for_each(|edit| self.apply(&edit)));
+        let done = applied.and_then(|()| self.run("COMMIT", &[]));
         if done.is_err() && !self.connection.is_autocommit() {
             self.run("ROLLBACK", &[])?;
         }
@@ -131,7 +148,7 @@ impl Database {
             Edit::EndSession(session) => self.end_session(*session),
             Edit::SaveSubscription(row) => self.save_subscription(row),
             Edit::Reach { session, subscription, sequence } => self.done(
-                "UPDATE subscription SET last_sequence = ?3 WHERE session = ?1 AND number = ?2",
+                "UPDATE subscription SET last_sequence = ?3 WHERE session = ?1 AND number = ?2 AND last_sequence < ?3",
                 params![signed(*session), subscription, signed(*sequence)],
             ),
             Edit::DropSubscription { session, subscription } => {
@@ -147,10 +164,24 @@ impl Database {
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
                 params![signed(*session), signed(*sequence), subscription, attempts, signed(*at_ms)],
             ),
-            Edit::Settle { session, sequence, subscription } => self.done(
-                "DELETE FROM pending WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-                params![signed(*session), signed(*sequence), subscription],
-            ),
+            Edit::Settle { session, sequence, subscription } => {
+                let highest = self.settled.entry((*session, *subscription)).or_default();
+                *highest = (*highest).max(*sequence);
+                self.done(
+                    "DELETE FROM pending WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
+                    params![signed(*session), signed(*sequence), subscription],
+                )
+            }
+            Edit::SaveSessionState(row) => state::save_session(self, row),
+            Edit::SaveEndedSession(row) => state::save_ended(self, row),
+            Edit::Reject(row) => state::save_rejection(self, row),
+            Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
+                let delete = "DELETE FROM dead_letter WHERE session = ?1 AND event_id = ?2 AND tenant IS ?3";
+                let removed = self.run(delete, params![session, event_id, tenant])? as u64;
+                self.dead_letters.held -= removed;
+                self.dead_letters.acknowledged += removed;
+                Ok(())
+            }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => {
                 self.dead_letters.held -= self.run("DELETE FROM dead_letter WHERE id = ?1", &[id])? as u64;
@@ -166,8 +197,11 @@ impl Database {
 
     fn save_session(&self, row: &SessionRow) -> Result<()> {
         let SessionRow { name, tenant, .. } = row;
+        // Kept edits run after posted ones, so an older row may follow a newer one. It must not undo `replayable`.
         self.done(
-            "INSERT OR REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
+            "INSERT INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 1, NULL)
+             ON CONFLICT DO UPDATE SET name = ?2, tenant = ?3, heartbeat_ms = ?4, sequence_reserved = ?5,
+                 replayable_since = coalesce(?6, replayable_since), created_at_ms = ?7",
             params![
                 signed(row.incarnation),
                 name,
@@ -199,8 +233,16 @@ impl Database {
 
     fn save_event(&self, row: &EventRow) -> Result<()> {
         let (arrived, expires) = (signed(row.arrived_at_ms), row.expires_at_ms.map(signed));
-        self.done(
-            "INSERT OR REPLACE INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
+        let split = SPLIT_BYTES.contains(&row.posted.len()).then(|| std::str::from_utf8(&row.posted).ok()).flatten();
+        let (head, tail) =
+            row.posted.split_at(split.map_or(row.posted.len(), |text| text.floor_char_boundary(HEAD_BYTES)));
+        let mut tail_id = None;
+        if !tail.is_empty() {
+            self.done("INSERT INTO event_tail (tail) VALUES (?1)", params![ValueRef::Text(tail)])?;
+            tail_id = Some(self.connection.last_insert_rowid());
+        }
+        let added = self.run(
+            "INSERT OR IGNORE INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
             params![
                 signed(row.session),
                 signed(row.sequence),
@@ -209,9 +251,11 @@ impl Database {
                 arrived,
                 expires,
                 row.replayable,
-                ValueRef::Text(&row.posted)
+                tail_id,
+                ValueRef::Text(head)
             ],
-        )
+        )?;
+        if added == 0 { self.done("DELETE FROM event_tail WHERE id = ?1", params![tail_id]) } else { Ok(()) }
     }
 
     fn drop_events(&self, session: u64, sequences: &Range<u64>) -> Result<()> {
@@ -225,7 +269,8 @@ impl Database {
     fn track(&self, row: &PendingRow) -> Result<()> {
         let PendingRow { subscription, event_id, attempts, policy, .. } = row;
         self.done(
-            "INSERT OR REPLACE INTO pending VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13)",
+            "INSERT OR REPLACE INTO pending
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, NULL, NULL, NULL, NULL)",
             params![
                 signed(row.session),
                 signed(row.sequence),
@@ -305,8 +350,8 @@ impl Database {
     pub(super) fn answer(&self, question: &Question) -> Result<Found> {
         match question {
             Question::Events { session, sequences, bytes_max } => {
-                let query =
-                    "SELECT * FROM event WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 ORDER BY sequence";
+                let query = "SELECT * FROM whole_event
+                             WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 ORDER BY sequence";
                 let values = params![signed(*session), signed(sequences.start), signed(sequences.end)];
                 let (rows, more) = self.page(query, values, event_row, EventRow::weight, usize::MAX, *bytes_max)?;
                 Ok(Found::Events { rows, more })

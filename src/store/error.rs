@@ -28,16 +28,25 @@ impl fmt::Display for StoreError {
         match self {
             Self::Directory(path, error) => write!(f, "cannot use {}: {error}", path.display()),
             Self::Locked(path, address) if address.is_empty() => {
-                write!(f, "{} is in use by another process that is starting", path.display())
+                write!(f, "{} is in use by another process that is starting; try again shortly", path.display())
             }
             Self::Locked(path, address) => {
-                write!(f, "{} is in use by the process that serves on {address}", path.display())
+                write!(
+                    f,
+                    "{} is in use by the process that serves on {address}; stop it or use another --data-dir",
+                    path.display()
+                )
             }
             Self::Newer(path, schema, known) => {
                 let path = path.display();
-                write!(f, "{path} was written by a newer version (schema {schema}, this one knows {known})")
+                write!(
+                    f,
+                    "{path} was written by a newer version (schema {schema}, this version supports up to {known}); upgrade aep-relay"
+                )
             }
-            Self::Damaged(path, what) => write!(f, "{} is damaged and was left as it is: {what}", path.display()),
+            Self::Damaged(path, what) => {
+                write!(f, "{} is damaged and was left as it is: {what}; restore a backup", path.display())
+            }
             Self::File(path, error) => write!(f, "cannot use {}: {error}", path.display()),
             Self::Accounts(why) => write!(f, "cannot use the account database: {why}"),
             Self::Thread(error) => write!(f, "cannot start a thread for the store: {error}"),

@@ -1,10 +1,10 @@
-//! The store: one thread that makes durable, in one SQLite file, what may not be lost. Cores hand it rows and never
-//! wait for it; what the rows mean is theirs.
+//! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`.
 //!
-//! - What is stored, and what is said of it: `rows.rs`. What cores hold: `handle.rs`.
-//! - The thread: `worker.rs`. The file: `database.rs`, with the tables of `schema.rs`, in `directory.rs`.
+//! Cores send it [`Edit`]s and [`Question`]s through a [`StoreHandle`] and never block on it. The thread commits all
+//! edits that arrived during the previous commit as one transaction, then sends each core one [`StoreAnswer`]. A query
+//! sees every edit that the same core sent before it.
 //!
-//! An answer comes once for all that a core committed up to a ticket. Questions see what was committed before them.
+//! The device relay has separate threads: [`accounts`] for its database and [`push`] for push notifications.
 
 pub mod accounts;
 pub(crate) mod backup;
@@ -31,10 +31,13 @@ use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
+pub(crate) use database::state::RecoveredState;
 pub use error::StoreError;
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
+pub(crate) use rows::ENDED_KEPT_MS;
 pub use rows::{
-    DeadLetterRow, Edit, EventRow, Found, PendingRow, PolicyRow, Question, SessionRow, StoreAnswer, SubscriptionRow,
+    DeadLetterRow, Edit, EndedSessionRow, EventRow, Found, PendingRow, PolicyRow, Question, RejectionRow, SessionRow,
+    SessionStateRow, StoreAnswer, SubscriptionRow,
 };
 
 /// Dead letters kept; beyond it the oldest leaves.
@@ -118,6 +121,11 @@ impl OpenStore {
     /// The file cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.database.each_pending(take).map_err(|error| self.refused(error))
+    }
+
+    /// Loads session states, nacks and the age of replayable history.
+    pub(crate) fn state(&self) -> Result<RecoveredState, StoreError> {
+        database::state::load(&self.database).map_err(|error| self.refused(error))
     }
 
     /// Answers a question.

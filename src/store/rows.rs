@@ -127,6 +127,50 @@ pub struct DeadLetterRow {
     pub payload: Arc<[u8]>,
 }
 
+/// How long the end of a session is remembered, in milliseconds.
+pub(crate) const ENDED_KEPT_MS: u64 = 3_600_000;
+
+/// The transport state of a stored session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SessionStateRow {
+    /// The session's incarnation.
+    pub session: u64,
+    /// Whether a stream has ever attached.
+    pub is_ready: bool,
+    /// When the last client left, if the session has timed out.
+    pub dormant_since_ms: Option<u64>,
+}
+
+/// The name of a session that has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndedSessionRow {
+    /// The session's name.
+    pub name: String,
+    /// Whether a client closed it. Otherwise it timed out.
+    pub is_closed: bool,
+    /// When it ended.
+    pub ended_at_ms: u64,
+}
+
+/// A consumer's nack of one attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RejectionRow {
+    /// The session's incarnation.
+    pub session: u64,
+    /// The event's sequence.
+    pub sequence: u64,
+    /// The subscription's number.
+    pub subscription: u32,
+    /// The number of the rejected attempt.
+    pub attempt: u32,
+    /// When the nack arrived.
+    pub at_ms: u64,
+    /// The consumer's error, as JSON.
+    pub error: String,
+    /// Whether another attempt may follow.
+    pub retryable: bool,
+}
+
 /// A change of rows. Done twice, it changes nothing more; of what is not there, nothing.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Edit {
@@ -153,7 +197,7 @@ pub enum Edit {
         /// Number of the subscription.
         subscription: u32,
     },
-    /// Adds it or puts it in its place.
+    /// Adds the event, unless its sequence is stored already.
     SaveEvent(EventRow),
     /// Deletes those events that no delivery is pending of. Some thousands at a time, since commits wait for it.
     DropEvents {
@@ -190,6 +234,21 @@ pub enum Edit {
     SaveDeadLetter(DeadLetterRow),
     /// Deletes the dead letter of that id.
     DropDeadLetter(String),
+    /// Updates the transport state of a stored session.
+    SaveSessionState(SessionStateRow),
+    /// Records the end of a session, and deletes such records that are more than an hour older.
+    SaveEndedSession(EndedSessionRow),
+    /// Records a nack.
+    Reject(RejectionRow),
+    /// Deletes a session's dead letters of an event that it has acknowledged after all.
+    AcknowledgeDeadLetters {
+        /// The session's name.
+        session: String,
+        /// The session's tenant.
+        tenant: Option<String>,
+        /// The `id` of the event.
+        event_id: String,
+    },
 }
 
 impl Edit {
@@ -202,7 +261,11 @@ impl Edit {
             Self::Track(row) => row.event_id.len(),
             Self::SaveDeadLetter(row) => row.weight(),
             Self::DropDeadLetter(id) => id.len(),
+            Self::SaveEndedSession(row) => row.name.len(),
+            Self::Reject(row) => row.error.len(),
+            Self::AcknowledgeDeadLetters { session, event_id, .. } => session.len() + event_id.len(),
             Self::EndSession(_)
+            | Self::SaveSessionState(_)
             | Self::Reach { .. }
             | Self::DropSubscription { .. }
             | Self::DropEvents { .. }

@@ -11,7 +11,8 @@ use rusqlite::{Connection, ErrorCode, Result};
 use crate::store::error::StoreError;
 
 /// From each schema to the next; the first makes an empty file into schema 1.
-const MIGRATIONS: &[&str] = &["
+const MIGRATIONS: &[&str] = &[
+    "
     CREATE TABLE session (
         incarnation INTEGER PRIMARY KEY,
         name TEXT NOT NULL,
@@ -71,7 +72,49 @@ const MIGRATIONS: &[&str] = &["
         payload TEXT NOT NULL
     ) STRICT;
     CREATE INDEX dead_letter_by_tenant ON dead_letter (tenant, id);
-"];
+",
+    "
+    ALTER TABLE session ADD COLUMN is_ready INTEGER NOT NULL DEFAULT 1;
+    ALTER TABLE session ADD COLUMN dormant_since_ms INTEGER;
+    ALTER TABLE pending ADD COLUMN rejected_attempt INTEGER;
+    ALTER TABLE pending ADD COLUMN rejected_at_ms INTEGER;
+    ALTER TABLE pending ADD COLUMN rejection TEXT;
+    ALTER TABLE pending ADD COLUMN retryable INTEGER;
+    CREATE TABLE ended_session (
+        name TEXT PRIMARY KEY,
+        is_closed INTEGER NOT NULL,
+        ended_at_ms INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID;
+    CREATE INDEX ended_session_by_age ON ended_session (ended_at_ms);
+    CREATE INDEX dead_letter_by_event ON dead_letter (session, event_id, tenant);
+
+    -- A WITHOUT ROWID table gives each row above 1,000 bytes an overflow page of its own.
+    ALTER TABLE event RENAME TO old_event;
+    CREATE TABLE event (
+        session INTEGER NOT NULL,
+        sequence INTEGER NOT NULL,
+        event_id TEXT NOT NULL,
+        mode TEXT NOT NULL,
+        arrived_at_ms INTEGER NOT NULL,
+        expires_at_ms INTEGER,
+        replayable INTEGER NOT NULL,
+        tail_id INTEGER,
+        posted TEXT NOT NULL,
+        PRIMARY KEY (session, sequence)
+    ) STRICT;
+    INSERT INTO event
+        SELECT session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable, NULL, posted FROM old_event;
+    DROP TABLE old_event;
+    CREATE INDEX event_by_id ON event (session, event_id, sequence, arrived_at_ms) WHERE replayable;
+    CREATE TABLE event_tail (id INTEGER PRIMARY KEY, tail TEXT NOT NULL) STRICT;
+    CREATE TRIGGER delete_event_tail AFTER DELETE ON event WHEN old.tail_id IS NOT NULL
+        BEGIN DELETE FROM event_tail WHERE id = old.tail_id; END;
+    CREATE VIEW whole_event AS
+        SELECT session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable,
+               iif(tail_id IS NULL, posted, posted || (SELECT tail FROM event_tail WHERE id = tail_id)) AS posted
+        FROM event;
+",
+];
 
 /// Pages of a file that is checked whole: as many as are read within a second or two.
 const CHECKED_PAGES_MAX: i64 = 64 << 10;

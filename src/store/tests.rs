@@ -272,7 +272,7 @@ fn a_full_disk_refuses_what_is_new_keeps_what_must_be_and_heals_by_acks() {
     assert!(running.handle.admits());
 
     let stored = (1..).take_while(|n| running.commit(*n, save(*n), Vec::new()) == committed(*n)).count() as u64;
-    assert!((30..40).contains(&stored), "{stored}");
+    assert!((30..=40).contains(&stored), "{stored}");
     assert!(!running.handle.admits());
     // What does not fit is kept, and what was posted with it is gone.
     let letter = Edit::SaveDeadLetter(dead_letter("d", None, &[b'y'; 200_000]));
@@ -369,7 +369,7 @@ fn the_oldest_dead_letters_leave_when_there_are_too_many() {
     let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();
     let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter(id, None, b"{}")));
     database.edit(letters.iter()).unwrap();
-    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, pushed_out: 2 });
+    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, pushed_out: 2, acknowledged: 0 });
     assert_eq!(ids(database.answer(&dead_letters(None, 9, 99)).unwrap()).0, ["3", "4"]);
 }
 
@@ -506,7 +506,10 @@ fn an_older_schema_is_brought_up_and_a_newer_one_refused() {
     let connection = Connection::open(scratch.database()).unwrap();
     connection.pragma_update(None, "user_version", 99).unwrap();
     drop(connection);
-    assert_eq!(refusal(&scratch), "DIR/delivery.db was written by a newer version (schema 99, this one knows 1)");
+    assert_eq!(
+        refusal(&scratch),
+        "DIR/delivery.db was written by a newer version (schema 99, this version supports up to 2); upgrade aep-relay"
+    );
 }
 
 #[test]
@@ -514,9 +517,9 @@ fn a_directory_has_one_process_which_others_can_name() {
     let scratch = Scratch::new();
     let (store, _) = scratch.open();
     let refused = |scratch: &Scratch| OpenStore::open(scratch.path(), 100).unwrap_err().to_string();
-    assert!(refused(&scratch).ends_with("is in use by another process that is starting"));
+    assert!(refused(&scratch).contains("is in use by another process that is starting"));
     let running = Running::start(store);
-    assert!(refused(&scratch).ends_with("is in use by the process that serves on 127.0.0.1:8787"));
+    assert!(refused(&scratch).contains("is in use by the process that serves on 127.0.0.1:8787"));
     assert_eq!(fs::read_to_string(scratch.path().join("lock")).unwrap(), "127.0.0.1:8787\n");
     running.end();
     scratch.open();

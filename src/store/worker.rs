@@ -99,7 +99,10 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
             self.retry();
         }
         if !self.kept.is_empty() {
-            error!("{} changes could not be written and are lost", self.kept.len());
+            error!(
+                "{} changes could not be written to delivery.db before shutdown; some events may be delivered again",
+                self.kept.len()
+            );
         }
     }
 
@@ -167,11 +170,13 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
 
     /// Lets everybody know how many there are.
     fn tell_dead_letters(&self) {
-        let DeadLetterCount { held, pushed_out } = self.database.dead_letters();
+        let DeadLetterCount { held, pushed_out, acknowledged } = self.database.dead_letters();
         self.health.dead_letters.store(held, Ordering::Relaxed);
         self.metrics.dead_letters.set(held);
         let counter = &self.metrics.dead_letters_pushed_out;
         counter.add(pushed_out.saturating_sub(counter.value()));
+        let counter = &self.metrics.session_acknowledged;
+        counter.add(acknowledged.saturating_sub(counter.value()));
     }
 
     /// Remembers what must be done in the end.
@@ -182,7 +187,7 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
     fn fail(&mut self, error: &dyn Display) {
         if self.retry_at.is_none() {
             self.directory.release();
-            error!("the store cannot write and takes nothing new until it can: {error}");
+            error!("cannot write delivery.db, so tracked events are refused with 500 until writing works: {error}");
         }
         self.metrics.store_failures.increment();
         self.health.failing.store(true, Ordering::Relaxed);
@@ -206,7 +211,7 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
         if room {
             self.retry_at = None;
             self.health.failing.store(false, Ordering::Relaxed);
-            info!("the store writes again");
+            info!("delivery.db is writable again; tracked events are accepted");
         }
     }
 
@@ -214,7 +219,7 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
     fn answer_questions(&mut self) {
         while let Some((core, token, question)) = self.questions.pop_front() {
             let found = self.database.answer(&question);
-            let found = found.inspect_err(|error| error!("the store cannot read: {error}")).ok();
+            let found = found.inspect_err(|error| error!("cannot read delivery.db: {error}")).ok();
             (self.answer)(core, StoreAnswer::Answered { token, found });
             if !self.queue.is_empty() {
                 return;

@@ -4,7 +4,7 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, nack, on_cores, refused, task, task_with, with};
+use crate::client::{Server, Stream, ack, event, nack, on_cores, refused, task, task_with, tracked, with};
 use crate::support::{query, wait_until};
 
 const STATS: &str = "/aep/api/stats";
@@ -16,10 +16,6 @@ fn guarded(cores: u32) -> Server {
     Server::start(|options| {
         options.token("sesame").env("AEP_CORES", cores);
     })
-}
-
-fn tracked() -> Value {
-    json!({"types": ["task.*"], "delivery_mode": "at_least_once"})
 }
 
 #[track_caller]
@@ -192,7 +188,9 @@ fn a_dead_letter_that_nobody_wants_stays() {
     assert_eq!(ask(&server, DEAD)["deadLettered"], 1);
     let mut other = Stream::first(&server, "other");
     server.subscribe("other", &mut other, tracked());
-    assert_eq!(server.request("POST", &target, &[], b"").status, 202);
+    assert!(refused(&server.request("POST", &target, &[], b""), 409, "session_error").contains("to=all"));
+    refused(&server.request("POST", &format!("{target}?to=other"), &[], b""), 400, "protocol_error");
+    assert_eq!(server.request("POST", &format!("{target}?to=all"), &[], b"").status, 202);
     other.expect(&[sent]);
 }
 
@@ -201,5 +199,44 @@ fn without_a_token_nothing_is_changed() {
     let server = Server::plain();
     refused(&server.request("POST", "/aep/api/dlq/x/redrive", &[], b""), 403, "unauthorized");
     refused(&server.request("DELETE", "/aep/api/dlq/x", &[], b""), 403, "unauthorized");
+    refused(&server.request("DELETE", "/aep/api/subscriptions/x", &[], b""), 403, "unauthorized");
     assert_eq!(ask(&server, DEAD)["deadLettered"], 0, "looking is free");
+}
+
+#[test]
+fn a_redrive_goes_to_a_new_subscription_of_the_same_session_only() {
+    let server = guarded(2);
+    let mut stream = Stream::first(&server, "s");
+    let subscription = server.subscribe("s", &mut stream, tracked());
+    let (sent, id) = given_up(&server, &mut stream);
+    server.accept("s", &[event("subscription.cancelled", json!({"subscription_id": subscription}))]);
+    server.subscribe("s", &mut stream, tracked());
+    server.enrol("other", tracked());
+    assert_eq!(server.request("POST", &format!("{DEAD}/{id}/redrive"), &[], b"").json()["subscriptions"], 1);
+    stream.expect(&[sent]);
+}
+
+#[test]
+fn a_late_ack_removes_the_dead_letter_of_its_own_session() {
+    let mut server = Server::plain();
+    let mut stream = Stream::first(&server, "s");
+    server.subscribe("s", &mut stream, tracked());
+    let (sent, _) = given_up(&server, &mut stream);
+    server.submit(&[ack(&sent)]);
+    assert_eq!(server.stat("deadLettered"), 1);
+    server.crash();
+    server.accept("s", &[ack(&sent)]);
+    assert_eq!((server.stat("deadLettered"), server.stat("acknowledged")), (0, 1));
+}
+
+#[test]
+fn events_marked_at_least_once_without_a_tracked_subscriber_are_counted() {
+    let server = guarded(4);
+    let marked = |topic: &str| with(with(task(), "topic", topic), "delivery", json!({"mode": "at_least_once"}));
+    let topics = ["a", "b", "c", "d"];
+    topics.iter().for_each(|topic| server.enrol(topic, with(tracked(), "topic", *topic)));
+    server.enrol("watcher", json!({"types": "task.*"}));
+    server.submit(&topics.map(marked));
+    server.submit(&[marked("x"), task(), marked("y")]);
+    assert_eq!(server.metric("session_unmatched", ""), 2);
 }

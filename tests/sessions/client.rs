@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::support::{Http, Options, Relay, Response, query, request};
+use crate::support::{Http, Options, Relay, Response, query, request, wait_until};
 
 pub const EVENTS: &str = "/aep/events";
 
@@ -96,6 +96,34 @@ impl Server {
     #[track_caller]
     pub fn open(&self, session: &str) {
         self.accept(session, &[event("session.opened", json!({}))]);
+    }
+
+    /// Posts events from the session `publisher`, which is opened or reopened first.
+    #[track_caller]
+    pub fn submit(&self, events: &[Value]) {
+        self.accept("publisher", &[&[event("session.opened", json!({}))], events].concat());
+    }
+
+    /// Opens a session and subscribes, without a stream.
+    #[track_caller]
+    pub fn enrol(&self, session: &str, filter: Value) {
+        self.accept(session, &[event("session.opened", json!({})), event("subscription.requested", filter)]);
+    }
+
+    /// Returns one count of `/aep/api/stats`.
+    #[track_caller]
+    pub fn stat(&self, name: &str) -> u64 {
+        self.get("/aep/api/stats").json()[name].as_u64().expect("a count")
+    }
+
+    #[track_caller]
+    pub fn subscriptions(&self) -> Vec<Value> {
+        self.get("/aep/api/subscriptions").json()["subscriptions"].as_array().expect("a list").clone()
+    }
+
+    #[track_caller]
+    pub fn await_dormant(&self, count: u64) {
+        wait_until("the sessions time out", || self.metric("session_dormant_subscriptions", "") == count);
     }
 
     /// Subscribes, and answers the subscription's id, which the session's stream tells next.
@@ -305,6 +333,14 @@ impl Stream {
         while !again(&self.told()) {}
     }
 
+    /// The next tasks are these, whatever else comes between them.
+    #[track_caller]
+    pub fn expect_tasks(&mut self, tasks: &[Value]) {
+        for task in tasks {
+            assert_eq!(self.skip_to("task.submitted")["id"], task["id"]);
+        }
+    }
+
     /// Reads on to an event of this type.
     #[track_caller]
     pub fn skip_to(&mut self, kind: &str) -> Value {
@@ -373,6 +409,11 @@ pub fn event(kind: &str, payload: Value) -> Value {
 /// An event that others subscribe to.
 pub fn task() -> Value {
     event("task.submitted", json!({}))
+}
+
+/// A tracked subscription to tasks.
+pub fn tracked() -> Value {
+    json!({"types": ["task.*"], "delivery_mode": "at_least_once"})
 }
 
 /// A task with a policy of its own.

@@ -8,7 +8,7 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, nack, task};
+use crate::client::{Server, Stream, nack, task, tracked};
 use crate::support::Options;
 
 /// Runs the relay's program with these arguments and no settings but the token.
@@ -165,7 +165,7 @@ fn a_directory_whose_process_does_not_answer_is_said_to_be_so() {
     fs::create_dir(&directory).unwrap();
     let mut lock = File::create(directory.join("lock")).unwrap();
     lock.lock().unwrap();
-    assert!(refused("", &directory, &["list"]).ends_with("in use by another process that is starting"));
+    assert!(refused("", &directory, &["list"]).contains("in use by another process that is starting"));
     // Nobody listens there.
     lock.write_all(b"127.0.0.1:1\n").unwrap();
     let line = refused("", &directory, &["list"]);
@@ -179,4 +179,27 @@ fn that_nobody_reads_is_no_failure() {
     drop(reader);
     let output = run_into(writer, "sesame", &["dlq", "list", "--data-dir", server.directory().to_str().unwrap()]);
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+}
+
+#[test]
+fn all_dead_letters_of_a_session_are_redriven_or_dropped_at_once() {
+    let (mut server, _) = with_dead_letters(&[]);
+    let directory = server.directory().to_owned();
+    let sessions = ["a", "b", "c"];
+    sessions.iter().for_each(|session| server.enrol(session, tracked()));
+    let sent = [task(), task()];
+    server.submit(&sent);
+    sessions.iter().for_each(|session| server.accept(session, &sent.each_ref().map(|task| nack(task, false))));
+    assert_eq!(told(&directory, &["redrive", "--session", "a"]), "2 of 2 dead letters redriven\n");
+    assert_eq!(server.stat("pending"), 2);
+    server.accept("b", &[crate::client::event("session.closed", json!({}))]);
+    assert!(
+        refused("sesame", &directory, &["redrive", "--session", "b"]).starts_with("0 of 2 dead letters redriven; ")
+    );
+    assert_eq!(told(&directory, &["redrive", "--session", "b", "--to-all"]), "2 of 2 dead letters redriven\n");
+    assert_eq!(told(&directory, &["drop", "--session", "c", "--tenant-id", "t"]), "0 of 0 dead letters dropped\n");
+    server.kill();
+    fs::remove_file(directory.join("lock")).unwrap();
+    assert_eq!(told(&directory, &["drop", "--session", "c"]), "2 of 2 dead letters dropped\n");
+    assert_eq!(told(&directory, &["list", "--json"]), "");
 }

@@ -274,7 +274,7 @@ fn what_is_too_much_is_given_up_at_once() {
 }
 
 #[test]
-fn a_dead_letter_matches_like_any_event_and_is_not_tracked() {
+fn a_dead_letter_notice_is_tracked_and_its_own_death_creates_no_notice() {
     let server = Server::plain();
     let (mut stream, _) = tracked(&server);
     let mut other = Stream::first(&server, "other");
@@ -284,7 +284,13 @@ fn a_dead_letter_matches_like_any_event_and_is_not_tracked() {
     stream.redelivery(&event, 2);
     dead_letter(&mut stream, &event, 2, "session_timeout");
     let heard = other.event("event.dead_lettered");
-    assert_eq!(heard["delivery"]["mode"], "best_effort");
+    assert_eq!(heard["delivery"]["mode"], "at_least_once");
+    assert_eq!(server.stat("pending"), 1);
+    server.accept("other", &[nack(&heard, false)]);
+    crate::support::wait_until("both dead letters are stored", || server.stat("deadLettered") == 2);
+    let mark = task();
+    server.accept("other", from_ref(&mark));
+    other.expect(&[mark]);
 }
 
 #[test]
@@ -364,5 +370,40 @@ fn both_clients_of_a_session_hear_every_attempt() {
     server.accept("s", &[nack(&event, false)]);
     for stream in [&mut first, &mut second] {
         dead_letter(stream, &event, 2, "internal_error");
+    }
+}
+
+#[test]
+fn neither_a_reconnect_nor_a_restart_skips_the_backoff() {
+    let mut server = Server::plain();
+    let (mut stream, _) = tracked(&server);
+    let sent = task_with(json!({"backoff_ms": 600_000, "max_backoff_ms": 600_000}));
+    deliver(&server, &mut stream, &sent);
+    for round in 0..3 {
+        server.accept("s", &[nack(&sent, true)]);
+        if round == 2 {
+            server.crash();
+        }
+        stream = Stream::join(&server, "s");
+        let mark = event("tool.call.started", json!({}));
+        server.accept("s", from_ref(&mark));
+        stream.expect(&[mark]);
+    }
+    assert_eq!(server.get("/aep/api/pending").json()["records"][0]["attempts"], 1);
+}
+
+#[test]
+fn resuming_from_the_id_of_an_unlogged_event_sends_only_pending_and_new_events() {
+    let server = Server::plain();
+    let _first = tracked(&server);
+    let [done, pending, done_later, new] = [(); 4].map(|()| task());
+    server.accept("s", &[done.clone(), ack(&done), pending.clone()]);
+    let mut second = Stream::open(&server, "s");
+    let unlogged = ["session.ready", "event.redelivered"].map(|kind| second.skip_to(kind));
+    server.accept("s", &[done_later.clone(), ack(&done_later), new.clone()]);
+    for last in unlogged {
+        let mut resumed = Stream::resume(&server, "s", last["id"].as_str().unwrap());
+        resumed.redelivery(&pending, 1);
+        assert_eq!(resumed.next_placed()["id"], new["id"]);
     }
 }

@@ -1,17 +1,15 @@
 //! The directory: a disk that is full for a while, and starts that must not be (contract §5).
 
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Output;
 use std::slice::from_ref;
 use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, event, refused, task};
+use crate::client::{Server, Stream, event, task, tracked};
 use crate::support::{Options, wait_until};
-
-fn tracked() -> Value {
-    json!({"types": ["task.*"], "delivery_mode": "at_least_once"})
-}
 
 /// From now on no file of the relay takes a byte, or everything is as before.
 fn fill_disk(server: &Server, full: bool) {
@@ -140,7 +138,10 @@ fn who_does_not_come_back_after_a_restart_has_had_time() {
     server.accept("back", from_ref(&sent));
     streams.iter_mut().for_each(|stream| stream.expect(from_ref(&sent)));
     server.crash_into(|options| {
-        options.env("AEP_SESSION_RECOVERY_TIME", 1).env("AEP_SESSION_GRACE_TIME", "0.01");
+        options
+            .env("AEP_SESSION_RECOVERY_TIME", 1)
+            .env("AEP_SESSION_GRACE_TIME", "0.01")
+            .env("AEP_SUBSCRIPTION_EXPIRY", 0);
     });
     let mut back = Stream::join_or_first(&server, "back");
     server.accept("back", &[event("subscription.requested", json!({"types": ["event.dead_lettered"]}))]);
@@ -150,7 +151,7 @@ fn who_does_not_come_back_after_a_restart_has_had_time() {
 }
 
 #[test]
-fn a_clean_stop_keeps_what_is_pending_and_forgets_what_is_not() {
+fn a_clean_stop_keeps_pending_deliveries_and_open_sessions() {
     let mut server = Server::plain();
     let mut stream = Stream::first(&server, "s");
     server.subscribe("s", &mut stream, tracked());
@@ -162,9 +163,62 @@ fn a_clean_stop_keeps_what_is_pending_and_forgets_what_is_not() {
     stream.comment("shutting-down");
     stream.expect_end();
     server.crash();
-    refused(&server.post_to("idle", task().to_string()), 404, "session_error");
+    server.accept("idle", &[task()]);
     let next = task();
     server.accept("s", from_ref(&next));
     let mut again = Stream::join_or_first(&server, "s");
     again.redelivery_of(&sent);
+}
+
+#[test]
+fn removing_a_database_file_gives_500_and_a_logged_error() {
+    for file in ["delivery.db", "delivery.db-wal"] {
+        let server = Server::plain();
+        server.enrol("s", tracked());
+        fs::remove_file(server.directory().join(file)).unwrap();
+        assert_eq!(server.post_to("s", task().to_string()).status, 500, "{file}");
+        wait_until("the error is logged", || server.stderr().contains(&format!("{file}: the file has been removed")));
+    }
+}
+
+#[test]
+fn new_files_are_private_and_belong_to_the_owner_of_the_directory() {
+    let mut server = Server::plain();
+    server.kill();
+    fs::remove_dir_all(server.directory()).unwrap();
+    fs::create_dir(server.directory()).unwrap();
+    if fs::metadata(server.directory()).unwrap().uid() == 0 {
+        chown(server.directory(), Some(65_534), Some(65_534)).unwrap();
+    }
+    let owner = fs::metadata(server.directory()).unwrap().uid();
+    server.crash_into(|options| _ = options.before("umask 0"));
+    for name in ["delivery.db", "delivery.db-wal", "delivery.db-shm", "lock", "reserve"] {
+        let file = fs::metadata(server.directory().join(name)).unwrap();
+        assert_eq!((file.mode() & 0o777, file.uid()), (0o600, owner), "{name}");
+    }
+}
+
+#[test]
+fn a_pending_event_takes_at_most_one_and_a_half_times_its_size_plus_200_bytes() {
+    const COUNT: usize = 200;
+    let mut server = Server::plain();
+    server.enrol("s", tracked());
+    let file = rusqlite::Connection::open(server.directory().join("delivery.db")).unwrap();
+    let query = "SELECT (page_count - freelist_count) * 4096 FROM pragma_page_count, pragma_freelist_count";
+    let used = || file.query_row(query, [], |row| row.get::<_, u32>(0)).unwrap() as usize;
+    let mut sent = Vec::new();
+    for size in [1000, 200, 1190, 1340, 2050, 2810, 4100, 6200] {
+        let payload = json!("é".repeat((size - task().to_string().len()) / 2));
+        let tasks: Vec<Value> = (0..COUNT).map(|_| event("task.submitted", payload.clone())).collect();
+        let before = used();
+        server.submit(&tasks);
+        let each = (used() - before) / COUNT;
+        assert!(each <= size * 3 / 2 + 200, "{each} bytes for an event of {size}");
+        sent.extend(tasks);
+    }
+    server.crash();
+    let mut stream = Stream::open(&server, "s");
+    sent.iter().for_each(|task| assert_eq!(stream.skip_to("task.submitted")["payload"], task["payload"]));
+    server.accept("s", &sent.iter().map(crate::client::ack).collect::<Vec<_>>());
+    assert_eq!(file.query_row("SELECT count(*) FROM event_tail", [], |row| row.get::<_, u32>(0)).unwrap(), 0);
 }

@@ -248,3 +248,15 @@ fn every_event_of_a_batch_is_judged_by_itself() {
     );
     stream.expect(&[events[0].clone(), events[2].clone(), events[4].clone()]);
 }
+
+#[test]
+fn a_json_array_is_refused_with_advice_to_use_ndjson() {
+    let server = Server::plain();
+    let array = json!([task(), task()]);
+    for kind in ["application/json", "application/x-ndjson"] {
+        for body in [array.to_string(), format!("\n {array:#}\n"), "[]".to_owned()] {
+            let response = server.request("POST", "/aep/events", &[("Content-Type", kind)], body.as_bytes());
+            assert!(crate::client::refused(&response, 400, "protocol_error").contains("NDJSON"), "{kind} {body}");
+        }
+    }
+}

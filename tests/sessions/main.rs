@@ -14,6 +14,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod absences;
 mod admin;
 mod backup;
 mod client;
@@ -26,5 +27,7 @@ mod fixtures;
 mod past;
 mod races;
 mod requests;
+mod restarts;
 mod streams;
 mod subscriptions;
+mod workers;

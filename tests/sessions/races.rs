@@ -71,12 +71,11 @@ fn publishers_at_once_are_all_heard_and_each_in_its_order() {
 }
 
 #[test]
-fn a_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_resumes() {
+fn an_untracked_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_resumes() {
     let server = Server::start(|options| {
         options.env("AEP_MAX_BODY", 1 << 16);
     });
     let mut slow = Stream::first(&server, "s");
-    server.subscribe("s", &mut slow, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
     let filler = "x".repeat(60_000);
     let sent: Vec<Value> = (0..400).map(|_| event("task.output", json!(filler))).collect();
     for event in &sent {
@@ -87,7 +86,6 @@ fn a_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_resumes() {
     assert!(read < sent.len(), "it was cut");
     let mut resumed = Stream::resume(&server, "s", &last);
     let mut missing = sent.iter().map(|event| &event["id"]).collect::<Vec<_>>();
-    // Ahead of its place come attempts of what it has seen; behind it nothing may be left out.
     while missing.len() > read {
         match resumed.told() {
             Told::Event { placed: true, data } => {

@@ -45,7 +45,7 @@ fn each_refusal_has_its_status_and_this_protocols_form() {
     assert!(put.list("allow").contains(&"post".to_owned()), "{put:?}");
     refused(&post(&[("Content-Type", "text/plain")], &body), 415, "protocol_error");
     refused(&post(&[], &body), 415, "protocol_error");
-    refused(&post(&[LINES, ("Content-Encoding", "gzip")], &body), 415, "protocol_error");
+    refused(&post(&[LINES, ("Content-Encoding", "br")], &body), 415, "protocol_error");
     assert_eq!(post(&[LINES, ("Content-Encoding", "identity")], &body).status, 202);
     refused(&post(&[LINES], &" ".repeat(4097)), 413, "protocol_error");
     refused(&post(&[LINES], &lines(&[task(), task(), task(), task()])), 413, "protocol_error");

@@ -179,7 +179,7 @@ fn a_silent_session_ends_with_a_timeout_and_can_be_opened_anew() {
 #[test]
 fn a_session_that_everybody_has_left_ends_after_its_grace_time() {
     let server = Server::start(|options| {
-        options.env("AEP_SESSION_GRACE_TIME", "0.2");
+        options.env("AEP_SESSION_GRACE_TIME", "0.2").env("AEP_SUBSCRIPTION_EXPIRY", 0);
     });
     let mut watcher = Stream::first(&server, "watcher");
     server.subscribe("watcher", &mut watcher, json!({"types": ["event.dead_lettered"]}));

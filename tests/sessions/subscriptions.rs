@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, event, lines, on_cores, task, with};
+use crate::client::{Server, Stream, ack, event, lines, on_cores, task, tracked, with};
 
 /// Posts a request that the relay has to refuse, and answers the error.
 #[track_caller]
@@ -91,6 +91,10 @@ fn malformed_filters_are_rejected_and_the_post_is_not() {
         json!({"types": [1]}),
         json!({"source": many}),
         json!({"types": ["*"], "delivery_mode": "twice"}),
+        with(tracked(), "max_in_flight", 0),
+        with(tracked(), "max_in_flight", "3"),
+        with(tracked(), "distribution", "random"),
+        json!({"types": "*", "distribution": "shared"}),
         json!([]),
         json!(null),
     ] {
@@ -105,10 +109,12 @@ fn a_session_has_only_so_many_subscriptions() {
     let server = Server::plain();
     let mut stream = Stream::first(&server, "s");
     let first = server.subscribe("s", &mut stream, json!({"topic": "t"}));
-    let requests: Vec<Value> = (1..256).map(|_| event("subscription.requested", json!({"topic": "t"}))).collect();
+    let requests: Vec<Value> =
+        (1..256).map(|n| event("subscription.requested", json!({"topic": format!("t{n}")}))).collect();
     server.accept("s", &requests);
     requests.iter().for_each(|_| drop(stream.event("subscription.created")));
-    assert_eq!(rejection(&server, &mut stream, json!({"topic": "t"}))["code"], "subscription_rejected");
+    assert_eq!(server.subscribe("s", &mut stream, json!({"topic": "t"})), first, "a repeat needs no capacity");
+    assert_eq!(rejection(&server, &mut stream, json!({"topic": "u"}))["code"], "subscription_rejected");
     server.accept("s", &[event("subscription.cancelled", json!({"subscription_id": first}))]);
     server.subscribe("s", &mut stream, json!({"topic": "t"}));
 }
@@ -184,7 +190,7 @@ fn a_replay_from_a_cursor_brings_what_lies_behind_it_again() {
     server.accept("s", &sent);
     let told: Vec<Value> = sent.iter().map(|event| stream.event(event["type"].as_str().unwrap())).collect();
     assert_eq!(told[0]["delivery"]["mode"], "replayable");
-    server.accept("s", &sent.each_ref().map(crate::client::ack));
+    server.accept("s", &sent.each_ref().map(ack));
     server.subscribe("s", &mut stream, replayable(Some(&told[0]["delivery"]["cursor"])));
     for before in &told[2..] {
         let again = stream.copy("task.submitted");
@@ -208,8 +214,11 @@ fn a_cursor_that_names_nothing_here_is_rejected() {
         assert_eq!(error["code"], "subscription_rejected", "{cursor}");
         assert!(error["details"].get("earliest_cursor").is_some(), "{cursor}: {error}");
     }
-    let filter = json!({"types": ["*"], "delivery_mode": "at_least_once", "from_cursor": foreign});
-    assert_eq!(rejection(&server, &mut stream, filter)["message"], "replay not supported");
+    let filter = json!({"types": ["*"], "from_cursor": foreign});
+    assert_eq!(
+        rejection(&server, &mut stream, filter)["message"],
+        "from_cursor needs delivery_mode at_least_once or replayable"
+    );
 }
 
 /// Subscribes from a cursor on, and does not wait for an answer.
@@ -239,7 +248,7 @@ fn a_replay_takes_half_of_what_may_be_pending_and_waits_for_acks() {
             assert_eq!(stream.copy("task.submitted")["id"], event["id"]);
         }
         assert!(pending() <= 5, "half of ten");
-        server.accept("s", &page.iter().map(crate::client::ack).collect::<Vec<_>>());
+        server.accept("s", &page.iter().map(ack).collect::<Vec<_>>());
         left = rest;
     }
     assert_eq!(stream.event("event.replayed")["payload"]["events_replayed"], 22);
@@ -253,7 +262,7 @@ fn a_cursor_outlives_the_process_and_not_the_session() {
     let sent = [task(), task(), task()];
     server.accept("s", &sent);
     let told = sent.each_ref().map(|_| stream.event("task.submitted"));
-    server.accept("s", &sent.each_ref().map(crate::client::ack));
+    server.accept("s", &sent.each_ref().map(ack));
     server.crash();
     let mut stream = Stream::join_or_first(&server, "s");
     from_cursor(&server, &told[0]["delivery"]["cursor"]);
@@ -276,4 +285,42 @@ fn a_cursor_outlives_the_process_and_not_the_session() {
     server.accept("local", &[event("subscription.requested", filter)]);
     let rejected = anew.event("subscription.rejected");
     assert!(rejected["payload"]["error"]["details"].get("earliest_cursor").is_some(), "{rejected}");
+}
+
+#[test]
+fn a_repeated_request_returns_the_existing_subscription() {
+    let mut server = Server::plain();
+    let mut stream = Stream::first(&server, "s");
+    let request = |n| with(event("subscription.requested", tracked()), "source", format!("worker:{n}"));
+    server.accept("s", &[1, 2, 3, 4, 5].map(request));
+    let id = server.subscriptions()[0]["id"].clone();
+    (0..5).for_each(|_| assert_eq!(stream.event("subscription.created")["payload"]["subscription_id"], id));
+    server.crash();
+    let mut stream = Stream::join(&server, "s");
+    assert_eq!(id, server.subscribe("s", &mut stream, with(tracked(), "types", "task.*")));
+    server.submit(&[task()]);
+    assert_eq!((server.subscriptions().len(), server.stat("pending")), (1, 1));
+}
+
+#[test]
+fn at_least_once_replays_retained_events_and_reports_a_gap() {
+    let server = Server::start(|options| _ = options.env("AEP_BUFFER", 6));
+    let mut stream = Stream::first(&server, "s");
+    server.subscribe("s", &mut stream, tracked());
+    let sent = [(); 10].map(|()| task());
+    server.submit(&sent);
+    let cursors = sent.each_ref().map(|_| stream.event("task.submitted")["delivery"]["cursor"].clone());
+    let mut replay = |after: usize, expected: &[Value]| {
+        server.accept("s", &sent.each_ref().map(ack));
+        server.subscribe("s", &mut stream, with(tracked(), "from_cursor", cursors[after].clone()));
+        for task in expected {
+            let again = stream.copy("task.submitted");
+            assert_eq!((&again["id"], &again["delivery"]["mode"]), (&task["id"], &json!("at_least_once")));
+        }
+        stream.event("event.replayed")["payload"].clone()
+    };
+    assert_eq!(replay(7, &sent[8..]).get("gap"), None);
+    let replayed = replay(0, &sent[7..]);
+    assert_eq!((&replayed["gap"], &replayed["earliest_cursor"]), (&json!(true), &cursors[6]));
+    assert_eq!(server.stat("pending"), 3);
 }

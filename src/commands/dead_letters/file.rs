@@ -13,7 +13,7 @@ impl StoredLetters {
     fn found(&self, question: &Question) -> Result<(Vec<DeadLetterRow>, bool), Box<dyn Error>> {
         match self.0.answer(question)? {
             Found::DeadLetters { rows, more } => Ok((rows, more)),
-            _ => Err("the answer to another question".into()),
+            _ => Err("the database returned an unexpected result".into()),
         }
     }
 }
@@ -29,8 +29,8 @@ impl LetterKeeper for StoredLetters {
         Ok(lists::dead_letters(rows.len() as u64, &rows, more).response().body.into_owned())
     }
 
-    fn redrive(&self, _: &str) -> Result<(), Box<dyn Error>> {
-        Err("no relay runs on the data directory, and only a running one can redrive".into())
+    fn redrive(&self, _: &str, _: bool) -> Result<(), Box<dyn Error>> {
+        Err("no relay runs on the data directory; start the relay, then redrive".into())
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {

@@ -7,6 +7,7 @@ mod file;
 mod relay;
 
 use std::error::Error;
+use std::fmt;
 use std::io::Write;
 
 use super::table::TextTable;
@@ -19,17 +20,29 @@ use relay::RunningRelay;
 /// Records of a page, at most.
 const PAGE_RECORDS_MAX: u64 = 1000;
 
-const LETTER_HEAD: [&str; 7] = ["ID", "GIVEN UP", "SESSION", "EVENT", "TYPE", "ATTEMPTS", "ERROR"];
+const LETTER_HEAD: [&str; 7] = ["ID", "FAILED AT", "SESSION", "EVENT", "TYPE", "ATTEMPTS", "ERROR"];
 
 type LetterTable = TextTable<{ LETTER_HEAD.len() }>;
+
+/// An error that concerns one dead letter only, so a bulk command continues with the others.
+#[derive(Debug)]
+struct LetterRefused(String);
+
+impl fmt::Display for LetterRefused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Error for LetterRefused {}
 
 /// Who has the dead letters.
 trait LetterKeeper {
     /// So many at most, the first behind that id, as `GET /aep/api/dlq` answers them.
     fn page(&self, tenant: Option<&str>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>>;
 
-    /// Delivers one anew.
-    fn redrive(&self, id: &str) -> Result<(), Box<dyn Error>>;
+    /// Delivers one again, to its own session or to all matching tracked subscriptions.
+    fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>>;
 
     /// Deletes one.
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>>;
@@ -50,8 +63,57 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
             list(&*keeper, tenant.as_deref(), limit.unwrap_or(u64::MAX), shown, out)
         }
         DeadLetterCommand::Show(id) => show(&*keeper, id, out),
-        DeadLetterCommand::Redrive(id) => keeper.redrive(id),
+        DeadLetterCommand::Redrive(id) => keeper.redrive(id, false),
+        DeadLetterCommand::RedriveToAll(id) => keeper.redrive(id, true),
+        DeadLetterCommand::RedriveSession { session, tenant, to_all } => {
+            let ids = ids_of(&*keeper, session, tenant.as_deref())?;
+            apply_to_each(&ids, "redriven", out, |id| keeper.redrive(id, *to_all))
+        }
+        DeadLetterCommand::DropSession { session, tenant } => {
+            let ids = ids_of(&*keeper, session, tenant.as_deref())?;
+            apply_to_each(&ids, "dropped", out, |id| keeper.delete(id))
+        }
         DeadLetterCommand::Drop(id) => keeper.delete(id),
+    }
+}
+
+/// Collects the ids of a session's dead letters. A redriven event may fail again, so the list is fixed beforehand.
+fn ids_of(keeper: &dyn LetterKeeper, session: &str, tenant: Option<&str>) -> Result<Vec<String>, Box<dyn Error>> {
+    let text = |value: Value<'_>, name: &str| Some(value.member(name)?.string()?.into_owned());
+    let (mut ids, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(after) = next {
+        let page = keeper.page(tenant, &after, PAGE_RECORDS_MAX)?;
+        let page = object(&page)?;
+        let records = page.member("records").into_iter().flat_map(|list| list.elements());
+        let own = records.filter(|record| text(*record, "session_id").as_deref() == Some(session));
+        ids.extend(own.filter_map(|record| text(record, "id")));
+        next = text(page, "next");
+    }
+    Ok(ids)
+}
+
+/// Applies `action` to each dead letter and reports how many succeeded.
+fn apply_to_each(
+    ids: &[String],
+    done: &str,
+    out: &mut dyn Write,
+    mut action: impl FnMut(&str) -> Result<(), Box<dyn Error>>,
+) -> Result<(), Box<dyn Error>> {
+    let (mut count, mut failure) = (0, None);
+    for id in ids {
+        let Err(error) = action(id) else {
+            count += 1;
+            continue;
+        };
+        failure = Some(format!("{id} failed: {error}"));
+        if !error.is::<LetterRefused>() {
+            break;
+        }
+    }
+    let summary = format!("{count} of {} dead letters {done}", ids.len());
+    match failure {
+        Some(failure) => Err(format!("{summary}; {failure}").into()),
+        None => Ok(writeln!(out, "{summary}")?),
     }
 }
 
@@ -114,7 +176,7 @@ fn show(keeper: &dyn LetterKeeper, id: &str, out: &mut dyn Write) -> Result<(), 
 
 /// A page as JSON. It is ours, and an event in it may be nested as deep as JSON may be: it is not checked again.
 fn object(page: &[u8]) -> Result<Value<'_>, Box<dyn Error>> {
-    Ok(value_at(std::str::from_utf8(page)?, 0).ok_or("an answer without a page")?)
+    Ok(value_at(std::str::from_utf8(page)?, 0).ok_or("the relay's response is not a list of dead letters")?)
 }
 
 #[cfg(test)]
@@ -134,12 +196,12 @@ mod tests {
             Ok(format!("{{\"records\":[{}]{next}}}", records.join(",")).into_bytes())
         }
 
-        fn redrive(&self, _: &str) -> Result<(), Box<dyn Error>> {
+        fn redrive(&self, _: &str, _: bool) -> Result<(), Box<dyn Error>> {
             Err("not asked for".into())
         }
 
         fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {
-            self.redrive(id)
+            self.redrive(id, false)
         }
     }
 

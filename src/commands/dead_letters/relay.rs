@@ -5,7 +5,7 @@ use std::error::Error;
 use ureq::Agent;
 use ureq::http::Request;
 
-use super::LetterKeeper;
+use super::{LetterKeeper, LetterRefused};
 use crate::commands::agent;
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
@@ -41,7 +41,8 @@ impl RunningRelay {
         let message = value_at(&refusal, 0).and_then(|refusal| refusal.member("error")?.member("message")?.string());
         // What is refused before its path is looked at has another form.
         let why = message.unwrap_or_else(|| (&*refusal).into());
-        Err(format!("the relay on {url} answers {status}: {why}").into())
+        let message = format!("the relay on {url} answers {status}: {why}");
+        Err(if matches!(status.as_u16(), 404 | 409) { LetterRefused(message).into() } else { message.into() })
     }
 }
 
@@ -51,8 +52,9 @@ impl LetterKeeper for RunningRelay {
         self.ask("GET", &format!("?limit={limit}&after={}{tenant}", encoded(after)))
     }
 
-    fn redrive(&self, id: &str) -> Result<(), Box<dyn Error>> {
-        self.ask("POST", &format!("/{id}/redrive")).map(|_| ())
+    fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>> {
+        let query = if to_all { "?to=all" } else { "" };
+        self.ask("POST", &format!("/{id}/redrive{query}")).map(|_| ())
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {

@@ -1,6 +1,6 @@
 //! The commands for dead letters, `aep-relay dlq …`, with their arguments.
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
 
 /// What is to be done with dead letters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +20,24 @@ pub enum DeadLetterCommand {
     Redrive(String),
     /// To delete it.
     Drop(String),
+    /// Redrive the dead letter with this id to every matching tracked subscription of its tenant.
+    RedriveToAll(String),
+    /// Redrive all dead letters of a session.
+    RedriveSession {
+        /// The session's name.
+        session: String,
+        /// Only those of this tenant.
+        tenant: Option<String>,
+        /// Send them to every matching tracked subscription of their tenant.
+        to_all: bool,
+    },
+    /// Delete all dead letters of a session.
+    DropSession {
+        /// The session's name.
+        session: String,
+        /// Only those of this tenant.
+        tenant: Option<String>,
+    },
 }
 
 impl DeadLetterCommand {
@@ -33,9 +51,17 @@ impl DeadLetterCommand {
                 json,
             });
         }
-        let id = written.remove_one("id")?;
+        let to_all = verb == "redrive" && written.get_flag("to-all");
+        let Some(id) = written.remove_one("id") else {
+            let (session, tenant) = (written.remove_one("session")?, written.remove_one("tenant-id"));
+            return Some(match verb {
+                "redrive" => Self::RedriveSession { session, tenant, to_all },
+                _ => Self::DropSession { session, tenant },
+            });
+        };
         Some(match verb {
             "show" => Self::Show(id),
+            "redrive" if to_all => Self::RedriveToAll(id),
             "redrive" => Self::Redrive(id),
             _ => Self::Drop(id),
         })
@@ -44,27 +70,36 @@ impl DeadLetterCommand {
 
 /// `dlq`, without the settings.
 pub(super) fn command() -> Command {
-    let verb = |name: &'static str, about: &'static str| Command::new(name).about(about).after_help(AFTER_HELP);
-    let id = || Arg::new("id").value_name("ID").required(true).help("As `list` tells it");
-    let list = verb("list", "List them, the newest last").args([
-        Arg::new("tenant-id").long("tenant-id").value_name("TENANT").help("Only those of one tenant"),
-        Arg::new("limit").long("limit").value_name("COUNT").value_parser(value_parser!(u64)).help("So many at most"),
-        Arg::new("json").long("json").action(ArgAction::SetTrue).help("Whole records, a line of JSON each"),
+    let verb = |name: &'static str, about: &'static str, example: &str| {
+        Command::new(name).about(about).after_help(format!("{AFTER_HELP}\n\nExample:\n  aep-relay dlq {example}"))
+    };
+    let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help);
+    let id = || Arg::new("id").value_name("ID").help("The dead letter's id, as shown by `dlq list`");
+    let tenant = || flag("tenant-id", "Select only this tenant's dead letters").value_name("TENANT");
+    let selecting = |verb: Command| {
+        let session = flag("session", "Select all dead letters of this session").value_name("NAME").alias("session-id");
+        verb.args([id(), session, tenant().conflicts_with("id")])
+            .group(ArgGroup::new("selection").args(["id", "session"]).required(true))
+    };
+    let list = verb("list", "List dead letters, oldest first", "list --limit 20").args([
+        tenant(),
+        flag("limit", "List at most this many").value_name("COUNT").value_parser(value_parser!(u64)),
+        flag("json", "Print each complete record as a line of JSON").action(ArgAction::SetTrue),
     ]);
-    Command::new("dlq")
-        .about("Look after dead letters: list, show, redrive, drop")
-        .after_help(AFTER_HELP)
+    let to_all = flag("to-all", "Deliver to matching tracked subscriptions in all sessions of the tenant");
+    let redrive = verb("redrive", "Deliver dead letters again (needs a running relay)", "redrive --session worker");
+    verb("dlq", "List, show, redrive or drop dead letters", "list --data-dir /var/lib/aep-relay")
         .subcommand_required(true)
         .disable_help_subcommand(true)
         .subcommands([
             list,
-            verb("show", "Print the whole record of one as JSON").arg(id()),
-            verb("redrive", "Deliver one anew, for which a relay has to run").arg(id()),
-            verb("drop", "Delete one").arg(id()),
+            verb("show", "Print one dead letter as JSON", "show dl_01a29b091be20000000201ff9df884")
+                .arg(id().required(true)),
+            selecting(redrive).arg(to_all.action(ArgAction::SetTrue)),
+            selecting(verb("drop", "Delete dead letters", "drop --session worker")),
         ])
 }
 
-const AFTER_HELP: &str = "Asks the relay that has the data directory (--data-dir or AEP_DATA_DIR), with its token \
-                          (AEP_TOKEN or --token-file). Where none runs, the file in that directory is opened instead; \
-                          until the command has ended, no relay can start on it. Settings may stand before or behind \
-                          the command. Exit status 0, or 1 with one line that says why.";
+const AFTER_HELP: &str = "If a relay is running on the data directory (--data-dir), the command contacts it and needs \
+                          its token (AEP_TOKEN or --token-file). Otherwise the command opens the database itself, and \
+                          no relay can start there until it ends. The exit status is 1 on failure.";

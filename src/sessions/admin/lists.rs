@@ -76,8 +76,12 @@ impl ListAsk {
     /// # Errors
     /// 400: a limit that is none, or a value that does not decode.
     pub fn read(of: AdminList, target: Target<'_>) -> Result<Self, Response> {
-        let text =
-            |name: &str| target.first(name).transpose().map_err(|_| error::refusal(400, format!("{name}: no text")));
+        let text = |name: &str| {
+            target
+                .first(name)
+                .transpose()
+                .map_err(|_| error::refusal(400, format!("{name}: must be percent-encoded UTF-8")))
+        };
         let owned = |text: Option<Cow<'_, str>>| text.map(Cow::into_owned);
         let [default, most] = LIMITS;
         let limit = match text("limit")? {
@@ -86,7 +90,7 @@ impl ListAsk {
                 .parse()
                 .ok()
                 .filter(|limit| (1..=most).contains(limit))
-                .ok_or_else(|| error::refusal(400, format!("limit: 1 to {most}")))?,
+                .ok_or_else(|| error::refusal(400, format!("limit: must be a whole number from 1 to {most}")))?,
         };
         Ok(Self { of, tenant: owned(text("tenant_id")?), after: owned(text("after")?), limit })
     }

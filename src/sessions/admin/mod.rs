@@ -37,13 +37,15 @@ pub enum Gathered {
         letter: Arc<DeadLetterRow>,
         /// For this request alone.
         claim: LetterClaim,
-        /// Whether its own subscription is gone.
+        /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
         is_afresh: bool,
         /// How many subscriptions have it.
         taken: usize,
         /// Whether some core could not store it.
         is_refused: bool,
     },
+    /// A subscription being deleted, and the result so far (see [`AdminPart::Unsubscribed`]).
+    Unsubscribe(Arc<str>, Option<bool>),
 }
 
 impl Gathering for Gathered {
@@ -52,6 +54,7 @@ impl Gathering for Gathered {
 
     fn begin(&mut self) -> AdminAsk {
         match self {
+            Self::Unsubscribe(id, _) => AdminAsk::Unsubscribe(Arc::clone(id)),
             Self::List(ask, _) => AdminAsk::List(Arc::clone(ask)),
             Self::Redrive { letter, is_afresh, .. } => {
                 AdminAsk::Redrive { letter: Arc::clone(letter), is_afresh: *is_afresh }
@@ -66,18 +69,15 @@ impl Gathering for Gathered {
                 *taken += more.unwrap_or(0);
                 *is_refused |= more.is_none();
             }
+            (Self::Unsubscribe(_, found), AdminPart::Unsubscribed(here)) => {
+                *found = found.zip(here).map(|(found, here)| found || here)
+            }
             _ => debug_assert!(false, "the answer to another question"),
         }
     }
 
     fn ask_again(&mut self) -> Option<AdminAsk> {
-        match self {
-            Self::Redrive { is_afresh, taken: 0, is_refused: false, .. } if !*is_afresh => {
-                *is_afresh = true;
-                Some(self.begin())
-            }
-            _ => None,
-        }
+        None
     }
 }
 
@@ -87,7 +87,7 @@ enum AskedFor {
     /// To be listed.
     List,
     /// To be tried anew.
-    Redrive(LetterClaim),
+    Redrive { claim: LetterClaim, to_all: bool },
     /// To be deleted.
     Drop(LetterClaim),
 }
@@ -147,8 +147,18 @@ impl Admin {
     /// # Errors
     /// 409: another request is dealing with it.
     pub fn redrive(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
+        self.redrive_to(conn, id, false)
+    }
+
+    /// Deletes a subscription, whichever core has it.
+    pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str) {
+        self.gatherings.push(conn, Gathered::Unsubscribe(id.into(), Some(false)));
+    }
+
+    /// Redrives a dead letter to its own session, or to all matching tracked subscriptions of its tenant.
+    pub(crate) fn redrive_to(&mut self, conn: ConnId, id: &str, to_all: bool) -> Result<(), Response> {
         let claim = self.claim(id)?;
-        self.ask(conn, AskedFor::Redrive(claim), Question::DeadLetter(id.to_owned()));
+        self.ask(conn, AskedFor::Redrive { claim, to_all }, Question::DeadLetter(id.to_owned()));
         Ok(())
     }
 
@@ -165,7 +175,7 @@ impl Admin {
     fn claim(&self, id: &str) -> Result<LetterClaim, Response> {
         self.claims
             .claim(id.to_owned())
-            .ok_or_else(|| error::refusal(409, "another request deals with this dead letter"))
+            .ok_or_else(|| error::refusal(409, "another request is redriving or deleting this dead letter"))
     }
 
     fn ask(&mut self, conn: ConnId, why: AskedFor, question: Question) {
@@ -178,20 +188,20 @@ impl Admin {
     pub fn on_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
         let (conn, asked) = self.asked.remove(&token)?;
         let Some(Found::DeadLetters { rows, more }) = found else {
-            return Some((conn, error::refusal(500, "the dead letters cannot be read")));
+            return Some((conn, error::refusal(500, "cannot read the dead letters; see the relay's log")));
         };
         match asked {
             AskedFor::List => Some((conn, lists::dead_letters(self.store.dead_letters(), &rows, more).response())),
-            AskedFor::Redrive(claim) => {
+            AskedFor::Redrive { claim, to_all } => {
                 let Some(letter) = rows.into_iter().next().map(Arc::new) else { return Some((conn, unknown())) };
-                let redrive = Gathered::Redrive { letter, claim, is_afresh: false, taken: 0, is_refused: false };
+                let redrive = Gathered::Redrive { letter, claim, is_afresh: to_all, taken: 0, is_refused: false };
                 self.gatherings.push(conn, redrive);
                 None
             }
             AskedFor::Drop(claim) => {
                 let Some(letter) = rows.into_iter().next() else { return Some((conn, unknown())) };
                 self.settle(letter.id, claim);
-                Some((conn, Response { status: 204, fields: Vec::new(), body: b"".as_slice().into(), close: false }))
+                Some((conn, no_content()))
             }
         }
     }
@@ -216,12 +226,23 @@ impl Admin {
                 self.send(sent, &ask);
                 None
             }
+            NextAsk::Answer(conn, Gathered::Unsubscribe(_, found)) => Some(match found {
+                Some(true) => (conn, no_content()),
+                Some(false) => (conn, error::refusal(404, "no such subscription")),
+                None => (conn, error::refusal(503, "the relay cannot write to its database; retry later")),
+            }),
             NextAsk::Answer(conn, Gathered::List(ask, parts)) => Some((conn, lists::merge(&ask, parts).response())),
             NextAsk::Answer(conn, Gathered::Redrive { taken: 0, is_refused: true, .. }) => {
-                Some((conn, error::refusal(503, "nothing can be stored: the dead letter stays")))
+                Some((conn, error::refusal(503, "the relay cannot write to its database; retry later")))
             }
-            NextAsk::Answer(conn, Gathered::Redrive { taken: 0, .. }) => {
-                Some((conn, error::refusal(409, "no subscription tracks such events: the dead letter stays")))
+            NextAsk::Answer(conn, Gathered::Redrive { taken: 0, is_afresh, .. }) => {
+                let why = if is_afresh {
+                    "no tracked subscription matches the event; subscribe first, then redrive"
+                } else {
+                    "the dead letter's session has no matching tracked subscription; subscribe again in that session, \
+                     or redrive to other sessions with to=all (--to-all)"
+                };
+                Some((conn, error::refusal(409, why)))
             }
             NextAsk::Answer(conn, Gathered::Redrive { letter, claim, taken, .. }) => {
                 self.settle(letter.id.clone(), claim);
@@ -269,4 +290,8 @@ impl Admin {
 
 fn unknown() -> Response {
     error::refusal(404, "no such dead letter")
+}
+
+fn no_content() -> Response {
+    Response { status: 204, fields: Vec::new(), body: b"".as_slice().into(), close: false }
 }

@@ -10,13 +10,15 @@ use crate::store::DeadLetterRow;
 pub enum AdminAsk {
     /// Some of its records.
     List(Arc<ListAsk>),
-    /// To try a dead letter anew: for the subscription it was for, or else afresh for whoever tracks such events.
+    /// To deliver a dead letter again.
     Redrive {
         /// The dead letter.
         letter: Arc<DeadLetterRow>,
-        /// Whether its own subscription is gone.
+        /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
         is_afresh: bool,
     },
+    /// To delete the subscription with this id.
+    Unsubscribe(Arc<str>),
 }
 
 /// What a core answers.
@@ -26,4 +28,6 @@ pub enum AdminPart {
     List(ListPart),
     /// To [`AdminAsk::Redrive`]: how many subscriptions have it; none if nothing can be stored.
     Redriven(Option<usize>),
+    /// To [`AdminAsk::Unsubscribe`]: whether this core had the subscription; none if its end cannot be stored.
+    Unsubscribed(Option<bool>),
 }

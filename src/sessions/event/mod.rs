@@ -20,6 +20,8 @@ pub use parse::{EventReader, LineFault};
 pub use splice::DeliveryStamp;
 pub use types::TypeRule;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::wire::json::{Kind, MemberSpan, Value};
 
@@ -98,6 +100,8 @@ pub struct SessionEvent {
     expires_at: Option<i64>,
     /// Rare, and larger than a pointer.
     retry: Option<Box<RetryPolicy>>,
+    /// The publisher asked for tracked delivery, and no core has found a tracked subscription for it yet.
+    lacks_subscriber: AtomicBool,
 }
 
 impl SessionEvent {
@@ -152,11 +156,22 @@ impl SessionEvent {
         self.retry.as_deref().copied()
     }
 
-    /// Whether its deliveries may be tracked: events about deliveries and sessions never are.
+    /// Returns whether the publisher asked for tracked delivery and no tracked subscription has matched so far.
+    pub(crate) fn lacks_subscriber(&self) -> bool {
+        self.lacks_subscriber.load(Ordering::Relaxed)
+    }
+
+    /// Records that a tracked subscription matched.
+    pub(crate) fn note_subscriber(&self) {
+        self.lacks_subscriber.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns whether its deliveries may be tracked. The only protocol event that may is `event.dead_lettered`.
     #[must_use]
     pub fn is_trackable(&self) -> bool {
         let family = self.kind().split('.').next();
         !matches!(family, Some("capabilities" | "event" | "session" | "subscription"))
+            || self.kind() == "event.dead_lettered"
     }
 
     /// Appends the event as it is delivered, on one line.

@@ -191,7 +191,7 @@ fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<Ses
     let expires_at = envelope.expires_at()?;
     let (splice, retry) = envelope.delivery(members)?;
     envelope.admit(types)?;
-    let Envelope { json, more, texts, payload, .. } = envelope;
+    let Envelope { json, more, texts, payload, wants_tracking, .. } = envelope;
     let mut text = String::with_capacity(json.len() + more.len());
     text.push_str(json);
     text.push_str(&more);
@@ -203,6 +203,7 @@ fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<Ses
         splice,
         expires_at,
         retry,
+        lacks_subscriber: wants_tracking.into(),
     })
 }
 
@@ -216,12 +217,14 @@ struct Envelope<'a> {
     /// Which member is `delivery`.
     delivery: Option<usize>,
     has_credential: bool,
+    /// Whether `delivery.mode` names a tracked mode.
+    wants_tracking: bool,
 }
 
 impl<'a> Envelope<'a> {
     fn new(json: &'a str) -> Self {
         let (texts, payload) = ([Place::default(); MEMBERS], Place::default());
-        Self { json, more: String::new(), texts, payload, delivery: None, has_credential: false }
+        Self { json, more: String::new(), texts, payload, delivery: None, has_credential: false, wants_tracking: false }
     }
 
     /// Finds the known members, each of its kind, and none twice.
@@ -327,7 +330,9 @@ impl<'a> Envelope<'a> {
             let value = Some(member.value).filter(|value| value.kind != Kind::Null);
             let name = json::unescape(member.name);
             match name.as_deref() {
-                Ok("mode") => value.map_or(Ok(()), check_mode)?,
+                Ok("mode") => {
+                    self.wants_tracking = value.map(read_mode).transpose()?.is_some_and(DeliveryMode::is_tracked)
+                }
                 Ok("sequence" | "cursor") => {}
                 name => {
                     if name == Ok("retry") {
@@ -367,9 +372,9 @@ impl<'a> Envelope<'a> {
     }
 }
 
-fn check_mode(mode: Value<'_>) -> Result<(), SessionFault> {
+fn read_mode(mode: Value<'_>) -> Result<DeliveryMode, SessionFault> {
     match mode.string().and_then(|word| DeliveryMode::of(&word)) {
-        Some(_) => Ok(()),
+        Some(mode) => Ok(mode),
         None => Err(invalid("delivery.mode must be best_effort, at_least_once or replayable")),
     }
 }

@@ -1,40 +1,69 @@
 //! Tracked deliveries as time goes by: the next attempt, or the dead letter (contract §5).
 
+pub(super) mod dispatch;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::store::Edit;
 
-use super::book::message::BESIDE_THE_LOG;
+use super::book::flow;
+use super::book::message::{BESIDE_THE_LOG, write_message};
+use super::book::session::OpenSession;
 use super::desk::Desk;
 use super::past::{self, LoggedEvent, Posted};
 use super::routing::{self, cost, expired};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::error::{ErrorCode, SessionFault};
-use crate::sessions::event::{DeliveryStamp, SessionEvent};
-use crate::sessions::mail::SessionRef;
-use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey};
+use crate::sessions::event::DeliveryStamp;
+use crate::sessions::mail::{SessionRef, StreamOrder};
+use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey, queue};
 
 /// How long dead letters wait that cannot be written.
 pub const HELD_TIME: Duration = Duration::from_millis(100);
 
+/// Timers that need no event are cheap: this many count as one delivery.
+const TIMERS_PER_DELIVERY: usize = 64;
+
 /// Deals with the deliveries of a session that are due, as many as are left for this turn.
 pub fn make_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
+    let mut timers = 0;
     while *left > 0
-        && let Some(session) = desk.book.get(of).filter(|session| session.held_until.is_due(at.now))
+        && let Some(session) = desk.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
         && let Some(key) = session.deliveries.due(at.now)
     {
+        if session.deliveries.extend_timeout(key) || defer(session, at, key) {
+            timers += 1;
+            *left -= usize::from(timers % TIMERS_PER_DELIVERY == 0);
+            continue;
+        }
         *left -= 1;
         match past::read(desk, at, of, key.sequence) {
             Posted::Coming => return,
             Posted::Gone => past::forget(desk, of, key.sequence),
             Posted::Here(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
-                make(desk, at, of, &logged);
+                if !flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
+                    make(desk, at, of, &logged);
+                }
             }
         }
     }
+}
+
+/// Leaves a due attempt to its work queue, or to the next stream if none is live. Returns whether it did.
+fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
+    let is_queued = session.deliveries.queues().options(key.subscription).is_some();
+    let is_over = session.deliveries.get(key).is_none_or(|pending| pending.is_over(at.now));
+    if is_over || (session.viewers.has_live() && !is_queued) {
+        return false;
+    }
+    session.deliveries.take_due(at.now);
+    if !is_queued && !session.viewers.is_empty() {
+        session.missed.push(key);
+    }
+    true
 }
 
 /// Deals with the delivery that is due first, whose event is at hand.
@@ -42,10 +71,7 @@ fn make(desk: &mut Desk, at: Moment, of: SessionRef, logged: &LoggedEvent) {
     let Some(session) = desk.book.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
         None => {}
-        Some(DueDelivery::Attempt(key)) if session.viewers.has_live() => send_again(desk, at, of, key, logged),
-        Some(DueDelivery::Attempt(key)) if !session.viewers.is_empty() => session.missed.push(key),
-        // It waits for the next stream.
-        Some(DueDelivery::Attempt(_)) => {}
+        Some(DueDelivery::Attempt(key)) => send(desk, at, of, key, logged),
         Some(DueDelivery::DeadLetter(key, pending, _)) if !desk.ledger.admits() => {
             session.deliveries.track(key, pending);
             session.held_until = at.now.after(HELD_TIME);
@@ -66,8 +92,9 @@ fn fault(why: GivenUp, pending: &Pending) -> Vec<u8> {
     }
 }
 
-/// The next attempt: live streams get the event once more, behind `event.redelivered`.
-fn send_again(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, logged: &LoggedEvent) {
+/// Sends an attempt to all live streams, or to one if the subscription is shared. `event.redelivered` precedes an
+/// event that was sent before.
+pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, logged: &LoggedEvent) {
     let at_ms = milliseconds(at.time);
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(attempt) = session.deliveries.begin_attempt(key, at.now, at_ms) else { return };
@@ -80,14 +107,33 @@ fn send_again(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, logg
         attempts: attempt.number,
         at_ms,
     });
-    desk.metrics.session_retries.increment();
-    let cursor = session.cursor(sequence);
-    if attempt.again {
+    let notice = attempt.again.then(|| {
+        desk.metrics.session_retries.increment();
         let payload = announce::redelivered(logged.event.id(), &subscription.id, attempt.number);
-        let notice: SessionEvent = desk.announcer.event("event.redelivered", &session.name, None, &payload, at.time);
-        desk.book.show(of, &notice, false, &BESIDE_THE_LOG);
+        let cursor = session.cursor(session.log.next() - 1);
+        desk.announcer.unlogged("event.redelivered", &session.name, &cursor, &payload, at.time)
+    });
+    let cursor = session.cursor(sequence);
+    let stamp = DeliveryStamp { mode: logged.mode.max(subscription.mode), place: Some((sequence, &cursor)) };
+    // A client's position in the log must never move back.
+    let has_id = sequence > session.last_shown;
+    session.last_shown = session.last_shown.max(sequence);
+    let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG)).chain([(&logged.event, has_id, stamp)]);
+    let queues = session.deliveries.queues();
+    if queues.options(number).is_some_and(|options| options.is_shared) {
+        // A retry avoids the worker that failed.
+        let failed = session.deliveries.get(key).and_then(Pending::worker);
+        let cost = |worker| (Some(worker) == failed, queues.load(worker));
+        let Some((stream, worker)) = session.viewers.pick(cost) else { return };
+        queue::assign(&mut session.deliveries, key, worker);
+        let mut text = Vec::new();
+        messages.for_each(|(event, has_id, stamp)| write_message(&mut text, event, has_id, &stamp));
+        session.viewers.note_sent(text.len());
+        flow::order(&mut desk.book, of, stream, StreamOrder::Send(text));
+    } else {
+        messages.for_each(|(event, has_id, stamp)| _ = desk.book.show(of, event, has_id, &stamp));
+    }
+    if let Some(notice) = notice {
         desk.announcer.say(of, Arc::new(notice), false);
     }
-    let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
-    desk.book.show(of, &logged.event, false, &stamp);
 }

@@ -9,23 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::time::Deadline;
-use crate::store::Edit;
+use crate::engine::service::CoreId;
+use crate::store::{Edit, EndedSessionRow};
 
-use super::book::SessionEnd;
 use super::book::session::{OpenSession, SessionStage};
+use super::book::{SessionEnd, dormant, flow};
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
+use super::ledger::rows::{self, SEQUENCES_RESERVED};
 use super::matching::SubscriptionRef;
 use super::past::{self, Posted};
 use super::routing;
-use crate::protocol::moment::Moment;
+use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::endpoints::LOCAL;
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::event::SessionEvent;
-use crate::sessions::mail::{Outbound, PostRef, PostRefusal, SessionMail, SessionName, SessionRef};
+use crate::sessions::mail::{Outbound, PostRef, PostRefusal, SessionMail, SessionName, SessionRef, StreamOrder};
 
-/// Opens a session.
+/// Opens a new session, or reopens the dormant one of that name and tenant.
 ///
 /// # Errors
 /// There are too many; or the session without a tenant is asked for one.
@@ -36,17 +38,51 @@ pub fn open(
     heartbeat: Option<Duration>,
 ) -> Result<SessionRef, PostRefusal> {
     if &*wanted.name == LOCAL && wanted.tenant.is_some() {
-        return Err(PostRefusal { status: 404, message: "tenant_id: the session local has none".into() });
+        return Err(PostRefusal {
+            status: 404,
+            message: "tenant_id: not allowed for the default session \"local\"".into(),
+        });
+    }
+    let dormant = dormant::candidates(&desk.book, wanted);
+    if dormant.len() > 1 {
+        let message = "tenant_id: required, because several tenants have a timed-out session of this name".into();
+        return Err(PostRefusal { status: 400, message });
     }
     if !desk.shared.open_session() {
-        return Err(PostRefusal { status: 503, message: "AEP_SESSION_MAX_OPEN: too many sessions".into() });
+        return Err(PostRefusal {
+            status: 503,
+            message: "AEP_SESSION_MAX_OPEN: too many open sessions; retry later".into(),
+        });
     }
-    let heartbeat = heartbeat.unwrap_or(desk.shared.limits.session_heartbeat);
-    let session = OpenSession::new(wanted.clone(), heartbeat, 1, at);
-    let payload = capabilities(desk, &session);
-    let opened = desk.book.enter(session);
-    routing::tell(desk, at, opened, "session.ready", None, &payload);
+    let opened = if let Some(&of) = dormant.first() {
+        if let Some(session) = desk.book.get_mut(of) {
+            (session.last_client, session.last_traffic, session.stays_until) = (at.now, at.now, Deadline(0));
+            session.heartbeat = heartbeat.unwrap_or(session.heartbeat);
+        }
+        dormant::wake(&mut desk.book, of);
+        of
+    } else {
+        let heartbeat = heartbeat.unwrap_or(desk.shared.limits.session_heartbeat);
+        desk.book.enter(OpenSession::new(wanted.clone(), heartbeat, 1, at))
+    };
+    save(desk, opened);
+    announce_ready(desk, at, opened);
     Ok(opened)
+}
+
+/// Logs `session.ready`.
+pub(crate) fn announce_ready(desk: &mut Desk, at: Moment, of: SessionRef) {
+    let Some(payload) = desk.book.get(of).map(|session| capabilities(desk, session)) else { return };
+    routing::tell(desk, at, of, "session.ready", None, &payload);
+}
+
+/// Stores a session's state in the background. While the store fails this is skipped, as the edits would pile up.
+pub(super) fn save(desk: &mut Desk, of: SessionRef) {
+    let Some(session) = desk.book.get_mut(of).filter(|_| desk.ledger.admits()) else { return };
+    if session.reserved == 0 {
+        session.reserved = session.log.next() + SEQUENCES_RESERVED;
+    }
+    rows::session_with_state(session).into_iter().for_each(|edit| desk.ledger.keep(edit));
 }
 
 /// What a session can do.
@@ -61,6 +97,7 @@ pub fn set_heartbeat(desk: &mut Desk, at: Moment, sent: &mut Outbound, of: Sessi
     session.heartbeat = interval;
     let cores = session.viewers.cores();
     sent.extend(cores.iter().map(|core| (core, SessionMail::Heartbeat { session: of, interval })));
+    save(desk, of);
     if let Some(session) = desk.book.get(of) {
         let payload = capabilities(desk, session);
         routing::tell(desk, at, of, "capabilities.changed", None, &payload);
@@ -70,13 +107,13 @@ pub fn set_heartbeat(desk: &mut Desk, at: Moment, sent: &mut Outbound, of: Sessi
 /// The event that ends a session, if its clients have left it or nothing happens in it.
 #[must_use]
 pub fn last_if_left(desk: &mut Desk, at: Moment, of: SessionRef) -> Option<SessionEvent> {
-    let session = desk.book.get(of).filter(|session| !session.has_ended())?;
+    let session = desk.book.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
     let is_due = |deadline: Option<Deadline>| deadline.is_some_and(|deadline| deadline.is_due(at.now));
     let limits = &desk.shared.limits;
     let (kind, fault) = if is_due(session.grace_ends(limits)) {
-        ("session.closed", SessionFault::new(ErrorCode::SessionClosed, "nobody came back in time"))
+        ("session.closed", SessionFault::new(ErrorCode::SessionClosed, "no client connected within the grace time"))
     } else if is_due(session.idle_ends(limits)) {
-        ("session.error", SessionFault::new(ErrorCode::SessionTimeout, "nothing happened in time"))
+        ("session.error", SessionFault::new(ErrorCode::SessionTimeout, "the session was idle for too long; reconnect"))
     } else {
         return None;
     };
@@ -96,12 +133,20 @@ pub struct SessionEnding {
     last: Option<Arc<SessionEvent>>,
     /// The POST that asked for it, with its event. It is answered when all of it is stored.
     asked: Option<(PostRef, u32, Arc<SessionEvent>)>,
+    /// The core of the administrator's request that waits for it.
+    admin: Option<CoreId>,
 }
 
 impl SessionEnding {
     /// A session ends, with this as its last event.
     #[must_use]
     pub fn of_session(desk: &mut Desk, at: Moment, of: SessionRef, end: SessionEnd, last: Arc<SessionEvent>) -> Self {
+        let open = desk.book.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
+        if let Some(session) = open.filter(|session| session.reserved > 0) {
+            let (name, is_closed) = (session.name.to_string(), end == SessionEnd::Closed);
+            let row = EndedSessionRow { name, is_closed, ended_at_ms: milliseconds(at.time) };
+            desk.ledger.keep(Edit::SaveEndedSession(row));
+        }
         desk.book.end(of, end, at.now);
         // Those that have ended before it, too: it is over when nothing of it is left.
         let numbers = desk.book.get(of).into_iter().flat_map(|session| session.subscriptions.keys().copied()).collect();
@@ -117,12 +162,23 @@ impl SessionEnding {
     pub fn of_subscriptions(desk: &mut Desk, of: SessionRef, numbers: Vec<u32>, fault: &SessionFault) -> Self {
         for &number in &numbers {
             desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
-            let session = desk.book.get_mut(of);
-            if let Some(ended) = session.and_then(|session| session.subscriptions.get_mut(&number)) {
+            let Some(session) = desk.book.get_mut(of) else { break };
+            session.deliveries.queues_mut().stop(number);
+            if let Some(ended) = session.subscriptions.get_mut(&number) {
                 ended.is_over = true;
             }
         }
-        Self { session: of, subscriptions: numbers, fault: fault.to_json(), last: None, asked: None }
+        Self { session: of, subscriptions: numbers, fault: fault.to_json(), last: None, asked: None, admin: None }
+    }
+
+    /// Sets the error that the dead letters carry.
+    pub(super) fn because(self, fault: &SessionFault) -> Self {
+        Self { fault: fault.to_json(), ..self }
+    }
+
+    /// Makes an administrator's request on `core` wait for this.
+    pub(super) fn reported_to(self, core: CoreId) -> Self {
+        Self { admin: Some(core), ..self }
     }
 
     /// Who posted `event` waits for this.
@@ -174,7 +230,9 @@ impl SessionEnding {
     /// Who waits for it to be stored, once everything is given up.
     #[must_use]
     pub fn asked(&mut self) -> Option<LedgerEntry> {
-        let (post, index, event) = self.asked.take()?;
+        let Some((post, index, event)) = self.asked.take() else {
+            return self.admin.take().map(LedgerEntry::Unsubscribed);
+        };
         Some(LedgerEntry::Post { post, session: None, stored: vec![(index, event)], failed: Vec::new() })
     }
 
@@ -185,8 +243,10 @@ impl SessionEnding {
     }
 }
 
-fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
+/// Removes a subscription that has no pending deliveries.
+pub(super) fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
     let Some(session) = desk.book.get_mut(of) else { return };
+    session.deliveries.queues_mut().remove(number);
     let gone = session.subscriptions.remove(&number);
     session.subscription_bytes -= gone.map_or(0, |gone| gone.bytes());
     desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: number });
@@ -194,6 +254,9 @@ fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
 
 /// The last event of a session has gone its way: its streams end, and so does what the file has of it.
 pub fn close(desk: &mut Desk, sent: &mut Outbound, of: SessionRef) {
+    for (stream, _) in desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default() {
+        flow::order(&mut desk.book, of, stream, StreamOrder::TolerateStalls(false));
+    }
     desk.book.flush(sent);
     let Some(session) = desk.book.get_mut(of) else { return };
     session.stage = SessionStage::Over;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::engine::service::CoreId;
 
 use super::book::SessionBook;
+use super::book::listing::TenantIndex;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::filter::Subject;
 use crate::sessions::filter::index::FilterIndex;
@@ -50,6 +51,8 @@ pub struct Subscribers {
     core: CoreId,
     shared: Arc<SessionsShared>,
     index: FilterIndex<SubscriptionRef>,
+    /// The same subscriptions by id. Ids sort by age.
+    by_id: TenantIndex<Arc<str>, SubscriptionRef>,
     /// What the index has found, kept for its memory.
     candidates: Vec<SubscriptionRef>,
 }
@@ -58,25 +61,31 @@ impl Subscribers {
     /// Nobody subscribes on this core.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
-        Self { core, shared, index: FilterIndex::default(), candidates: Vec::new() }
+        Self { core, shared, index: FilterIndex::default(), by_id: TenantIndex::default(), candidates: Vec::new() }
     }
 
     /// From now on what the subscription matches is delivered to its session, whichever core it is posted to.
     pub fn enter(&mut self, book: &SessionBook, of: SubscriptionRef) {
-        let session = book.get(of.session);
-        let Some(subscription) = session.and_then(|session| session.subscriptions.get(&of.number)) else { return };
+        let Some(session) = book.get(of.session) else { return };
+        let Some(subscription) = session.subscriptions.get(&of.number) else { return };
+        self.by_id.set(session.tenant.as_ref(), &Arc::from(&*subscription.id), Some(of));
         self.index.insert(&subscription.filter, of);
         self.shared.subscribing.set(self.core, true);
     }
 
     /// Nothing more is delivered for the subscription.
     pub fn leave(&mut self, book: &SessionBook, of: SubscriptionRef) {
-        let session = book.get(of.session);
-        let Some(subscription) = session.and_then(|session| session.subscriptions.get(&of.number)) else { return };
+        let Some(session) = book.get(of.session) else { return };
+        let Some(subscription) = session.subscriptions.get(&of.number) else { return };
+        self.by_id.set(session.tenant.as_ref(), &Arc::from(&*subscription.id), None);
         self.index.remove(&subscription.filter, of);
         if self.index.is_empty() {
             self.shared.subscribing.set(self.core, false);
         }
+    }
+
+    pub(crate) const fn by_id(&self) -> &TenantIndex<Arc<str>, SubscriptionRef> {
+        &self.by_id
     }
 
     /// The subscriptions that an event matches, by session.

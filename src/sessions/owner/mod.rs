@@ -9,6 +9,8 @@
 //! | `subscriptions.rs`, `settling.rs` | subscriptions; acks and nacks |
 //! | `pages.rs`, `replays.rs`, `past.rs` | streams that read, subscriptions that begin at a cursor, and what they read |
 //! | `attempts.rs`, `lives.rs` | what becomes of deliveries and sessions as time goes by |
+//! | `attempts/dispatch.rs` | sends the deliveries of work queues |
+//! | `timeouts.rs` | session timeouts, dormancy and subscription expiry |
 //! | `reports.rs` | what the administrator is told |
 //! | `ledger/` | what the store writes, and who waits for it |
 //!
@@ -29,7 +31,8 @@ mod replays;
 mod reports;
 pub mod routing;
 mod settling;
-mod subscriptions;
+pub(crate) mod subscriptions;
+pub(crate) mod timeouts;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -39,9 +42,11 @@ use crate::engine::service::{ConnId, CoreId, Work};
 use crate::protocol::moment::Moment;
 use crate::store::{StoreAnswer, StoreHandle};
 
+use super::admin::questions::AdminPart;
 use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
+use super::pending::queue;
 use super::shared::SessionsShared;
-use attempts::HELD_TIME;
+use attempts::{HELD_TIME, dispatch};
 use book::session::SessionStage;
 use book::{SessionEnd, SessionStanding};
 use desk::Desk;
@@ -114,9 +119,12 @@ impl SessionOwner {
             }
             SessionMail::Taken { session } => {
                 self.replays.iter_mut().for_each(|replay| replay.on_taken(session, from));
+                if let Some(open) = self.desk.book.get_mut(session) {
+                    open.viewers.confirm(from);
+                }
             }
             SessionMail::Detach { conn, session } => self.detach(at, from, conn, session),
-            SessionMail::Ask(ask) => reports::report(&mut self.desk, at, sent, from, &ask),
+            SessionMail::Ask(ask) => self.endings.extend(reports::report(&mut self.desk, at, sent, from, &ask)),
             SessionMail::Store(answer) => self.hear_store(at, sent, answer),
             _ => debug_assert!(false, "mail for another role"),
         }
@@ -174,7 +182,7 @@ impl SessionOwner {
         let found = match self.desk.book.find(&name, at.now) {
             SessionStanding::Open(session) => Ok(session),
             SessionStanding::Foreign => refusal(404, "session_id: no such session"),
-            SessionStanding::Ended(SessionEnd::Closed) => refusal(410, "session_id: the session is closed"),
+            SessionStanding::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
             SessionStanding::Ended(SessionEnd::Left) | SessionStanding::Unknown => {
                 lives::open(&mut self.desk, at, &name, heartbeat)
             }
@@ -194,6 +202,7 @@ impl SessionOwner {
         let reader = LogReader::begin(&mut self.desk, at, session, (core, conn), last_event_id);
         if let Some(open) = self.desk.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
             open.stage = SessionStage::Ready;
+            lives::save(&mut self.desk, session);
         }
         self.desk.book.review(session);
         self.read_on(at, sent, reader);
@@ -214,6 +223,9 @@ impl SessionOwner {
             && let Some(open) = self.desk.book.get_mut(session)
         {
             open.viewers.go_live(core, conn);
+            open.viewers.note_sent(page.text.len().saturating_sub(open.viewers.outstanding()));
+            open.last_shown = open.log.next() - 1;
+            open.missed = Vec::new();
             self.desk.book.review(session);
         }
         // So that streams which do not take theirs are found out before many more have been made.
@@ -224,17 +236,17 @@ impl SessionOwner {
     /// A stream has gone.
     fn detach(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
         let Some(session) = self.desk.book.get_mut(of) else { return };
-        if !session.viewers.leave(core, conn) {
-            return;
-        }
+        let Some(viewer) = session.viewers.get_mut((core, conn)) else { return };
+        queue::release(&mut session.deliveries, viewer.worker);
+        session.viewers.leave(core, conn);
         session.last_client = at.now;
         if session.viewers.is_empty() {
             // The next stream begins before all of them.
             session.missed = Vec::new();
+            self.stalled.remove(&of);
         }
         if lives::is_done_with(session) {
             self.desk.book.remove(of);
-            self.stalled.remove(&of);
         } else {
             self.desk.book.review(of);
         }
@@ -270,10 +282,9 @@ impl SessionOwner {
                 self.resume(at, sent, session);
             }
             attempts::make_due(&mut self.desk, at, session, &mut left);
-            if let Some(last) = lives::last_if_left(&mut self.desk, at, session) {
-                let (end, last) = (SessionEnd::Left, Arc::new(last));
-                self.endings.push_back(SessionEnding::of_session(&mut self.desk, at, session, end, last));
-            }
+            dispatch::send_queued(&mut self.desk, at, session);
+            routing::trim_history(&mut self.desk, at, session);
+            timeouts::check(self, at, sent, session);
             self.desk.book.review(session);
         }
     }
@@ -300,9 +311,12 @@ impl SessionOwner {
                 }
             }
             StoreAnswer::Failed { ticket } => {
-                for entry in self.desk.ledger.settle(ticket).into_iter().rev() {
-                    undo(&mut self.desk, at, sent, entry);
-                }
+                // A repeated subscription request wrote nothing. Its answer depends on what is left after the rollback.
+                let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
+                let (repeats, failed): (Vec<_>, Vec<_>) =
+                    self.desk.ledger.settle(ticket).into_iter().partition(is_repeat);
+                failed.into_iter().rev().for_each(|entry| undo(&mut self.desk, at, sent, entry));
+                repeats.into_iter().for_each(|entry| self.confirm(at, sent, entry));
             }
             StoreAnswer::Answered { token, found } => {
                 if let Some(session) = past::on_found(&mut self.desk, at, token, found) {
@@ -331,6 +345,13 @@ impl SessionOwner {
             LedgerEntry::Subscribed(session, number, cause) => {
                 subscriptions::confirm(&mut self.desk, at, session, number, &cause);
                 self.replays.iter_mut().for_each(|replay| replay.confirm(session, number));
+            }
+            LedgerEntry::Resubscribed(session, number, cause) => {
+                subscriptions::confirm_again(&mut self.desk, at, session, number, &cause);
+                self.replays.iter_mut().for_each(|replay| replay.confirm(session, number));
+            }
+            LedgerEntry::Unsubscribed(core) => {
+                sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(Some(true)))))
             }
             LedgerEntry::Post { post, failed, .. } => posts::answer_post(sent, post, failed),
         }
@@ -372,7 +393,8 @@ fn undo(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
             }
         }
         LedgerEntry::Settled(session, key, before) => settling::restore(desk, at, session, key, before),
-        LedgerEntry::SettledAgain(..) => {}
+        LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) => {}
+        LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
         LedgerEntry::Redriven(letter) => reports::put_back(desk, at, *letter),
         LedgerEntry::Refused(session, key, before) => settling::take_back(desk, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => subscriptions::revoke(desk, at, session, number, &cause),

@@ -1,5 +1,5 @@
 //! How a stream comes to be live (contract §2 "where a stream begins", §5): page by page it gets what is pending before
-//! its place in the log, then the log from there, then what has become due meanwhile.
+//! its place in the log, then the log from there. Each page begins with the retries that have become due meanwhile.
 //!
 //! What is sent out of the log's order has no id, so that a client's place never moves back.
 //!
@@ -13,18 +13,20 @@ use crate::store::Edit;
 use crate::wire::http1::StreamFraming;
 use crate::wire::sse::{self, EventId};
 
+use super::attempts::dispatch;
 use super::book::message::{BESIDE_THE_LOG, write_message};
 use super::book::session::{OpenSession, SessionStage};
 use super::desk::Desk;
 use super::past::{self, LoggedEvent, Posted, Seen};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
-use crate::sessions::event::DeliveryStamp;
+use crate::sessions::event::{DeliveryStamp, EventMember};
 use crate::sessions::mail::{LogPage, LogPlace, SessionRef};
-use crate::sessions::pending::PendingKey;
+use crate::sessions::mode::DeliveryMode;
+use crate::sessions::pending::{PendingKey, queue};
 
-/// Pending deliveries looked up at a time.
-const PENDING_AT_A_TIME: usize = 32;
+/// Events examined for one page. Skipped events add no bytes, so the page size alone does not limit the work.
+const EVENTS_PER_PAGE: usize = 1024;
 
 /// A stream that reads a session's log.
 #[derive(Debug)]
@@ -87,8 +89,14 @@ impl LogReader {
 
     /// Makes its next page. None while an event comes from the file: then it is to be tried again.
     pub fn make_page(&mut self, desk: &mut Desk, at: Moment) -> Option<LogPage> {
+        if matches!(self.write_missed(desk, at), PageProgress::Coming) {
+            return None;
+        }
+        let mut examined = 0;
         let next = loop {
-            if self.text.len() >= desk.shared.limits.page_bytes() {
+            examined += 1;
+            desk.spent += 1;
+            if self.text.len() >= desk.shared.limits.page_bytes() || examined > EVENTS_PER_PAGE {
                 break Some(self.place);
             }
             match self.write_next(desk, at) {
@@ -118,8 +126,8 @@ impl LogReader {
             let id = EventId { text: newest.event.id(), numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
         }
-        self.write_ready(desk, at);
         self.place = LogPlace::beginning(next);
+        self.write_ready(desk, at);
     }
 
     /// What lies before the oldest event in the log is gone.
@@ -137,13 +145,65 @@ impl LogReader {
         let Some(open) = desk.book.get(self.session) else { return };
         let (name, heartbeat) = (Arc::clone(&open.name), open.heartbeat);
         let payload = announce::capabilities(&name, heartbeat, desk.shared.limits.body_bytes_max);
-        let ready = desk.announcer.event("session.ready", &name, None, &payload, at.time);
+        let cursor = open.cursor(self.place.log_from.saturating_sub(1));
+        let ready = desk.announcer.unlogged("session.ready", &name, &cursor, &payload, at.time);
         write_message(&mut self.text, &ready, false, &BESIDE_THE_LOG);
+    }
+
+    /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains it.
+    fn find(&self, desk: &mut Desk, at: Moment, id: &str) -> Seen {
+        if let Some(open) = desk.book.get_mut(self.session)
+            && let Some(sequence) = announce::cursor_in(id).and_then(|cursor| open.sequence_of(cursor))
+            && let Some(viewer) = open.viewers.get_mut(self.conn())
+        {
+            viewer.skips_settled_below = open.log.next();
+            return Seen::At(sequence);
+        }
+        past::find(desk, at, self.session, id)
+    }
+
+    /// Writes the retries that became due for events which this stream has passed, until the page is full.
+    fn write_missed(&mut self, desk: &mut Desk, at: Moment) -> PageProgress {
+        let Some(open) = desk.book.get_mut(self.session) else { return PageProgress::Over };
+        let mut missed = std::mem::take(&mut open.missed);
+        missed.sort_by_key(|key| std::cmp::Reverse(*key));
+        let mut progress = PageProgress::On;
+        while self.text.len() < desk.shared.limits.page_bytes()
+            && let Some(&key) = missed.last().filter(|key| key.sequence < self.place.pending_from)
+        {
+            let pending = desk.book.get(self.session).and_then(|open| open.deliveries.get(key));
+            if pending.is_some_and(|pending| pending.next_retry_at().is_none()) {
+                progress = self.write_pending(desk, at, key.sequence);
+                if matches!(progress, PageProgress::Coming) {
+                    break;
+                }
+            }
+            missed.pop();
+        }
+        if let Some(open) = desk.book.get_mut(self.session) {
+            open.missed = missed;
+        }
+        progress
+    }
+
+    /// Returns whether the stream receives an event of the log for which it gets no attempt.
+    fn shows(&self, desk: &mut Desk, sequence: u64, logged: &LoggedEvent) -> bool {
+        let Some(open) = desk.book.get_mut(self.session).filter(|_| !logged.is_expired) else { return false };
+        let event = &logged.event;
+        if logged.mode.is_tracked() {
+            let skips = open.viewers.get_mut(self.conn()).is_some_and(|viewer| sequence < viewer.skips_settled_below);
+            return !skips && !dispatch::is_queued(open, event);
+        }
+        // The notice of an earlier timeout would make a client give up the session that it has just reopened.
+        let is_timeout = matches!(event.kind(), "session.closed" | "session.error")
+            && event.source() == announce::SOURCE
+            && event.member(EventMember::SessionId) == Some(&*open.name);
+        !is_timeout || (open.has_ended() && sequence + 1 == open.log.next())
     }
 
     fn write_next(&mut self, desk: &mut Desk, at: Moment) -> PageProgress {
         if let Some(id) = &self.seeks {
-            let seen = past::find(desk, at, self.session, std::str::from_utf8(id).unwrap_or_default());
+            let seen = self.find(desk, at, std::str::from_utf8(id).unwrap_or_default());
             if seen == Seen::Coming {
                 return PageProgress::Coming;
             }
@@ -159,21 +219,17 @@ impl LogReader {
         let Some(open) = desk.book.get(self.session) else { return PageProgress::Over };
         let LogPlace { pending_from, log_from } = self.place;
         if pending_from < log_from {
-            let after = PendingKey { sequence: pending_from, subscription: 0 };
-            let keys = open.deliveries.page(after, log_from - 1, PENDING_AT_A_TIME);
-            let Some(first) = keys.first() else {
+            let first = queue::next_for_every_stream(&open.deliveries, pending_from);
+            let Some(first) = first.filter(|first| *first < log_from) else {
                 self.place.pending_from = log_from;
                 return PageProgress::On;
             };
-            return self.write_pending(desk, at, first.sequence);
+            return self.write_pending(desk, at, first);
         }
         if log_from < open.log.next() {
             return self.write_logged(desk, at, log_from);
         }
-        match open.missed.last() {
-            Some(key) => self.write_pending(desk, at, key.sequence),
-            None => PageProgress::Over,
-        }
+        PageProgress::Over
     }
 
     /// An event whose deliveries are pending, and that the stream does not get from the log.
@@ -186,14 +242,13 @@ impl LogReader {
                 return PageProgress::On;
             }
         };
-        let has_attempts = self.write_attempts(desk, at, sequence);
-        if let Some(open) = desk.book.get_mut(self.session) {
-            open.missed.retain(|key| key.sequence != sequence);
-            if has_attempts {
-                let cursor = open.cursor(sequence);
-                let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
-                write_message(&mut self.text, &event, false, &stamp);
-            }
+        if self.write_attempts(desk, at, sequence)
+            && let Some(open) = desk.book.get(self.session)
+        {
+            let cursor = open.cursor(sequence);
+            // A replay may track an event that was first logged as best effort.
+            let stamp = DeliveryStamp { mode: mode.max(DeliveryMode::AtLeastOnce), place: Some((sequence, &cursor)) };
+            write_message(&mut self.text, &event, false, &stamp);
         }
         self.place.pending_from = self.place.pending_from.max(sequence + 1);
         PageProgress::On
@@ -211,7 +266,7 @@ impl LogReader {
         match past::read(desk, at, self.session, sequence) {
             Posted::Coming => return PageProgress::Coming,
             // One that was given up and is tried anew does not expire again.
-            Posted::Here(logged) if self.write_attempts(desk, at, sequence) || !logged.is_expired => {
+            Posted::Here(logged) if self.write_attempts(desk, at, sequence) || self.shows(desk, sequence, &logged) => {
                 let LoggedEvent { event, mode, .. } = *logged;
                 let cursor = desk.book.get(self.session).map(|open| open.cursor(sequence)).unwrap_or_default();
                 let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
@@ -231,14 +286,21 @@ impl LogReader {
         let before = PendingKey { sequence, subscription: 0 };
         let mut any = false;
         for key in session.deliveries.page(before, sequence, session.subscriptions.len() + 1) {
+            if !session.deliveries.queues().is_for_every_stream(key) {
+                continue;
+            }
+            let before = session.deliveries.get(key).map_or(0, |pending| pending.attempts());
             let at_ms = milliseconds(at.time);
             let Some(attempt) = session.deliveries.begin_attempt(key, at.now, at_ms) else { continue };
             any = true;
+            session.last_traffic = at.now;
+            desk.metrics.session_retries.add(u64::from(attempt.again && attempt.number > before));
             let delivery = session.deliveries.get(key).zip(session.subscriptions.get(&key.subscription));
             let Some((pending, subscription)) = delivery else { continue };
             if attempt.again {
                 let payload = announce::redelivered(pending.event_id(), &subscription.id, attempt.number);
-                let notice = desk.announcer.event("event.redelivered", &session.name, None, &payload, at.time);
+                let cursor = session.cursor(self.place.log_from.saturating_sub(1));
+                let notice = desk.announcer.unlogged("event.redelivered", &session.name, &cursor, &payload, at.time);
                 write_message(&mut self.text, &notice, false, &BESIDE_THE_LOG);
             }
             desk.ledger.keep(Edit::Attempt {

@@ -82,7 +82,8 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Poste
 
 /// An event that is in the file, if it is anywhere.
 fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, Coming> {
-    let Some(session) = desk.book.get_mut(of) else { return Ok(None) };
+    // A future sequence must not be cached as missing.
+    let Some(session) = desk.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
     if session.fetched.is_coming {
         return Err(Coming);
     }

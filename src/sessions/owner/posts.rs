@@ -29,6 +29,9 @@ use crate::sessions::mail::{
 /// Deliveries of small events that one part may cause in one turn.
 const DELIVERIES_PER_PART: usize = 2048;
 
+/// The message of the 410 for a session that a client closed.
+pub(super) const CLOSED_BY_CLIENT: &str = "session_id: a client closed this session; use another name";
+
 impl SessionOwner {
     /// A part of a POST. Its core is told what has become of it, and how many owners will tell that it is stored.
     pub(super) fn post(
@@ -75,8 +78,9 @@ impl SessionOwner {
                 Err(fault) => part.outcome.rejected.push((index, fault)),
                 Ok(()) => {
                     part.outcome.accepted += 1;
-                    // Where nothing is left to settle, what has settled it may not be stored yet.
-                    let waits = self.desk.ledger.posted() > before || event.kind() == "event.acknowledged";
+                    // A repeated ack or subscription changes nothing, but the first one may not be stored yet.
+                    let waits = self.desk.ledger.posted() > before
+                        || matches!(event.kind(), "event.acknowledged" | "subscription.requested");
                     part.waits |= waits;
                     if let Some(begun) = self.endings.get_mut(ending) {
                         begun.answer_to(post, index, Arc::clone(&event));
@@ -123,7 +127,7 @@ impl SessionOwner {
         }
         let named = event.member(EventMember::TenantId);
         if named.is_some() && named != tenant.as_deref() {
-            return Err(SessionFault::new(ErrorCode::Unauthorized, "tenant_id: not the tenant of this session"));
+            return Err(SessionFault::new(ErrorCode::Unauthorized, "tenant_id: differs from the session's tenant"));
         }
         let ask = EventAsk::of(event)?;
         if matches!(ask, EventAsk::Close) {
@@ -151,9 +155,14 @@ impl SessionOwner {
         let desk = &mut self.desk;
         match ask {
             EventAsk::Nothing | EventAsk::Heartbeat | EventAsk::Close | EventAsk::Open(None) => {}
-            EventAsk::Acknowledge(about) => settling::acknowledge(desk, of, &about),
+            EventAsk::Acknowledge(about) => settling::acknowledge(desk, at, of, &about),
             EventAsk::Reject(about, nack) => settling::reject(desk, at, of, &about, &nack),
-            EventAsk::Subscribe => self.replays.extend(subscriptions::subscribe(desk, at, of, event)),
+            EventAsk::Subscribe => {
+                if let Some(replay) = subscriptions::subscribe(desk, at, of, event) {
+                    self.replays.retain(|earlier| earlier.target() != replay.target());
+                    self.replays.push(replay);
+                }
+            }
             EventAsk::Cancel(id) => {
                 let named = desk.book.get(of).zip(id).and_then(|(session, id)| subscriptions::named(session, &id));
                 if let Some(number) = named {
@@ -222,11 +231,15 @@ fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRe
         // It has ended since the first part: the rest is rejected event by event.
         _ if part.is_further => Ok(None),
         SessionStanding::Foreign => refusal(404, "session_id: no such session"),
-        SessionStanding::Ended(_) => refusal(410, "session_id: the session is closed"),
+        SessionStanding::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
+        SessionStanding::Ended(SessionEnd::Left) => match opening(part) {
+            Some((wanted, heartbeat)) => lives::open(desk, at, &wanted, heartbeat).map(Some),
+            None => refusal(410, "session_id: the session timed out; begin the body with session.opened to reopen it"),
+        },
         SessionStanding::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
         SessionStanding::Unknown => match opening(part) {
             Some((wanted, heartbeat)) => lives::open(desk, at, &wanted, heartbeat).map(Some),
-            None => refusal(404, "session_id: no such session; session.opened opens one"),
+            None => refusal(404, "session_id: no such session; begin the body with session.opened to open it"),
         },
     }
 }

@@ -12,11 +12,13 @@ use crate::engine::service::CoreId;
 use crate::protocol::owners::CoreMask;
 use crate::store::Edit;
 
+use super::attempts;
+use super::book::flow;
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::matching::subject;
-use super::past::{self, Posted};
+use super::past::{self, LoggedEvent, Posted};
 use super::routing::{self, expires_at};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
@@ -45,6 +47,8 @@ pub struct LogReplay {
     untaken: CoreMask,
     /// Whether the client knows of its subscription.
     is_confirmed: bool,
+    /// The highest sequence that was no longer retained.
+    gap: Option<u64>,
 }
 
 /// What a replay has come to.
@@ -63,7 +67,24 @@ impl LogReplay {
     #[must_use]
     pub fn new(session: SessionRef, subscription: u32, cause: Arc<SessionEvent>, after: u64, end: u64) -> Self {
         let (next, untaken) = (after + 1, CoreMask::NONE);
-        Self { session, subscription, cause, after, next, end, replayed: 0, last: after, untaken, is_confirmed: false }
+        Self {
+            session,
+            subscription,
+            cause,
+            after,
+            next,
+            end,
+            replayed: 0,
+            last: after,
+            untaken,
+            is_confirmed: false,
+            gap: None,
+        }
+    }
+
+    /// Returns the session and the number of the subscription.
+    pub const fn target(&self) -> (SessionRef, u32) {
+        (self.session, self.subscription)
     }
 
     /// All streams of a core have taken what they were given of a session.
@@ -85,48 +106,80 @@ impl LogReplay {
         if !is_wanted {
             return ReplayProgress::Over;
         }
-        let has_room = session.deliveries.len() < desk.shared.limits.session_pending_max.div_ceil(2);
-        if !self.is_confirmed || !session.viewers.has_live() || !self.untaken.is_empty() || !has_room {
+        if !session.viewers.has_live() {
+            self.untaken = CoreMask::NONE;
             return ReplayProgress::Waits;
         }
-        let sequence = self.next.max(session.oldest());
+        let has_room = session.deliveries.len() < desk.shared.limits.session_pending_max.div_ceil(2);
+        if !self.is_confirmed || !self.untaken.is_empty() || !has_room {
+            return ReplayProgress::Waits;
+        }
+        // Below the start of the log, the file may still have events that are pending.
+        let (sequence, oldest) = (self.next, session.oldest());
         if sequence >= self.end {
             self.finish(desk, at);
             return ReplayProgress::Over;
         }
-        match past::read(desk, at, self.session, sequence) {
-            Posted::Coming => return ReplayProgress::Waits,
-            Posted::Here(logged) if !logged.is_expired => self.send(desk, at, sequence, &logged.event),
-            Posted::Here(_) | Posted::Gone => {}
+        // If an ack could not be stored, its delivery returns and would collide with the replayed one.
+        let key = PendingKey { sequence, subscription: self.subscription };
+        if desk.ledger.is_settling_delivery(self.session, key) {
+            return ReplayProgress::Waits;
         }
-        self.next = past::behind(desk, self.session, sequence);
+        let posted = past::read(desk, at, self.session, sequence);
+        let next = past::behind(desk, self.session, sequence);
+        let missing_from = match posted {
+            Posted::Coming => return ReplayProgress::Waits,
+            Posted::Gone => sequence,
+            Posted::Here(logged) => {
+                if flow::pause_if_behind(&mut desk.book, self.session, logged.event.json().len()) {
+                    return ReplayProgress::Waits;
+                }
+                if !logged.is_expired {
+                    self.send(desk, at, key, &logged);
+                }
+                sequence + 1
+            }
+        };
+        if missing_from < next.min(oldest).min(self.end) {
+            self.gap = Some(next.min(oldest).min(self.end) - 1);
+        }
+        self.next = next;
         ReplayProgress::On
     }
 
-    /// Sends an event once more, and tracks it anew, if the subscription matches it.
-    fn send(&mut self, desk: &mut Desk, at: Moment, sequence: u64, event: &SessionEvent) {
+    /// Delivers an event again if the subscription matches it. A delivery that is still pending keeps its attempts.
+    fn send(&mut self, desk: &mut Desk, at: Moment, key: PendingKey, logged: &LoggedEvent) {
+        let (sequence, event) = (key.sequence, &logged.event);
         let Some(session) = desk.book.get_mut(self.session) else { return };
-        let subscription = session.subscriptions.get(&self.subscription);
-        if !subscription.is_some_and(|known| known.filter.matches(&subject(event))) {
-            return;
+        let subscription = session.subscriptions.get_mut(&self.subscription);
+        let Some(subscription) = subscription.filter(|known| known.filter.matches(&subject(event))) else { return };
+        subscription.last_sequence = subscription.last_sequence.max(sequence);
+        let mode = if event.is_trackable() { subscription.mode } else { DeliveryMode::BestEffort };
+        let is_queued = mode.is_tracked() && session.deliveries.queues().options(self.subscription).is_some();
+        let previous = std::mem::replace(&mut self.last, sequence);
+        self.replayed += 1;
+        if session.deliveries.get(key).is_some() {
+            if !is_queued {
+                attempts::send(desk, at, self.session, key, logged);
+            }
+            return desk.book.review(self.session);
         }
-        let mode = if event.is_trackable() { DeliveryMode::Replayable } else { DeliveryMode::BestEffort };
-        let cursor = session.cursor(sequence);
         if mode.is_tracked() {
-            let key = PendingKey { sequence, subscription: self.subscription };
-            let expires_at = expires_at(event, at);
-            let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, self.last);
+            let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at(event, at), previous);
             session.deliveries.track(key, pending);
-            session.deliveries.begin_attempt(key, at.now, milliseconds(at.time));
+            if !is_queued {
+                session.deliveries.begin_attempt(key, at.now, milliseconds(at.time));
+            }
             if let Some(pending) = session.deliveries.get(key) {
                 let track = Edit::Track(rows::pending(session.incarnation, key, pending, event));
                 desk.ledger.post(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
                 desk.ledger.post(track, Some(LedgerEntry::Tracked(self.session, key)));
             }
         }
-        (self.replayed, self.last) = (self.replayed + 1, sequence);
+        let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
-        if desk.book.show(self.session, event, false, &stamp) >= desk.shared.limits.page_bytes()
+        if !is_queued
+            && desk.book.show(self.session, event, false, &stamp) >= desk.shared.limits.page_bytes()
             && let Some(session) = desk.book.get_mut(self.session)
         {
             self.untaken = session.viewers.pace();
@@ -136,7 +189,9 @@ impl LogReplay {
 
     fn finish(&self, desk: &mut Desk, at: Moment) {
         let Some(session) = desk.book.get(self.session) else { return };
-        let payload = announce::replayed(&session.cursor(self.after), &session.cursor(self.last), self.replayed);
+        let (from, to) = (session.cursor(self.after), session.cursor(self.last));
+        let earliest = self.gap.map(|sequence| session.cursor(sequence));
+        let payload = announce::replayed_with_gap(&from, &to, self.replayed, earliest.as_deref());
         routing::tell(desk, at, self.session, "event.replayed", Some(&self.cause), &payload);
     }
 }

@@ -7,38 +7,48 @@ use crate::wire::json::{self, ObjectWriter};
 use super::book::session::OpenSession;
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
+use super::lives::SessionEnding;
 use super::routing;
 use crate::sessions::admin::lists::{AdminList, ListAsk, ListPart};
 use crate::sessions::admin::questions::{AdminAsk, AdminPart};
+use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mail::{Outbound, SessionMail};
-use crate::sessions::pending::PendingKey;
+use crate::sessions::pending::{PendingKey, progress};
 use crate::store::{DeadLetterRow, Edit};
 
 /// Deliveries looked up at a time.
 const PENDING_AT_A_TIME: usize = 256;
 
-/// A core asks for this one's part of an answer.
-pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, ask: &AdminAsk) {
+/// A core asks for this one's part of an answer. Returns the subscription to end, if it deletes one.
+pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, ask: &AdminAsk) -> Option<SessionEnding> {
     let part = match ask {
         AdminAsk::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
         AdminAsk::List(ask) => AdminPart::List(list_subscriptions(desk, ask)),
         AdminAsk::Redrive { letter, is_afresh } => AdminPart::Redriven(redrive(desk, at, letter, *is_afresh)),
+        AdminAsk::Unsubscribe(id) => {
+            let first = desk.subscribers.by_id().starting_at(None, id.clone()).next();
+            match first.filter(|(found, _)| *found == id).map(|(_, found)| found) {
+                None => AdminPart::Unsubscribed(Some(false)),
+                Some(_) if !desk.ledger.admits() => AdminPart::Unsubscribed(None),
+                Some(found) => {
+                    let fault = SessionFault::new(ErrorCode::SessionClosed, "subscription deleted");
+                    let ending = SessionEnding::of_subscriptions(desk, found.session, vec![found.number], &fault);
+                    return Some(ending.reported_to(from));
+                }
+            }
+        }
     };
     sent.push_back((from, SessionMail::Part(part)));
-}
-
-/// The sessions that are asked about.
-fn asked<'a>(desk: &'a Desk, ask: &'a ListAsk) -> impl Iterator<Item = &'a OpenSession> {
-    desk.book.iter().map(|(_, session)| session).filter(|session| ask.is_of(session.tenant.as_deref()))
+    None
 }
 
 fn list_deliveries(desk: &Desk, at: Moment, ask: &ListAsk) -> ListPart {
-    let busy = asked(desk, ask).filter(|session| !session.deliveries.is_empty());
-    let mut sessions: Vec<(String, &OpenSession)> = busy.map(|session| (key_of(session), session)).collect();
-    sessions.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-    let mut part = ListPart::of(sessions.iter().map(|(_, session)| session.deliveries.len() as u64).sum());
-    for (key, session) in sessions {
-        if !list_pending(at, ask, &key, session, &mut part) {
+    let (busy, tenant) = (desk.book.busy(), ask.tenant.as_deref());
+    let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
+    let mut part = ListPart::of(busy.total(tenant) as u64);
+    let sessions = busy.sessions().starting_at(tenant, number(0).zip(number(16)).unwrap_or_default());
+    for session in sessions.filter_map(|(_, of)| desk.book.get(of)) {
+        if !list_pending(at, ask, &key_of(session), session, &mut part) {
             break;
         }
     }
@@ -46,16 +56,12 @@ fn list_deliveries(desk: &Desk, at: Moment, ask: &ListAsk) -> ListPart {
 }
 
 fn list_subscriptions(desk: &Desk, ask: &ListAsk) -> ListPart {
-    let all = asked(desk, ask).flat_map(|session| session.subscriptions.iter().map(move |one| (session, one)));
-    let mut records: Vec<_> = all
-        .filter(|(_, (_, subscription))| !subscription.is_over)
-        .map(|(session, (number, known))| (format!("{:016x}{}", known.created_at_ms, known.id), session, *number))
-        .filter(|(key, ..)| ask.after.as_ref().is_none_or(|after| key > after))
-        .collect();
-    records.sort_unstable_by(|(one, ..), (other, ..)| one.cmp(other));
+    let after = ask.after.as_deref().unwrap_or_default();
+    let all = desk.subscribers.by_id().starting_at(ask.tenant.as_deref(), after.into());
     let mut part = ListPart::default();
-    for (key, session, number) in records {
-        if !part.push(ask, key, subscription(session, number)) {
+    for (id, of) in all.filter(|(id, _)| ***id != *after) {
+        let Some(session) = desk.book.get(of.session) else { continue };
+        if !part.push(ask, id.to_string(), subscription(session, of.number)) {
             break;
         }
     }
@@ -120,7 +126,8 @@ fn list_pending(at: Moment, ask: &ListAsk, session_key: &str, session: &OpenSess
 fn pending(at: Moment, session: &OpenSession, key: PendingKey) -> Option<Vec<u8>> {
     let delivery = session.deliveries.get(key)?;
     let subscription = session.subscriptions.get(&key.subscription)?;
-    let next = delivery.next_retry_at().map(|next| next.0.saturating_sub(at.now.0) + milliseconds(at.time));
+    let next = progress::next_retry_at(&session.deliveries, delivery)
+        .map(|next| next.0.saturating_sub(at.now.0) + milliseconds(at.time));
     let mut record = ObjectWriter::with_capacity(192);
     record.string("event_id", delivery.event_id());
     record.string("subscription_id", &subscription.id);
@@ -143,5 +150,6 @@ fn subscription(session: &OpenSession, number: u32) -> Vec<u8> {
     record.nullable("last_acknowledged_cursor", cursor.as_deref());
     record.number("pending", session.deliveries.count(number) as u64);
     record.string("created_at", &date_time(known.created_at_ms));
+    record.nullable("dormant_since", session.dormancy.map(|dormancy| date_time(dormancy.since_ms)).as_deref());
     record.finish()
 }

@@ -11,21 +11,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::time::{Deadline, Now};
+use crate::base::time::Deadline;
 use crate::store::{DeadLetterRow, Edit};
 
-use super::book::SessionStanding;
 use super::book::session::PENDING_BYTES;
+use super::book::{dormant, flow};
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
-use super::matching::{Matched, Origin, SubscriptionRef};
+use super::matching::{Matched, Origin, SubscriptionRef, subject};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce::{DeadLetterNotice, Told};
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::{Outbound, PostRef, RoutedEvents, SessionMail, SessionName, SessionRef};
 use crate::sessions::pending::{Nack, Pending, PendingKey};
+use crate::wire::json::value_at;
 
 /// Bytes of an event that cost as much as a delivery of a small one.
 const BYTES_PER_DELIVERY: usize = 4 << 10;
@@ -50,8 +51,8 @@ pub fn deliver(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origi
     Ok(())
 }
 
-/// Tries a dead letter anew, whether or not its event has expired: for its own subscription, or afresh for all that
-/// track such events. Answers how many have it; nothing if it cannot be stored.
+/// Delivers a dead letter again, even if its event has expired: to its own session, or with `is_afresh` to every
+/// matching tracked subscription of its tenant. Returns how many received it, or `None` if it cannot be stored.
 pub fn redrive(
     desk: &mut Desk,
     at: Moment,
@@ -70,7 +71,7 @@ pub fn redrive(
             .filter(|matched| matched.mode.is_tracked())
             .collect()
     } else {
-        subscription_of(desk, letter).into_iter().collect()
+        subscription_of(desk, letter, event).into_iter().collect()
     };
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
@@ -80,13 +81,14 @@ pub fn redrive(
     Some(matched.len())
 }
 
-/// The subscription that a dead letter was for, if it lives here.
-fn subscription_of(desk: &Desk, letter: &DeadLetterRow) -> Option<Matched> {
-    let name = SessionName { name: letter.session.as_str().into(), tenant: None };
-    let SessionStanding::Open(session) = desk.book.find(&name, Now(0)) else { return None };
-    let open = desk.book.get(session).filter(|open| open.incarnation == letter.incarnation)?;
-    let alive = open.subscriptions.iter().filter(|(_, known)| !known.is_over && known.mode.is_tracked());
-    let (&number, known) = alive.into_iter().find(|(_, known)| *known.id == *letter.subscription_id)?;
+/// Finds a dead letter's subscription, or else a matching tracked one with the same tenant and session name.
+fn subscription_of(desk: &Desk, letter: &DeadLetterRow, event: &SessionEvent) -> Option<Matched> {
+    let name = SessionName { name: letter.session.as_str().into(), tenant: letter.tenant.as_deref().map(Arc::from) };
+    let session = dormant::exact(&desk.book, &name)?;
+    let subscriptions = desk.book.get(session)?.subscriptions.iter();
+    let alive = subscriptions.filter(|(_, known)| !known.is_over && known.mode.is_tracked());
+    let matching = alive.filter(|(_, known)| known.filter.matches(&subject(event)));
+    let (&number, known) = matching.min_by_key(|(_, known)| *known.id != *letter.subscription_id)?;
     Some(Matched { by: SubscriptionRef { session, number }, mode: known.mode })
 }
 
@@ -117,10 +119,18 @@ fn append(
         return;
     }
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
+    let Some(deliveries) = desk.book.get(to).map(|session| &session.deliveries) else { return };
+    let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
+    let is_queued =
+        mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
+    if !is_queued && (mode.is_tracked() || !deliveries.is_empty()) {
+        flow::pause_if_behind(&mut desk.book, to, event.json().len());
+    }
     let Some(sequence) = desk.book.append(to, event, mode, expires_at) else { return };
     let Some(session) = desk.book.get_mut(to) else { return };
     // One that has expired has a place for who gives it up, and nobody sees it.
-    if !is_expired && session.viewers.has_live() {
+    if !is_expired && !is_queued && session.viewers.has_live() {
+        session.last_shown = sequence;
         let cursor = session.cursor(sequence);
         desk.book.show(to, event, true, &DeliveryStamp { mode, place: Some((sequence, &cursor)) });
     }
@@ -134,13 +144,22 @@ fn append(
     if let Some(row) = rows::reserve(session) {
         desk.ledger.keep(Edit::SaveSession(row));
     }
-    rows::trim(session, at.now).into_iter().flatten().for_each(|edit| desk.ledger.keep(edit));
+    trim_history(desk, at, to);
     let has_enough =
         mode.is_tracked() && desk.book.get(to).is_some_and(|session| session.deliveries.has_enough_of(event.id()));
     for matched in matched {
         track(desk, at, matched, event, sequence, expires_at, has_enough);
     }
     desk.book.review(to);
+}
+
+/// Drops the part of a replayable log that has left the replay window, on disk and in memory.
+pub(crate) fn trim_history(desk: &mut Desk, at: Moment, of: SessionRef) {
+    let Some(session) = desk.book.get_mut(of).filter(|session| !session.has_ended()) else { return };
+    let Some(edits) = rows::trim(session, at.now) else { return };
+    edits.into_iter().for_each(|edit| desk.ledger.keep(edit));
+    let since = session.replayable_since.unwrap_or(0);
+    desk.book.trim_log(of, since);
 }
 
 /// A subscription gets an event: if it tracks it, the delivery is pending from now on.
@@ -154,13 +173,15 @@ fn track(
     has_enough: bool,
 ) {
     let SubscriptionRef { session: of, number } = to.by;
-    let has_room = !to.mode.is_tracked() || desk.book.make_room_for(PENDING_BYTES);
+    let has_room =
+        !to.mode.is_tracked() || (dormant::may_grow(&desk.book, of) && desk.book.make_room_for(PENDING_BYTES));
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
     let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
     if !to.mode.is_tracked() {
         return;
     }
+    event.note_subscriber();
     let key = PendingKey { sequence, subscription: number };
     let mut pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, previous);
     let is_too_much = has_enough || session.deliveries.len() >= desk.shared.limits.session_pending_max || !has_room;
@@ -170,7 +191,7 @@ fn track(
         pending = pending.given_up(Nack { error, retryable: false }, at.now);
     }
     session.deliveries.track(key, pending);
-    if session.viewers.has_live() && !is_too_much {
+    if session.viewers.has_live() && !is_too_much && session.deliveries.queues().options(number).is_none() {
         session.deliveries.begin_attempt(key, at.now, milliseconds(at.time));
     }
     if let Some(pending) = session.deliveries.get(key) {
@@ -202,7 +223,12 @@ pub fn dead_letter(
         original: posted,
     };
     let payload = notice.payload();
-    let event = desk.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
+    // A notice about a dead notice could die in turn, without end.
+    let kind = value_at(posted, 0).and_then(|event| event.member("type")?.string());
+    if kind.as_deref() != Some("event.dead_lettered") {
+        let event = desk.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
+        desk.announcer.say(of, Arc::new(event), true);
+    }
     let row = DeadLetterRow {
         id: desk.announcer.id("dl", at.time),
         session: session.name.to_string(),
@@ -216,7 +242,6 @@ pub fn dead_letter(
     desk.ledger.keep(Edit::SaveDeadLetter(row));
     desk.metrics.session_dead_letters.increment();
     rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
-    desk.announcer.say(of, Arc::new(event), true);
 }
 
 /// The relay has something to say in a session, in answer to `cause` if there is one.

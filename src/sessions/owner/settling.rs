@@ -1,19 +1,20 @@
 //! Acks and nacks, and what becomes of them if they cannot be stored (contract §5).
 
 use crate::protocol::moment::{Moment, milliseconds};
-use crate::store::Edit;
+use crate::store::{Edit, RejectionRow};
 
+use super::book::flow;
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
-use crate::sessions::mail::SessionRef;
+use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 
 /// Entries of the ledger that are looked through in the time of one delivery.
 const LOOKS_PER_DELIVERY: usize = 64;
 
-/// Every delivery of an event to a session is settled, whatever its attempt.
-pub fn acknowledge(desk: &mut Desk, of: SessionRef, event: &str) {
+/// Every delivery of an event to a session is settled, whatever its attempt, and its dead letters are removed.
+pub fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, event: &str) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let settled = session.deliveries.acknowledge(event);
     if settled.is_empty() {
@@ -24,11 +25,26 @@ pub fn acknowledge(desk: &mut Desk, of: SessionRef, event: &str) {
             desk.ledger.wait(LedgerEntry::SettledAgain(of, key));
         }
     }
+    // The counter covers dead letters that are not written yet.
+    if desk.ledger.has_dead_letters() || desk.metrics.session_dead_letters.value() > 0 {
+        let (name, tenant) = (session.name.to_string(), session.tenant.as_deref().map(str::to_owned));
+        let edit = Edit::AcknowledgeDeadLetters { session: name, tenant, event_id: event.to_owned() };
+        // Only a kept edit is sure to follow the dead letter, but kept edits pile up while the store fails.
+        if desk.ledger.admits() { desk.ledger.keep(edit) } else { desk.ledger.post(edit, None) }
+    }
     desk.spent += settled.len();
     for (key, before) in settled {
+        session.deliveries.note_answer(&before, at.now);
         rows::settled(session, key).for_each(|edit| desk.ledger.post(edit, None));
         desk.ledger.wait(LedgerEntry::Settled(of, key, before));
         desk.metrics.session_acknowledged.increment();
+    }
+    // A client that sends acks is alive, however long its socket stays full.
+    let has_backlog = !session.deliveries.is_empty();
+    if session.viewers.note_backlog(has_backlog, at.now) {
+        for (stream, _) in session.viewers.all() {
+            flow::order(&mut desk.book, of, stream, StreamOrder::TolerateStalls(has_backlog));
+        }
     }
 }
 
@@ -36,11 +52,23 @@ pub fn acknowledge(desk: &mut Desk, of: SessionRef, event: &str) {
 pub fn reject(desk: &mut Desk, at: Moment, of: SessionRef, event: &str, nack: &Nack) {
     let Some(session) = desk.book.get_mut(of) else { return };
     for (key, before) in session.deliveries.reject(event, nack, at.now) {
+        session.deliveries.note_answer(&before, at.now);
         let (session, sequence, subscription) = (session.incarnation, key.sequence, key.subscription);
         let attempts = before.attempts();
         let at_ms = before.last_attempt_ms().unwrap_or(milliseconds(at.time));
         let edit = Edit::Attempt { session, sequence, subscription, attempts, at_ms };
         desk.ledger.post(edit, Some(LedgerEntry::Refused(of, key, before)));
+        let (at_ms, error) = (milliseconds(at.time), nack.error.to_string());
+        let row = RejectionRow {
+            session,
+            sequence,
+            subscription,
+            attempt: attempts,
+            at_ms,
+            error,
+            retryable: nack.retryable,
+        };
+        desk.ledger.post(Edit::Reject(row), None);
     }
 }
 

@@ -22,9 +22,15 @@ use crate::sessions::event::SessionEvent;
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
+use crate::sessions::pending::queue::QueueOptions;
+use crate::wire::json::Value;
 
 /// Bytes of a filter as it is posted: it is kept as it is, and told to whoever asks.
 const FILTER_BYTES_MAX: usize = 64 << 10;
+/// The default `max_in_flight` of a shared subscription. Without one, the first worker would take the whole backlog.
+const SHARED_IN_FLIGHT: usize = 1000;
+/// The largest `max_in_flight`.
+const IN_FLIGHT_MAX: usize = 1_000_000;
 
 /// `subscription.requested`: the subscription matches from now on, and its client is told when it is stored. Answers
 /// the replay that it wants to begin with.
@@ -33,6 +39,10 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
     let is_admitted = desk.ledger.admits() && desk.book.make_room_for(bytes);
     let session = desk.book.get_mut(of)?;
     let wanted = match read(session, event, desk.shared.limits.session_subscriptions_max) {
+        Ok(WantedSubscription { existing: Some(number), after, .. }) => {
+            desk.ledger.wait(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
+            return after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, session.log.next()));
+        }
         Ok(wanted) if is_admitted => wanted,
         Ok(_) => {
             refuse(desk, at, of, event, &not_stored());
@@ -55,6 +65,9 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
     };
     let number = session.next_subscription;
     session.next_subscription += 1;
+    if let Some(options) = wanted.queue {
+        session.deliveries.queues_mut().add(number, options);
+    }
     let next = session.log.next();
     if session.reserved == 0 {
         session.reserved = next + SEQUENCES_RESERVED;
@@ -76,8 +89,17 @@ pub fn confirm(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: 
     let session = desk.book.get(of);
     let Some(created) = session.and_then(|session| session.subscriptions.get(&number)) else { return };
     let created_at = date_time(created.created_at_ms);
-    let payload = announce::created(&created.id, created.posted.as_bytes(), &created_at);
+    let payload = announce::created(&created.id, cause.payload().text.as_bytes(), &created_at);
     routing::tell(desk, at, of, "subscription.created", Some(cause), &payload);
+}
+
+/// Answers a repeated request, now that the fate of the first one is known.
+pub fn confirm_again(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
+    if desk.book.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
+        confirm(desk, at, of, number, cause);
+    } else {
+        refuse(desk, at, of, cause, &not_stored());
+    }
 }
 
 /// A subscription could not be stored: there is none.
@@ -90,6 +112,7 @@ pub fn revoke(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &
         for (key, _) in session.deliveries.end_subscription(number, usize::MAX) {
             rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
         }
+        session.deliveries.queues_mut().remove(number);
     }
     refuse(desk, at, of, cause, &not_stored());
 }
@@ -112,17 +135,16 @@ struct WantedSubscription {
     mode: DeliveryMode,
     /// The sequence behind which its replay begins, if it wants one.
     after: Option<u64>,
+    queue: Option<QueueOptions>,
+    /// The number of the identical subscription that the session already has.
+    existing: Option<u32>,
 }
 
 /// Reads a `subscription.requested`.
 fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<WantedSubscription, SessionFault> {
-    let rejected = |message: Cow<'static, str>| SessionFault::new(ErrorCode::SubscriptionRejected, message);
-    if session.subscriptions.len() >= most {
-        return Err(rejected(format!("a session has at most {most} subscriptions").into()));
-    }
     let payload = event.payload();
     if payload.text.len() > FILTER_BYTES_MAX {
-        return Err(rejected(format!("a filter has at most {FILTER_BYTES_MAX} bytes").into()));
+        return Err(rejected(format!("the filter is larger than {FILTER_BYTES_MAX} bytes").into()));
     }
     let filter = SessionFilter::read(payload).map_err(rejected)?;
     let mode = match payload.present("delivery_mode") {
@@ -132,23 +154,56 @@ fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<Want
             .and_then(|word| DeliveryMode::of(&word))
             .ok_or_else(|| rejected("delivery_mode must be best_effort, at_least_once or replayable".into()))?,
     };
-    let Some(cursor) = payload.present("from_cursor") else {
-        return Ok(WantedSubscription { filter, mode, after: None });
+    let queue = queue_options(payload, mode)?;
+    let after = payload.present("from_cursor").map(|cursor| replay_start(session, cursor, mode)).transpose()?;
+    let existing = session.subscriptions.iter().find_map(|(&number, known)| {
+        let is_same =
+            known.mode == mode && known.filter == filter && session.deliveries.queues().options(number) == queue;
+        (is_same && !known.is_over).then_some(number)
+    });
+    if existing.is_none() && session.subscriptions.len() >= most {
+        return Err(rejected(format!("the session has reached its limit of {most} subscriptions; cancel one").into()));
+    }
+    Ok(WantedSubscription { filter, mode, after, queue, existing })
+}
+
+/// Reads `max_in_flight` and `distribution`. Returns `None` if the subscription needs no work queue.
+pub(crate) fn queue_options(payload: Value<'_>, mode: DeliveryMode) -> Result<Option<QueueOptions>, SessionFault> {
+    let is_shared = match payload.present("distribution").map(|value| value.string().unwrap_or_default()).as_deref() {
+        None | Some("broadcast") => false,
+        Some("shared") => true,
+        Some(_) => return Err(rejected("distribution must be broadcast or shared".into())),
     };
-    if mode != DeliveryMode::Replayable {
-        return Err(rejected("replay not supported".into()));
-    }
-    // The cursor behind which the log is complete.
-    let earliest = session.oldest().saturating_sub(1);
-    let after = cursor.string().and_then(|cursor| session.sequence_of(&cursor)).filter(|after| *after >= earliest);
-    match after {
-        Some(after) => Ok(WantedSubscription { filter, mode, after: Some(after) }),
-        None => {
-            let detail = Some(("earliest_cursor", format!("\"{}\"", session.cursor(earliest))));
-            let message = "from_cursor: not a place in this session's log".into();
-            Err(SessionFault { detail, ..rejected(message) })
+    let max_in_flight = match payload.present("max_in_flight").map(|value| value.text.parse()) {
+        None if is_shared => SHARED_IN_FLIGHT,
+        None => return Ok(None),
+        Some(Ok(count @ 1..=IN_FLIGHT_MAX)) => count,
+        Some(_) => {
+            return Err(rejected(format!("max_in_flight must be a whole number from 1 to {IN_FLIGHT_MAX}").into()));
         }
+    };
+    if !mode.is_tracked() {
+        return Err(rejected("max_in_flight and distribution need delivery_mode at_least_once or replayable".into()));
     }
+    Ok(Some(QueueOptions { max_in_flight, is_shared }))
+}
+
+/// Returns the sequence that `from_cursor` names. Only `at_least_once` accepts one that is older than the log.
+fn replay_start(session: &OpenSession, cursor: Value<'_>, mode: DeliveryMode) -> Result<u64, SessionFault> {
+    if !mode.is_tracked() {
+        return Err(rejected("from_cursor needs delivery_mode at_least_once or replayable".into()));
+    }
+    let earliest = session.oldest().saturating_sub(1);
+    let after = cursor.string().and_then(|cursor| session.sequence_of(&cursor));
+    after.filter(|after| *after >= earliest || mode == DeliveryMode::AtLeastOnce).ok_or_else(|| {
+        let detail = Some(("earliest_cursor", format!("\"{}\"", session.cursor(earliest))));
+        let message = "from_cursor: not in this session's retained log; use details.earliest_cursor".into();
+        SessionFault { detail, ..rejected(message) }
+    })
+}
+
+fn rejected(message: Cow<'static, str>) -> SessionFault {
+    SessionFault::new(ErrorCode::SubscriptionRejected, message)
 }
 
 fn not_stored() -> SessionFault {

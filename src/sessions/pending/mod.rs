@@ -5,13 +5,20 @@
 //! Invariants: an entry stands in `subscriptions` under its key, in `ids` under its event's id, and in `times` if time
 //! will change it. All of it follows from the entry, so one that is gone leaves nothing behind.
 
+mod dense;
+pub(crate) mod progress;
+pub(crate) mod queue;
 pub mod retry;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 
 use crate::base::time::{Deadline, Now};
+use dense::DenseMap;
+use progress::AckProgress;
+use queue::{WorkQueues, WorkerId};
 use retry::RetryPolicy;
 
 /// What has no end, or has not begun.
@@ -44,16 +51,32 @@ pub struct Nack {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pending {
     event_id: Box<str>,
-    /// None for the default.
-    policy: Option<Box<RetryPolicy>>,
+    /// None for the default policy without a nack.
+    terms: Option<Arc<RetryTerms>>,
     expires_at: Deadline,
     previous: u64,
     attempts: u32,
     last_attempt_ms: u64,
     /// When the last attempt fails, or has failed; [`NEVER`] while the next one waits for a stream.
     fails_at: Deadline,
+    /// The position of its last attempt among all that the session has sent; 0 before the first.
+    order: u64,
+    /// The stream that holds it, if its subscription is shared.
+    worker: Option<WorkerId>,
+}
+
+/// The rarely used part of a [`Pending`]. Consecutive deliveries share it if it is equal.
+#[derive(Debug, PartialEq)]
+struct RetryTerms {
+    policy: RetryPolicy,
     /// What made the last attempt fail, if it was not time.
-    nack: Option<Box<Nack>>,
+    nack: Option<Nack>,
+}
+
+impl RetryTerms {
+    fn new(policy: RetryPolicy, nack: Option<Nack>) -> Option<Arc<Self>> {
+        (policy != RetryPolicy::default() || nack.is_some()).then(|| Arc::new(Self { policy, nack }))
+    }
 }
 
 /// What is to be sent.
@@ -88,13 +111,17 @@ pub enum DueDelivery {
 /// All pending deliveries of one session.
 #[derive(Debug, Default)]
 pub struct Deliveries {
-    /// By subscription and sequence; none of the inner maps is empty. Boxed, since a tree leaves room in its nodes.
-    subscriptions: BTreeMap<u32, BTreeMap<u64, Box<Pending>>>,
-    times: BTreeSet<(Deadline, PendingKey)>,
+    /// By subscription and sequence; none of the inner maps is empty.
+    subscriptions: BTreeMap<u32, DenseMap<u64, Pending>>,
+    times: DenseMap<(Deadline, PendingKey), ()>,
     /// The hash of the event's id, the subscription, the sequence. What shares a hash is told apart by the id itself.
-    ids: BTreeSet<(u32, u32, u64)>,
+    ids: DenseMap<(u32, u32, u64), ()>,
     /// Keyed, so that no client can choose ids that collide.
     hasher: RandomState,
+    progress: AckProgress,
+    queues: WorkQueues,
+    /// The terms of the last delivery that had any.
+    last_terms: Option<Arc<RetryTerms>>,
 }
 
 impl Pending {
@@ -103,13 +130,14 @@ impl Pending {
     pub fn new(event_id: &str, policy: RetryPolicy, expires_at: Option<Deadline>, previous: u64) -> Self {
         Self {
             event_id: event_id.into(),
-            policy: (policy != RetryPolicy::default()).then(|| Box::new(policy)),
+            terms: RetryTerms::new(policy, None),
             expires_at: expires_at.unwrap_or(NEVER),
             previous,
             attempts: 0,
             last_attempt_ms: 0,
             fails_at: NEVER,
-            nack: None,
+            order: 0,
+            worker: None,
         }
     }
 
@@ -127,8 +155,22 @@ impl Pending {
     #[must_use]
     pub fn given_up(mut self, why: Nack, now: Now) -> Self {
         self.fails_at = Deadline(now.0);
-        self.nack = Some(Box::new(why));
+        self.terms = RetryTerms::new(self.policy(), Some(why));
         self
+    }
+
+    /// Restores a nack that arrived `age_ms` before a restart. A backoff that had not ended starts again.
+    pub(crate) fn rejected_earlier(self, nack: Nack, age_ms: u64, now: Now) -> Self {
+        let mut entry = self.given_up(nack, now);
+        if !entry.is_last() && entry.next_at().is_due(Now(now.0 + age_ms)) {
+            entry.fails_at = NEVER;
+        }
+        entry
+    }
+
+    /// Returns the stream that holds this delivery, if its subscription is shared.
+    pub(crate) const fn worker(&self) -> Option<WorkerId> {
+        self.worker
     }
 
     /// The event's id.
@@ -164,7 +206,7 @@ impl Pending {
     /// What the consumer said to the last attempt, if it refused it.
     #[must_use]
     pub fn nack(&self) -> Option<&Nack> {
-        self.nack.as_deref()
+        self.terms.as_ref()?.nack.as_ref()
     }
 
     /// When the next attempt, or after the last the dead letter, is due if no ack comes. None while an attempt waits
@@ -175,7 +217,7 @@ impl Pending {
     }
 
     fn policy(&self) -> RetryPolicy {
-        self.policy.as_deref().copied().unwrap_or_default()
+        self.terms.as_ref().map(|terms| terms.policy).unwrap_or_default()
     }
 
     /// Whether no attempt follows the one made.
@@ -197,7 +239,7 @@ impl Pending {
     }
 
     /// Whether nothing more is to be sent.
-    fn is_over(&self, now: Now) -> bool {
+    pub(crate) fn is_over(&self, now: Now) -> bool {
         self.expires_at.is_due(now) || (self.is_last() && self.fails_at.is_due(now))
     }
 
@@ -209,13 +251,31 @@ impl Pending {
 
 impl Deliveries {
     /// Takes a new delivery in. Its first attempt is up to the caller, or to the next stream.
-    pub fn track(&mut self, key: PendingKey, entry: Pending) {
+    pub fn track(&mut self, key: PendingKey, mut entry: Pending) {
         self.remove(key);
-        self.ids.insert((self.hash(&entry.event_id), key.subscription, key.sequence));
-        if entry.changes_at() != NEVER {
-            self.times.insert((entry.changes_at(), key));
+        if entry.terms == self.last_terms {
+            entry.terms.clone_from(&self.last_terms);
+        } else if entry.terms.is_some() {
+            self.last_terms.clone_from(&entry.terms);
         }
-        self.subscriptions.entry(key.subscription).or_default().insert(key.sequence, Box::new(entry));
+        if entry.attempts > 0 && entry.order == 0 {
+            entry.order = self.progress.next_order();
+        }
+        self.progress.cover(&entry);
+        self.queues.link(key, &entry);
+        self.ids.insert((self.hash(&entry.event_id), key.subscription, key.sequence), ());
+        if entry.changes_at() != NEVER {
+            self.times.insert((entry.changes_at(), key), ());
+        }
+        self.subscriptions.entry(key.subscription).or_default().insert(key.sequence, entry);
+    }
+
+    pub(crate) const fn queues(&self) -> &WorkQueues {
+        &self.queues
+    }
+
+    pub(crate) const fn queues_mut(&mut self) -> &mut WorkQueues {
+        &mut self.queues
     }
 
     /// Puts a delivery back as it was before it was settled or refused. One that waited for a stream may have missed
@@ -229,16 +289,24 @@ impl Deliveries {
 
     /// An attempt that goes out to a stream now, at `wall_ms` of the wall clock: one under way is repeated under its
     /// number and keeps its deadline, otherwise the next one begins. None if there is nothing to send: the delivery is
-    /// settled, expired or about to be given up.
+    /// settled, expired, in its backoff or about to be given up.
     pub fn begin_attempt(&mut self, key: PendingKey, now: Now, wall_ms: u64) -> Option<Attempt> {
+        self.extend_timeout(key);
         let entry = self.get(key).filter(|entry| !entry.is_over(now))?;
         let again = entry.attempts > 0;
         if !entry.is_under_way(now) {
+            if entry.next_retry_at().is_some_and(|at| !at.is_due(now)) {
+                return None;
+            }
+            let order = self.progress.next_order();
             self.change(key, |entry| {
                 entry.attempts += 1;
                 entry.last_attempt_ms = wall_ms;
                 entry.fails_at = now.after(entry.policy().ack_timeout());
-                entry.nack = None;
+                entry.order = order;
+                if entry.nack().is_some() {
+                    entry.terms = RetryTerms::new(entry.policy(), None);
+                }
             });
         }
         self.get(key).map(|entry| Attempt { number: entry.attempts, again })
@@ -254,13 +322,16 @@ impl Deliveries {
     /// delivery of the event is given up, at once due as a dead letter. Returns what has changed as it was before.
     pub fn reject(&mut self, event_id: &str, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
         let mut keys: Vec<_> = self.keys_of(event_id).collect();
+        for &key in &keys {
+            self.extend_timeout(key);
+        }
         let concerns = |entry: &Pending| !entry.is_over(now) && (!nack.retryable || entry.is_under_way(now));
         keys.retain(|&key| self.get(key).is_some_and(concerns));
         let before = keys.iter().filter_map(|&key| Some((key, self.get(key)?.clone()))).collect();
         for key in keys {
             self.change(key, |entry| {
                 entry.fails_at = Deadline(now.0);
-                entry.nack = Some(Box::new(nack.clone()));
+                entry.terms = RetryTerms::new(entry.policy(), Some(nack.clone()));
             });
         }
         before
@@ -269,27 +340,28 @@ impl Deliveries {
     /// Takes a delivery out.
     pub fn remove(&mut self, key: PendingKey) -> Option<Pending> {
         let entries = self.subscriptions.get_mut(&key.subscription)?;
-        let entry = entries.remove(&key.sequence)?;
+        let entry = entries.remove(key.sequence)?;
         if entries.is_empty() {
             self.subscriptions.remove(&key.subscription);
         }
-        self.times.remove(&(entry.changes_at(), key));
-        self.ids.remove(&(self.hash(&entry.event_id), key.subscription, key.sequence));
-        Some(*entry)
+        self.times.remove((entry.changes_at(), key));
+        self.ids.remove((self.hash(&entry.event_id), key.subscription, key.sequence));
+        self.queues.unlink(key, &entry);
+        Some(entry)
     }
 
     /// Takes out the first deliveries to a subscription that has ended, in order, at most `most`; to be asked until
     /// there are none. Until then they can be settled, and may come up as due.
     pub fn end_subscription(&mut self, subscription: u32, most: usize) -> Vec<(PendingKey, Pending)> {
-        let sequences = self.subscriptions.get(&subscription).into_iter().flat_map(BTreeMap::keys).take(most);
-        let keys: Vec<_> = sequences.map(|&sequence| PendingKey { sequence, subscription }).collect();
+        let sequences = self.subscriptions.get(&subscription).into_iter().flat_map(|all| all.starting_at(0)).take(most);
+        let keys: Vec<_> = sequences.map(|&(sequence, _)| PendingKey { sequence, subscription }).collect();
         keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }
 
     /// When [`Self::take_due`] has something next.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
-        self.times.first().map(|&(at, _)| at)
+        self.times.first().map(|&((at, _), ())| at)
     }
 
     /// One thing that is due, the oldest first; to be asked until there is none.
@@ -300,7 +372,7 @@ impl Deliveries {
             self.change(key, |entry| entry.fails_at = NEVER);
             return Some(DueDelivery::Attempt(key));
         }
-        let why = match entry.nack {
+        let why = match entry.nack() {
             _ if entry.expires_at.is_due(now) => GivenUp::Expired,
             Some(_) => GivenUp::Nacked,
             None => GivenUp::NoAck,
@@ -311,13 +383,13 @@ impl Deliveries {
     /// The delivery that [`Self::take_due`] is about.
     #[must_use]
     pub fn due(&self, now: Now) -> Option<PendingKey> {
-        self.times.first().filter(|(at, _)| at.is_due(now)).map(|&(_, key)| key)
+        self.times.first().and_then(|&((at, key), ())| at.is_due(now).then_some(key))
     }
 
     /// The first delivery to a subscription.
     #[must_use]
     pub fn first_of(&self, subscription: u32) -> Option<PendingKey> {
-        let (&sequence, _) = self.subscriptions.get(&subscription)?.first_key_value()?;
+        let &(sequence, _) = self.subscriptions.get(&subscription)?.first()?;
         Some(PendingKey { sequence, subscription })
     }
 
@@ -325,7 +397,7 @@ impl Deliveries {
     #[must_use]
     pub fn page(&self, after: PendingKey, up_to: u64, most: usize) -> Vec<PendingKey> {
         let first = |subscription: u32, from: u64| {
-            let (&sequence, _) = self.subscriptions.get(&subscription)?.range(from..).next()?;
+            let &(sequence, _) = self.subscriptions.get(&subscription)?.starting_at(from).next()?;
             (sequence <= up_to).then_some(Reverse(PendingKey { sequence, subscription }))
         };
         let from = |subscription| after.sequence.saturating_add((subscription <= after.subscription).into());
@@ -341,7 +413,7 @@ impl Deliveries {
     /// The state of a delivery.
     #[must_use]
     pub fn get(&self, key: PendingKey) -> Option<&Pending> {
-        self.subscriptions.get(&key.subscription)?.get(&key.sequence).map(|entry| &**entry)
+        self.subscriptions.get(&key.subscription)?.get(key.sequence)
     }
 
     /// How many there are.
@@ -354,7 +426,7 @@ impl Deliveries {
     #[must_use]
     pub fn has_enough_of(&self, event_id: &str) -> bool {
         let hash = self.hash(event_id);
-        self.ids.range((hash, 0, 0)..=(hash, u32::MAX, u64::MAX)).nth(ALIKE_MAX - 1).is_some()
+        self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(ALIKE_MAX - 1).is_some()
     }
 
     /// Whether there are none.
@@ -366,14 +438,14 @@ impl Deliveries {
     /// How many there are to a subscription.
     #[must_use]
     pub fn count(&self, subscription: u32) -> usize {
-        self.subscriptions.get(&subscription).map_or(0, BTreeMap::len)
+        self.subscriptions.get(&subscription).map_or(0, DenseMap::len)
     }
 
     /// A subscription's cursor, the highest sequence delivered to it at or below which nothing is pending (0 if there
     /// is none). None if it has nothing pending at all: then that is the last one delivered.
     #[must_use]
     pub fn cursor(&self, subscription: u32) -> Option<u64> {
-        self.subscriptions.get(&subscription)?.first_key_value().map(|(_, first)| first.previous)
+        self.subscriptions.get(&subscription)?.first().map(|(_, first)| first.previous)
     }
 
     fn hash(&self, event_id: &str) -> u32 {
@@ -382,21 +454,23 @@ impl Deliveries {
 
     fn keys_of(&self, event_id: &str) -> impl Iterator<Item = PendingKey> {
         let hash = self.hash(event_id);
-        let alike = self.ids.range((hash, 0, 0)..=(hash, u32::MAX, u64::MAX));
-        let keys = alike.map(|&(_, subscription, sequence)| PendingKey { sequence, subscription });
+        let alike = self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash);
+        let keys = alike.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription });
         keys.filter(move |&key| self.get(key).is_some_and(|entry| *entry.event_id == *event_id))
     }
 
     /// Changes a delivery, and when its time comes.
     fn change(&mut self, key: PendingKey, change: impl FnOnce(&mut Pending)) {
         let entries = self.subscriptions.get_mut(&key.subscription);
-        let Some(entry) = entries.and_then(|entries| entries.get_mut(&key.sequence)) else { return };
+        let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
         let before = entry.changes_at();
+        self.queues.unlink(key, entry);
         change(entry);
+        self.queues.link(key, entry);
         let after = entry.changes_at();
-        self.times.remove(&(before, key));
+        self.times.remove((before, key));
         if after != NEVER {
-            self.times.insert((after, key));
+            self.times.insert((after, key), ());
         }
     }
 }

@@ -154,9 +154,10 @@ fn a_stream_that_attaches_gets_the_attempt_under_way_or_the_next() {
     assert_eq!(repeated, Some(Attempt { number: 1, again: true }));
     let under_way = deliveries.get(key(1, 7)).unwrap();
     assert_eq!((under_way.next_retry_at(), under_way.last_attempt_ms()), (Some(Deadline(150)), Some(WALL)));
-    let next = deliveries.begin_attempt(key(1, 7), Now(100), WALL + 100);
+    assert_eq!(deliveries.begin_attempt(key(1, 7), Now(149), WALL + 149), None, "the backoff is not skipped");
+    let next = deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150);
     assert_eq!(next, Some(Attempt { number: 2, again: true }), "the first has failed");
-    assert_eq!(deliveries.next_at(), Some(Deadline(200)));
+    assert_eq!(deliveries.next_at(), Some(Deadline(250)));
 }
 
 #[test]
@@ -245,14 +246,34 @@ fn an_id_used_over_and_over_has_enough_until_it_is_settled() {
     assert_bare(&deliveries);
 }
 
-/// 200 bytes are allowed, the id's text aside. 182 were measured, 196 with what the allocator adds: the entry's own 72,
-/// and its places in three trees, whose nodes are half full if everything comes in order.
+#[test]
+fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
+    let mut deliveries = Deliveries::default();
+    for (sequence, id) in [(1, "a"), (2, "b"), (3, "c")] {
+        deliveries.track(key(sequence, 1), entry(id));
+        deliveries.begin_attempt(key(sequence, 1), Now(0), WALL);
+    }
+    let answer = |deliveries: &mut Deliveries, id, now| {
+        let (_, settled) = deliveries.acknowledge(id).remove(0);
+        deliveries.note_answer(&settled, Now(now));
+    };
+    let retry_at = |deliveries: &Deliveries, sequence| {
+        progress::next_retry_at(deliveries, deliveries.get(key(sequence, 1)).unwrap())
+    };
+    answer(&mut deliveries, "b", 90);
+    assert_eq!([1, 3].map(|sequence| retry_at(&deliveries, sequence)), [Some(Deadline(150)), Some(Deadline(240))]);
+    deliveries.begin_attempt(key(1, 1), Now(150), WALL);
+    answer(&mut deliveries, "c", 180);
+    assert_eq!(retry_at(&deliveries, 1), Some(Deadline(280)), "the retry was sent after the third delivery");
+}
+
+/// A pending delivery may take 200 bytes, including a UUID as its id. `perf/backlog.py` measures the total.
 #[test]
 fn an_entry_is_small() {
     assert_eq!(size_of::<Pending>(), 72);
-    let places = size_of::<(u64, Box<Pending>)>() + size_of::<(Deadline, PendingKey)>() + size_of::<(u32, u32, u64)>();
-    assert_eq!(places, 56);
-    assert!(Pending::new("a", RetryPolicy::default(), None, 0).policy.is_none(), "the default costs nothing more");
+    let places = size_of::<u64>() + size_of::<(Deadline, PendingKey)>() + size_of::<(u32, u32, u64)>();
+    assert_eq!(places, 48);
+    assert!(Pending::new("a", RetryPolicy::default(), None, 0).terms.is_none(), "the default costs nothing more");
 }
 
 /// The same as told in the contract: every state by its name, every delivery looked at in every millisecond.
@@ -304,6 +325,7 @@ impl Modelled {
         let again = self.attempts > 0;
         match self.state {
             State::Over(_) => return None,
+            State::BackOff { until } if now < until => return None,
             State::UnderWay { .. } => {}
             State::Waits | State::BackOff { .. } => {
                 self.attempts += 1;

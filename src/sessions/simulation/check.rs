@@ -31,7 +31,11 @@ impl World {
                 // What nobody was promised may be in memory alone: it goes with its process, or when that is full.
                 let is_in_memory = missed.heard >= self.began && self.is_roomy;
                 let is_lost = !is_in_memory && !is_promised;
-                let may = is_lost || sent.is_some_and(|sent| sent.expires);
+                let is_timeout = sent.is_none() && ["session.closed", "session.error"].contains(&&*missed.kind);
+                let may = is_lost
+                    || is_timeout
+                    || self.is_queued(session, &missed.kind)
+                    || sent.is_some_and(|sent| sent.expires);
                 assert!(may, "a stream of {session} was not given {place:?}: {missed:?}");
             }
         };
@@ -76,11 +80,16 @@ impl World {
                 self.is_roomy || subscriptions().any(|one| one.mode == "replayable" && self.stands(one, sent));
             let is_there =
                 is_kept && sent.is_promised() && !sent.expires && sent.begun > self.began && !self.may_end(session);
-            let least = usize::from(must && is_there);
+            let least = usize::from(must && is_there && !self.is_queued(session, sent.kind));
             let most = usize::from(may && sent.fate != Fate::Rejected);
             let most = if self.redriven.contains(&event) { usize::MAX } else { most };
             assert!((least..=most).contains(&times), "{times} times in {session}: {event} {sent:?}");
         }
+    }
+
+    /// Whether a work queue may deliver events of this type, instead of the log.
+    fn is_queued(&self, session: usize, kind: &str) -> bool {
+        self.subscriptions.iter().any(|one| one.session == session && one.is_queued && one.matches(kind))
     }
 
     fn check_relays_own(&self, session: usize, logged: &Logged) {

@@ -11,6 +11,9 @@ use crate::store::{DeadLetterRow, Edit, PendingRow, PolicyRow};
 /// A delivery, by session, sequence and subscription.
 type Key = (u64, u64, u32);
 
+/// Stands for the index of an `event.dead_lettered`, which no program has posted.
+const NOTICE: usize = usize::MAX;
+
 /// The attempts of one delivery.
 struct Attempts {
     event: usize,
@@ -32,7 +35,7 @@ impl Attempts {
         };
         let policy = row.policy.map_or_else(RetryPolicy::default, read);
         let begun = row.last_attempt_at_ms.into_iter().collect();
-        Self { event: number(&row.event_id).unwrap(), policy, begun, last: 0 }
+        Self { event: number(&row.event_id).unwrap_or(NOTICE), policy, begun, last: 0 }
     }
 
     fn add(&mut self, attempt: u32, at_ms: u64) {
@@ -45,6 +48,30 @@ impl Attempts {
 }
 
 impl World {
+    /// Whether tracked subscriptions outlast every timeout of this run.
+    fn subscriptions_last(&self) -> bool {
+        !self.is_fleeting || !self.limits.subscription_expiry.is_zero()
+    }
+
+    /// Every accepted event that matches a tracked subscription is pending, acknowledged or a dead letter in the file.
+    pub(super) fn check_accounted_for(&self) {
+        let stored = self.store.texts(
+            "SELECT id || ' ' || event_id FROM pending JOIN event USING (session, sequence, event_id)
+             JOIN subscription ON subscription.session = pending.session AND number = pending.subscription
+             UNION SELECT subscription_id || ' ' || event_id FROM dead_letter",
+        );
+        for subscription in self.subscriptions.iter().filter(|one| one.is_tracked() && self.subscriptions_last()) {
+            let Some(id) = &subscription.id else { continue };
+            for (event, sent) in self.sent.iter().enumerate().filter(|(event, _)| !self.redriven.contains(event)) {
+                let must = sent.fate == Fate::Taken && sent.is_trackable() && self.must_get(subscription, sent);
+                let is_missing = must && !stored.contains(&format!("{id} e{event}"));
+                let is_lost =
+                    is_missing && self.acks(subscription.session, event).all(|ack| ack.fate == Fate::Rejected);
+                assert!(!is_lost, "lost: {event} {sent:?} for {subscription:?}");
+            }
+        }
+    }
+
     /// Whoever tracks an event has acknowledged it, or it is a dead letter, once.
     pub(super) fn check_outcomes(&self) {
         let mut letters: BTreeMap<(&str, &str), Vec<&DeadLetterRow>> = BTreeMap::new();
@@ -72,7 +99,7 @@ impl World {
                     assert!(made <= acked, "a second outcome at {made} of {event} {sent:?}: {:?}", self.said(event));
                 }
                 let must = sent.fate == Fate::Taken
-                    && !self.is_fleeting
+                    && self.subscriptions_last()
                     && self.must_get(subscription, sent)
                     && !self.may_be_acknowledged(subscription, event);
                 assert!(
@@ -89,7 +116,7 @@ impl World {
         let (mut held, mut dropped) = (BTreeMap::new(), BTreeSet::new());
         for edit in self.store.edits() {
             match edit {
-                Edit::SaveDeadLetter(row) => _ = held.insert(&row.id, number(&row.event_id).unwrap()),
+                Edit::SaveDeadLetter(row) => held.extend(number(&row.event_id).map(|event| (&row.id, event))),
                 Edit::DropDeadLetter(id) => dropped.extend(held.remove(id)),
                 _ => {}
             }
@@ -145,7 +172,7 @@ impl World {
             .replies
             .iter()
             .filter(|reply| reply.refuses.is_some())
-            .filter_map(|reply| number(&reply.event))
+            .map(|reply| number(&reply.event).unwrap_or(NOTICE))
             .collect();
         let mut all: BTreeMap<Key, Attempts> = BTreeMap::new();
         let mut subscriptions = BTreeMap::new();
@@ -178,8 +205,7 @@ impl World {
                 );
             }
             assert!(begun.len() <= policy.max_attempts as usize, "{key:?} of {event}: {begun:?}");
-            // A stream that attaches gets everything at once.
-            for (number, pair) in (1..).zip(begun.windows(2)).filter(|_| self.is_steady) {
+            for (number, pair) in (1..).zip(begun.windows(2)) {
                 let timeout = if refused.contains(event) { 0 } else { policy.ack_timeout_ms };
                 let least = timeout + u64::try_from(policy.delay_after(number).as_millis()).unwrap();
                 assert!(pair[1] - pair[0] >= least, "{key:?} of {event} comes early: {begun:?} by {policy:?}");

@@ -1,5 +1,7 @@
 //! A program that watches a session: it takes a stream apart, and remembers its place as a browser does.
 
+use std::collections::VecDeque;
+
 use crate::protocol::simulation::machine::At;
 use crate::wire::http1::chunk::chunk_len;
 
@@ -39,6 +41,8 @@ pub(super) struct Listener {
     /// The last id that it was told.
     pub(super) last_id: Option<String>,
     pub(super) marks: Vec<Mark>,
+    /// The ids of the tasks that it has received and not worked on yet.
+    pub(super) tasks: VecDeque<String>,
     rest: Vec<u8>,
     text: String,
 }
@@ -46,7 +50,7 @@ pub(super) struct Listener {
 impl Listener {
     pub(super) fn new(at: At, session: usize, last_id: Option<String>) -> Self {
         let marks = last_id.iter().cloned().map(Mark::Seen).collect();
-        Self { at, session, last_id, marks, rest: Vec::new(), text: String::new() }
+        Self { at, session, last_id, marks, tasks: VecDeque::new(), rest: Vec::new(), text: String::new() }
     }
 
     /// Takes in bytes that have arrived. Answers the messages that are whole now.
@@ -89,6 +93,7 @@ impl Listener {
         let named = first(data, "\"id\":\"").unwrap();
         assert!(id.is_none_or(|id| id == named), "{message}");
         let kind = field("event: ").unwrap().to_owned();
+        self.tasks.extend(kind.starts_with("task.").then(|| named.to_owned()));
         Some(Told { id: named.to_owned(), kind, data: data.to_owned(), place })
     }
 }

@@ -25,7 +25,7 @@ use world::World;
 
 use super::Sessions;
 use super::event::TypeRule;
-use super::recovery::recover;
+use super::recovery::recover_with_state;
 use super::shared::SessionsShared;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
@@ -52,7 +52,7 @@ fn begin(
     let shared = Arc::new(shared);
     let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
     let mut sessions: Vec<Sessions> = (0..).map(CoreId).take(cores).map(core).collect();
-    recover(|take| store.each_pending(take), recovered, &mut sessions, time).unwrap();
+    recover_with_state(|take| store.each_pending(take), recovered, store.state(), &mut sessions, time).unwrap();
     let sessions = RefCell::new(sessions.into_iter());
     let mut machine = Machine::new(cores, limits, |_| {}, |_| sessions.borrow_mut().next().unwrap());
     machine.cores.iter_mut().for_each(|core| core.out.time_of_day = time);
@@ -93,6 +93,14 @@ fn programs_are_told_what_the_contract_promises() {
         (0..STEPS).for_each(|_| world.step());
         world.settle();
         world.check();
+        world.end_all();
+    });
+}
+
+#[test]
+fn slow_and_shared_workers_with_long_absences_get_no_dead_letters() {
+    run_seeds(SEEDS / 5, |world| {
+        world.work_through_a_backlog();
         world.end_all();
     });
 }

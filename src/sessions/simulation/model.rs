@@ -86,6 +86,8 @@ pub(super) struct Subscription {
     pub(super) session: usize,
     pub(super) types: &'static str,
     pub(super) mode: &'static str,
+    /// Whether it is shared or has `max_in_flight`, so that its events do not follow the log.
+    pub(super) is_queued: bool,
     /// The place in its session's log behind which it begins, if that lies in the past.
     pub(super) after: Option<Place>,
     /// Once the relay has told of it: its id, and where that stands.

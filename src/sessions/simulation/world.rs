@@ -6,6 +6,7 @@ mod end;
 mod process;
 mod requests;
 mod watching;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -54,7 +55,7 @@ pub(super) struct World {
     pub(super) is_roomy: bool,
     /// Sessions end soon when they are left or nothing happens in them.
     pub(super) is_fleeting: bool,
-    limits: Limits,
+    pub(super) limits: Limits,
     /// Milliseconds since the run began.
     pub(super) clock: u64,
     /// When the present process began.
@@ -132,6 +133,7 @@ impl World {
             18 => self.clock += self.random.below(400),
             19 if self.random.chance(1, 6) => self.renew(),
             20 if self.random.chance(1, 6) => self.redrive(),
+            21 if self.is_fleeting && self.random.chance(1, 4) => self.stay_away(),
             _ => {
                 let core = self.random.index(self.machine.cores.len());
                 self.turn(core);
@@ -240,6 +242,7 @@ fn limits(random: &mut Random, is_roomy: bool, is_fleeting: bool) -> Limits {
         session_bytes_max: if is_roomy || random.chance(1, 2) { 256 << 20 } else { 400 << 10 },
         session_grace_time: Duration::from_millis(if is_fleeting { 300 } else { 30_000 }),
         session_idle_time: Duration::from_millis(if is_fleeting { 600 } else { 300_000 }),
+        subscription_expiry: if random.chance(1, 4) { Duration::ZERO } else { Limits::default().subscription_expiry },
         buffer_events_max: if is_roomy { 10_000 } else { 2 + random.index(30) },
         ..Limits::default()
     }

@@ -1,6 +1,7 @@
 //! The store without its thread, for simulations: the real worker on a file in memory, which does something when it is
 //! told to, and fails when it is told to.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use rusqlite::Connection;
 use super::{CommitGroup, Worker};
 use crate::engine::service::CoreId;
 use crate::store::database::Database;
+use crate::store::database::state::{self, RecoveredState};
 use crate::store::directory::DataDirectory;
 use crate::store::handle::{Asking, StoreHandle};
 use crate::store::rows::{Edit, PendingRow, StoreAnswer};
@@ -119,6 +121,15 @@ impl SteppedStore {
     pub(crate) fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.worker.database.each_pending(take).unwrap();
         Ok(())
+    }
+
+    pub(crate) fn state(&self) -> RecoveredState {
+        state::load(&self.worker.database).unwrap()
+    }
+
+    /// The first column of a query, as text.
+    pub(crate) fn texts(&self, query: &str) -> BTreeSet<String> {
+        self.connection().prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
     /// Rows of a table.

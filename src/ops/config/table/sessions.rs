@@ -1,14 +1,19 @@
 //! The settings of the session transport.
 
+use std::time::Duration;
+
 use super::{COUNT_MAX, SESSION_HEARTBEATS, SESSIONS, SettingKind, SettingRow, TIMES, TIMES_OR_NEVER};
 use crate::limits::{self, Limits};
+
+/// The range of `AEP_SUBSCRIPTION_EXPIRY`: up to ten years.
+const EXPIRIES: [Duration; 2] = [Duration::ZERO, Duration::from_secs(3650 * 86_400)];
 
 /// The session transport's settings, in the order of the help text.
 pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "sessions",
         chapter: SESSIONS,
-        help: "Whether the session transport runs beside the activity relay: on or off",
+        help: "Enable the session transport: on or off",
         default: Some("default off"),
         reloadable: false,
         kind: SettingKind::Own("ON|OFF"),
@@ -16,7 +21,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "data-dir",
         chapter: SESSIONS,
-        help: "Directory of what must outlive the process; made if it does not exist",
+        help: "Directory for the session and account databases. The relay creates it if it is missing",
         default: Some("default ./aep-relay-data"),
         reloadable: false,
         kind: SettingKind::Own("PATH"),
@@ -24,7 +29,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-types",
         chapter: SESSIONS,
-        help: "Event types that are taken: standard, or open to any dotted name",
+        help: "Event types to accept: standard (the types that the protocol defines) or open (any dotted name)",
         default: Some("default standard"),
         reloadable: false,
         kind: SettingKind::Own("TYPES"),
@@ -32,7 +37,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-open",
         chapter: SESSIONS,
-        help: "Open sessions; one more is answered 503",
+        help: "Maximum number of open sessions. Opening another one fails with 503",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { bound: |limits| &mut limits.open_sessions_max, most: limits::CONNECTIONS_MAX },
@@ -40,7 +45,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-subscriptions",
         chapter: SESSIONS,
-        help: "Subscriptions of one session; one more is rejected",
+        help: "Maximum number of subscriptions per session. Further requests are rejected",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { bound: |limits| &mut limits.session_subscriptions_max, most: COUNT_MAX },
@@ -48,7 +53,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-pending",
         chapter: SESSIONS,
-        help: "Tracked deliveries of one session that nobody has settled; one more is a dead letter at once",
+        help: "Maximum number of unacknowledged deliveries per session. Further events become dead letters",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { bound: |limits| &mut limits.session_pending_max, most: COUNT_MAX },
@@ -56,7 +61,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-heartbeat",
         chapter: SESSIONS,
-        help: "Silence on a session's stream after which a comment goes out, unless its clients ask for another, 1 to 60",
+        help: "Default heartbeat interval on session streams, from 1 to 60 seconds",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_heartbeat, range: SESSION_HEARTBEATS },
@@ -64,7 +69,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-grace-time",
         chapter: SESSIONS,
-        help: "From the last stream or POST of a session to its end",
+        help: "Close a session after this long without a stream or a POST. Its tracked subscriptions remain",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_grace_time, range: TIMES },
@@ -72,7 +77,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-idle-time",
         chapter: SESSIONS,
-        help: "From the last event of a session to its end, 0 for never",
+        help: "Time out a session after this long without an event; 0 disables it. Tracked subscriptions remain",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_idle_time, range: TIMES_OR_NEVER },
@@ -80,15 +85,31 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-recovery-time",
         chapter: SESSIONS,
-        help: "How long clients may take to come back to their sessions after a restart",
+        help: "How long sessions stay open after a restart while their clients reconnect",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_recovery_time, range: TIMES },
     },
     SettingRow {
+        flag: "subscription-expiry",
+        chapter: SESSIONS,
+        help: "End a tracked subscription after this long without a client; 0 ends it when its session times out",
+        default: None,
+        reloadable: false,
+        kind: SettingKind::Seconds { bound: |limits| &mut limits.subscription_expiry, range: EXPIRIES },
+    },
+    SettingRow {
+        flag: "session-max-dormant",
+        chapter: SESSIONS,
+        help: "Maximum number of tracked subscriptions in timed-out sessions. Above it, the oldest expire early",
+        default: None,
+        reloadable: false,
+        kind: SettingKind::Count { bound: |limits| &mut limits.dormant_subscriptions_max, most: COUNT_MAX },
+    },
+    SettingRow {
         flag: "session-bytes",
         chapter: SESSIONS,
-        help: "Memory of all sessions' logs and deliveries together; the largest log is trimmed",
+        help: "Memory for all session logs and pending deliveries. When it is full, the largest log is trimmed",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {

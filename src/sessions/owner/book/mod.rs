@@ -7,6 +7,9 @@
 //!   an earlier one is taken out again, and nothing stale remains.
 //! - `sizes` has each session under the bytes of its log.
 
+pub(crate) mod dormant;
+pub(crate) mod flow;
+pub(crate) mod listing;
 pub mod message;
 pub mod session;
 pub mod session_log;
@@ -25,15 +28,18 @@ use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
-use crate::sessions::mail::{Outbound, SessionMail, SessionName, SessionRef};
+use crate::sessions::mail::{Outbound, SessionName, SessionRef};
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::shared::SessionsShared;
+use crate::store::ENDED_KEPT_MS;
+use dormant::DormantIndex;
+use listing::BusySessions;
 use message::write_message;
 use session::{OpenSession, SessionStage};
 use session_log::LogNote;
 
 /// How long the end of a session is remembered.
-const REMEMBERED_TIME: Duration = Duration::from_secs(3600);
+const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
 /// Events that leave a log at most when another one comes.
 const TRIMMED_MAX: usize = 1000;
@@ -66,7 +72,12 @@ pub struct SessionBook {
     shared: Arc<SessionsShared>,
     sessions: Slab<SessionRef, OpenSession>,
     names: HashMap<Arc<str>, SessionRef>,
-    ended: AgedMap<(SessionEnd, Now)>,
+    /// How sessions ended, and until when that is remembered.
+    ended: AgedMap<(SessionEnd, Deadline)>,
+    dormant: DormantIndex,
+    busy: BusySessions,
+    /// Messages for streams, in order, until the next flush.
+    outgoing: Outbound,
     due: BTreeSet<(Deadline, SessionRef)>,
     sizes: BTreeSet<(usize, SessionRef)>,
     /// Sessions whose live streams are to get something.
@@ -88,6 +99,9 @@ impl SessionBook {
             sessions: Slab::new(),
             names: HashMap::new(),
             ended: AgedMap::default(),
+            dormant: DormantIndex::default(),
+            busy: BusySessions::default(),
+            outgoing: Outbound::new(),
             due: BTreeSet::new(),
             sizes: BTreeSet::new(),
             fresh: Vec::new(),
@@ -111,6 +125,7 @@ impl SessionBook {
         assert!(left.is_empty(), "{left:?}");
         assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
         assert!(self.fresh.is_empty());
+        assert_eq!((self.busy.total(None), self.metrics.session_dormant_subscriptions.value()), (0, 0));
         assert_eq!((self.pool.budget().used_bytes(), self.metrics.session_pending.value()), (0, 0));
     }
 
@@ -122,8 +137,11 @@ impl SessionBook {
             let is_foreign = wanted.tenant.is_some() && wanted.tenant.as_ref() != tenant;
             return if is_foreign { SessionStanding::Foreign } else { SessionStanding::Open(found) };
         }
+        if !dormant::candidates(self, wanted).is_empty() {
+            return SessionStanding::Ended(SessionEnd::Left);
+        }
         match self.ended.get(&wanted.name) {
-            Some((end, at)) if !at.after(REMEMBERED_TIME).is_due(now) => SessionStanding::Ended(*end),
+            Some((end, until)) if !until.is_due(now) => SessionStanding::Ended(*end),
             _ => SessionStanding::Unknown,
         }
     }
@@ -162,16 +180,37 @@ impl SessionBook {
             return;
         }
         ended.stage = SessionStage::Ending;
-        self.shared.end_session();
-        let (name, is_local) = (Arc::clone(&ended.name), ended.is_local());
-        self.names.remove(&name);
-        if !is_local {
-            if self.ended.len() >= self.shared.limits.open_sessions_max.div_ceil(self.shared.owners.cores()) {
-                self.ended.pop_oldest();
+        if !self.dormant.remove(session, ended) {
+            self.shared.end_session();
+            let (name, is_local) = (Arc::clone(&ended.name), ended.is_local());
+            self.names.remove(&name);
+            if !is_local {
+                self.remember_end(name, end, now.after(REMEMBERED_TIME));
             }
-            self.ended.insert(name, (end, now));
         }
         self.review(session);
+    }
+
+    /// Remembers how a session ended, so that requests for it get 410.
+    pub(crate) fn remember_end(&mut self, name: Arc<str>, end: SessionEnd, until: Deadline) {
+        self.ended.remove(&name);
+        if self.ended.len() >= self.shared.limits.open_sessions_max.div_ceil(self.shared.owners.cores()) {
+            self.ended.pop_oldest();
+        }
+        self.ended.insert(name, (end, until));
+    }
+
+    pub(crate) const fn busy(&self) -> &BusySessions {
+        &self.busy
+    }
+
+    /// Drops the events below `sequence` from a session's log in memory.
+    pub(crate) fn trim_log(&mut self, of: SessionRef, sequence: u64) {
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        while session.log.held() > 0 && session.log.first() < sequence {
+            session.log.pop(&mut self.pool);
+        }
+        self.resize(of);
     }
 
     /// Forgets a session that is over.
@@ -180,6 +219,7 @@ impl SessionBook {
         debug_assert!(gone.stage == SessionStage::Over, "one that is over");
         self.sizes.remove(&(gone.log_bytes, session));
         gone.log.clear(&mut self.pool);
+        self.busy.update(session, &gone, gone.counted_pending, 0);
         self.pool.release(gone.counted_bytes);
         self.metrics.session_pending.lower(gone.counted_pending as u64);
         if let Some(at) = gone.wakes_at {
@@ -189,6 +229,7 @@ impl SessionBook {
 
     /// A session has changed: finds out when it is to be looked at next, and what memory it takes beside its log.
     pub fn review(&mut self, at: SessionRef) {
+        dormant::recount(self, at);
         let Some(session) = self.sessions.get_mut(at) else { return };
         let next = session.next_at(&self.shared.limits);
         if next != session.wakes_at {
@@ -200,6 +241,7 @@ impl SessionBook {
         let (after, pending) = (session.kept_bytes(), session.deliveries.len());
         let before = session.counted_bytes;
         let pending_before = std::mem::replace(&mut session.counted_pending, pending);
+        self.busy.update(at, session, pending_before, pending);
         self.metrics.session_pending.raise(pending.saturating_sub(pending_before) as u64);
         self.metrics.session_pending.lower(pending_before.saturating_sub(pending) as u64);
         self.pool.release(before.saturating_sub(after));
@@ -245,7 +287,7 @@ impl SessionBook {
         mode: DeliveryMode,
         expires_at: Option<Deadline>,
     ) -> Option<u64> {
-        let note = LogNote { id: self.hash(event.id()), mode, expires_at };
+        let note = LogNote { id: self.hasher.hash_one(event.id()) as u32, mode, expires_at };
         let mut has_room = true;
         let session = loop {
             let session = self.sessions.get_mut(at)?;
@@ -287,14 +329,11 @@ impl SessionBook {
     /// Sends live streams what they get. To be done before a page is made, which ends where this does.
     pub fn flush(&mut self, sent: &mut Outbound) {
         self.fresh_bytes = 0;
-        for at in self.fresh.drain(..) {
-            let Some(fresh) = self.sessions.get_mut(at).and_then(|session| session.viewers.take_fresh()) else {
-                continue;
-            };
-            let (text, is_paced) = (Arc::new(fresh.text), fresh.is_paced);
-            let live = |core| (core, SessionMail::Live { session: at, text: Arc::clone(&text), is_paced });
-            sent.extend(fresh.cores.iter().map(live));
+        for index in 0..self.fresh.len() {
+            flow::seal(self, self.fresh[index]);
         }
+        self.fresh.clear();
+        sent.append(&mut self.outgoing);
     }
 
     /// Bytes that live streams are to get with the next flush.
@@ -334,11 +373,7 @@ impl SessionBook {
 
     /// The lowest sequences in memory whose event may have this id.
     pub fn with_id(&self, session: SessionRef, id: &str) -> impl Iterator<Item = u64> {
-        let hash = self.hash(id);
+        let hash = self.hasher.hash_one(id) as u32;
         self.sessions.get(session).into_iter().flat_map(move |session| session.log.with_hash(hash))
-    }
-
-    fn hash(&self, id: &str) -> u32 {
-        self.hasher.hash_one(id) as u32
     }
 }

@@ -7,21 +7,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
-use crate::limits::Limits;
+use crate::limits::{Limits, SESSION_BYTES};
 use crate::store::EventRow;
 use crate::wire::json::write_number;
 
 use super::session_log::SessionLog;
 use super::viewers::Viewers;
 use crate::protocol::moment::{Moment, milliseconds};
+use crate::sessions::announce::REPLAY_WINDOW;
 use crate::sessions::endpoints::LOCAL;
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
 use crate::sessions::mode::DeliveryMode;
-use crate::sessions::pending::{Deliveries, PendingKey};
+use crate::sessions::pending::{Deliveries, PendingKey, queue};
 
 /// What is counted for a pending delivery, with the id of its event.
 pub const PENDING_BYTES: usize = 256;
+
+/// Replayable history is trimmed in steps of at most this duration.
+pub(crate) const STEP_TIME: Duration = Duration::from_secs(900);
 
 /// How far a session has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +95,32 @@ pub struct OpenSession {
     pub counted_bytes: usize,
     /// See `counted_bytes`.
     pub counted_pending: usize,
+    /// Set while the session has timed out and is kept for its tracked subscriptions.
+    pub(crate) dormancy: Option<Dormancy>,
+    /// Its dormant subscriptions and its bytes while dormant, as they were counted.
+    pub(crate) counted_dormant: (usize, usize),
+    /// Its replayable history from before the last restart, oldest first.
+    pub(crate) restored: VecDeque<HistorySpan>,
+    /// The highest sequence that a live stream may have received with an `id:` line.
+    pub(crate) last_shown: u64,
+}
+
+/// The times of a dormant session.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Dormancy {
+    /// When its last client left, in milliseconds since 1970.
+    pub(crate) since_ms: u64,
+    pub(crate) expires_at: Deadline,
+}
+
+/// Consecutive events of a replayable log that leave the replay window together.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HistorySpan {
+    /// The first sequence after the span.
+    pub(crate) end: u64,
+    pub(crate) expires_at: Deadline,
+    /// The number of events in this span and all later restored ones.
+    pub(crate) events_from_here: u64,
 }
 
 /// One subscription.
@@ -174,6 +204,10 @@ impl OpenSession {
             wakes_at: None,
             counted_bytes: 0,
             counted_pending: 0,
+            dormancy: None,
+            counted_dormant: (0, 0),
+            restored: VecDeque::new(),
+            last_shown: 0,
         }
     }
 
@@ -217,13 +251,35 @@ impl OpenSession {
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        [deliveries, self.fetched.again_at, self.grace_ends(limits), self.idle_ends(limits)].into_iter().flatten().min()
+        let can_send = self.viewers.has_live() && !self.fetched.is_coming && queue::next(&self.deliveries).is_some();
+        if can_send {
+            return Some(Deadline(self.last_traffic.0));
+        }
+        let [grace, idle] = match self.dormancy {
+            Some(_) => [self.expires_at(), None],
+            None => [self.grace_ends(limits), self.idle_ends(limits)],
+        };
+        [deliveries, self.fetched.again_at, grace, idle, self.trims_at()].into_iter().flatten().min()
+    }
+
+    /// Returns when a dormant session ends. Without subscriptions, it ends at once.
+    pub(crate) fn expires_at(&self) -> Option<Deadline> {
+        self.dormancy.map(|dormancy| if self.subscriptions.is_empty() { Deadline(0) } else { dormancy.expires_at })
+    }
+
+    /// Returns when its replayable history must be checked even if no event arrives.
+    fn trims_at(&self) -> Option<Deadline> {
+        self.replayable_since?;
+        let restored = self.restored.front().map(|span| span.expires_at);
+        let oldest = self.steps.front().map(|(at, _)| at.after(REPLAY_WINDOW));
+        let open = self.steps.back().filter(|(_, end)| *end < self.log.next()).map(|(at, _)| at.after(STEP_TIME));
+        [restored, oldest, open].into_iter().flatten().min()
     }
 
     /// Bytes that it takes beside its log, as far as clients can make them many.
     #[must_use]
     pub fn kept_bytes(&self) -> usize {
-        self.deliveries.len() * PENDING_BYTES + self.subscription_bytes
+        self.deliveries.len() * PENDING_BYTES + self.subscription_bytes + self.dormancy.map_or(0, |_| SESSION_BYTES)
     }
 
     /// The place of a sequence in this session, as clients are told it.

@@ -4,21 +4,48 @@
 //! Invariants: `live` counts the streams that are live; fresh text is for live streams alone, so there is none without.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::owners::CoreMask;
+use crate::sessions::pending::queue::WorkerId;
+
+/// The least time between two announcements that the streams have a backlog.
+const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
+
+/// Where a stream is.
+pub(crate) type StreamAddress = (CoreId, ConnId);
+
+/// One stream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SessionViewer {
+    is_live: bool,
+    pub(crate) worker: WorkerId,
+    /// Tracked events below this sequence are sent to it only if they are still pending.
+    pub(crate) skips_settled_below: u64,
+}
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Viewers {
-    /// Each with whether it is live.
-    streams: HashMap<(CoreId, ConnId), bool>,
+    streams: HashMap<StreamAddress, SessionViewer>,
     /// Live streams of each core that has some.
     live: Vec<(CoreId, usize)>,
     fresh: Vec<u8>,
     /// Bytes of the last that was taken: as much is likely to come, and is not to be moved while it grows.
     expected_bytes: usize,
     is_paced: bool,
+    /// Counts the streams that have attached.
+    attached: u32,
+    /// The stream that received the last shared delivery.
+    last_worker: Option<WorkerId>,
+    /// Bytes given to live streams that may still be in their write queues.
+    unconfirmed: usize,
+    /// The cores that have yet to confirm, and how many of the unconfirmed bytes their answer covers.
+    probe: Option<(CoreMask, usize)>,
+    has_backlog: bool,
+    next_backlog_notice: Option<Deadline>,
 }
 
 /// What live streams get next.
@@ -35,7 +62,76 @@ pub struct Fresh {
 impl Viewers {
     /// A stream attaches. It is not live yet.
     pub fn attach(&mut self, core: CoreId, conn: ConnId) {
-        self.streams.insert((core, conn), false);
+        self.attached = self.attached.wrapping_add(1);
+        let worker = WorkerId::MIN.saturating_add(self.attached);
+        self.streams.insert((core, conn), SessionViewer { is_live: false, worker, skips_settled_below: 0 });
+    }
+
+    pub(crate) fn get_mut(&mut self, stream: StreamAddress) -> Option<&mut SessionViewer> {
+        self.streams.get_mut(&stream)
+    }
+
+    /// Returns all streams, in the order in which they attached.
+    pub(crate) fn all(&self) -> Vec<(StreamAddress, WorkerId)> {
+        let mut all: Vec<_> = self.streams.iter().map(|(stream, viewer)| (*stream, viewer.worker)).collect();
+        all.sort_unstable_by_key(|(_, worker)| *worker);
+        all
+    }
+
+    /// Picks the live stream with the lowest `cost`. Streams with equal cost take turns.
+    pub(crate) fn pick<C: Ord>(&mut self, cost: impl Fn(WorkerId) -> C) -> Option<(StreamAddress, WorkerId)> {
+        let live = self.streams.iter().filter(|(_, viewer)| viewer.is_live).map(|(at, viewer)| (*at, viewer.worker));
+        let picked = live.min_by_key(|&(_, worker)| (cost(worker), Some(worker) <= self.last_worker, worker))?;
+        self.last_worker = Some(picked.1);
+        Some(picked)
+    }
+
+    /// Returns how many bytes a live stream may still have to write.
+    pub(crate) fn outstanding(&self) -> usize {
+        self.unconfirmed + self.fresh.len()
+    }
+
+    /// Counts bytes that one live stream was sent.
+    pub(crate) fn note_sent(&mut self, bytes: usize) {
+        self.unconfirmed += bytes;
+    }
+
+    /// Asks the cores to confirm when their streams have written what is outstanding, unless they have been asked.
+    pub(crate) fn probe(&mut self) {
+        if self.probe.is_none() {
+            self.probe = Some((self.pace(), self.outstanding()));
+        }
+    }
+
+    /// Records that the live streams of `core` have emptied their write queues.
+    pub(crate) fn confirm(&mut self, core: CoreId) {
+        let Some((cores, bytes)) = &mut self.probe else { return };
+        cores.remove(core);
+        if cores.is_empty() {
+            self.unconfirmed = self.unconfirmed.saturating_sub(*bytes);
+            self.probe = None;
+        }
+    }
+
+    /// Marks all streams as reading pages. Returns the cores that had live ones.
+    pub(crate) fn pause(&mut self) -> CoreMask {
+        let cores = self.live_cores();
+        self.streams.values_mut().for_each(|viewer| viewer.is_live = false);
+        self.live.clear();
+        (self.unconfirmed, self.probe) = (0, None);
+        cores
+    }
+
+    /// Records whether an ack left a backlog. Returns whether the streams must be notified.
+    pub(crate) fn note_backlog(&mut self, has_backlog: bool, now: Now) -> bool {
+        if !has_backlog {
+            return std::mem::take(&mut self.has_backlog);
+        }
+        let is_due = self.next_backlog_notice.is_none_or(|at| at.is_due(now));
+        if is_due {
+            (self.has_backlog, self.next_backlog_notice) = (true, Some(now.after(BACKLOG_NOTICE_TIME)));
+        }
+        is_due
     }
 
     /// Whether that stream is attached.
@@ -46,7 +142,7 @@ impl Viewers {
 
     /// A stream has been given its last page.
     pub fn go_live(&mut self, core: CoreId, conn: ConnId) {
-        let Some(is_live) = self.streams.get_mut(&(core, conn)) else { return };
+        let Some(SessionViewer { is_live, .. }) = self.streams.get_mut(&(core, conn)) else { return };
         if !std::mem::replace(is_live, true) {
             match self.live.iter_mut().find(|(other, _)| *other == core) {
                 Some((_, streams)) => *streams += 1,
@@ -57,7 +153,7 @@ impl Viewers {
 
     /// A stream is gone. Answers whether it was attached.
     pub fn leave(&mut self, core: CoreId, conn: ConnId) -> bool {
-        let Some(was_live) = self.streams.remove(&(core, conn)) else { return false };
+        let Some(SessionViewer { is_live: was_live, .. }) = self.streams.remove(&(core, conn)) else { return false };
         if was_live && let Some(at) = self.live.iter().position(|(other, _)| *other == core) {
             self.live[at].1 -= 1;
             if self.live[at].1 == 0 {
@@ -66,6 +162,7 @@ impl Viewers {
         }
         if self.live.is_empty() {
             self.fresh = Vec::new();
+            (self.unconfirmed, self.probe) = (0, None);
         }
         true
     }
@@ -112,6 +209,7 @@ impl Viewers {
     pub fn take_fresh(&mut self) -> Option<Fresh> {
         let (text, is_paced) = (std::mem::take(&mut self.fresh), std::mem::take(&mut self.is_paced));
         self.expected_bytes = text.len();
+        self.unconfirmed += text.len();
         (!text.is_empty()).then(|| Fresh { text, cores: self.live_cores(), is_paced })
     }
 

@@ -46,6 +46,10 @@ pub enum LedgerEntry {
         /// The indices of those that could not be.
         failed: Vec<u32>,
     },
+    /// This event repeated the request for an existing subscription, which may not be stored yet.
+    Resubscribed(SessionRef, u32, Arc<SessionEvent>),
+    /// An administrator's request on this core waits for the end of a subscription.
+    Unsubscribed(CoreId),
 }
 
 /// See the module.
@@ -137,6 +141,18 @@ impl Ledger {
             LedgerEntry::Settled(of, key, _) => (*of, key.subscription) == (session, subscription),
             _ => false,
         })
+    }
+
+    /// Returns whether this delivery was acknowledged and the ack is not stored yet.
+    pub(crate) fn is_settling_delivery(&self, session: SessionRef, delivery: PendingKey) -> bool {
+        self.entries
+            .iter()
+            .any(|(_, entry)| matches!(entry, LedgerEntry::Settled(of, key, _) if (*of, *key) == (session, delivery)))
+    }
+
+    /// Returns whether the file has any dead letters.
+    pub(crate) fn has_dead_letters(&self) -> bool {
+        self.store.dead_letters() > 0
     }
 
     /// A delivery was never stored: nothing brings it back.

@@ -1,23 +1,21 @@
 //! Sessions, subscriptions and deliveries as rows of the store.
 
 use std::borrow::Cow;
-use std::time::Duration;
 
 use crate::base::time::{Now, whole_ms};
-use crate::store::{Edit, EventRow, PendingRow, PolicyRow, SessionRow, SubscriptionRow};
+use crate::store::{Edit, EventRow, PendingRow, PolicyRow, SessionRow, SessionStateRow, SubscriptionRow};
 
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce::{REPLAY_WINDOW, RETENTION_EVENTS_MAX};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mode::DeliveryMode;
-use crate::sessions::owner::book::session::{OpenSession, SessionSubscription};
+use crate::sessions::owner::book::session::{OpenSession, STEP_TIME, SessionStage, SessionSubscription};
 use crate::sessions::pending::{Pending, PendingKey};
 
 /// How many sequences of a session are reserved ahead of use. A restart goes on behind them, so none is used twice.
 pub const SEQUENCES_RESERVED: u64 = 1 << 32;
 
 /// Between two steps of [`trim`].
-const STEP_TIME: Duration = Duration::from_secs(900);
 const STEP_EVENTS: u64 = 16_384;
 
 /// The session as it is.
@@ -31,6 +29,16 @@ pub fn session(session: &OpenSession) -> SessionRow {
         replayable_since: session.replayable_since,
         created_at_ms: session.created_at_ms,
     }
+}
+
+/// Returns the edits that save a session and its transport state.
+pub(crate) fn session_with_state(saved: &OpenSession) -> [Edit; 2] {
+    let state = SessionStateRow {
+        session: saved.incarnation,
+        is_ready: saved.stage != SessionStage::Opened,
+        dormant_since_ms: saved.dormancy.map(|dormancy| dormancy.since_ms),
+    };
+    [Edit::SaveSession(session(saved)), Edit::SaveSessionState(state)]
 }
 
 /// Reserves more sequences of a session that is stored, once half of those before are used.
@@ -47,10 +55,17 @@ pub fn reserve(stored: &mut OpenSession) -> Option<SessionRow> {
 pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
     let (since, next) = (replayable.replayable_since?, replayable.log.next());
     let is_step = |(at, sequence): &(Now, u64)| at.after(STEP_TIME).is_due(now) || sequence + STEP_EVENTS <= next;
-    if replayable.steps.back().is_none_or(is_step) {
+    let covered = replayable.steps.back().map_or(since, |(_, sequence)| *sequence);
+    if covered < next && replayable.steps.back().is_none_or(is_step) {
         replayable.steps.push_back((now, next));
     }
     let mut keeps_from = None;
+    while let Some(span) = replayable.restored.front()
+        && (span.expires_at.is_due(now) || span.events_from_here + (next - replayable.begins) > RETENTION_EVENTS_MAX)
+    {
+        keeps_from = Some(span.end);
+        replayable.restored.pop_front();
+    }
     while let Some((at, sequence)) = replayable.steps.front()
         && (at.after(REPLAY_WINDOW).is_due(now) || sequence + RETENTION_EVENTS_MAX < next + STEP_EVENTS)
     {
@@ -128,7 +143,7 @@ pub fn settled(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = E
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
+    use std::time::{Duration, SystemTime};
 
     use super::*;
     use crate::sessions::mail::SessionName;

@@ -1,6 +1,6 @@
 //! How a run comes to its end: everything is answered, settled and given up, and nothing is left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::World;
 use crate::protocol::Protocol;
@@ -23,10 +23,14 @@ impl World {
         panic!("the store has always more to do");
     }
 
+    pub(super) fn next_deadline(&self) -> Option<u64> {
+        self.machine.cores.iter().filter_map(|core| core.protocol.next_deadline()).min().map(|next| self.began + next.0)
+    }
+
     /// Time goes on to what is due next. Answers whether there is anything.
     pub(super) fn advance(&mut self) -> bool {
-        let next = self.machine.cores.iter().filter_map(|core| core.protocol.next_deadline()).min();
-        self.clock = self.clock.max(next.map_or(0, |next| self.began + next.0));
+        let next = self.next_deadline();
+        self.clock = self.clock.max(next.unwrap_or(0));
         self.rest();
         next.is_some()
     }
@@ -46,6 +50,15 @@ impl World {
 
     /// Every answer comes, every session is read from its beginning, and nothing is pending any more.
     pub(in crate::sessions::simulation) fn settle(&mut self) {
+        self.answer_all();
+        self.check_accounted_for();
+        // A `session.closed` that was lost in a crash is repeated. Otherwise its session would wait for a week.
+        let (stored, open) = (self.store.texts("SELECT name FROM session"), self.open_sessions());
+        for session in (0..self.sessions.len()).filter(|session| !open.contains(session)) {
+            if stored.contains(&self.sessions[session].name) {
+                self.close(session);
+            }
+        }
         self.answer_all();
         if self.is_steady {
             self.pass_time();
@@ -69,9 +82,12 @@ impl World {
                     self.listen(session, last.and_then(|listener| listener.last_id.clone()));
                 }
             }
+            // The next deadline is the short idle timeout, far before the ack timeouts.
+            self.clock += if self.is_fleeting { self.random.below(30_000) } else { 0 };
             self.advance();
         }
-        panic!("something is pending for ever");
+        let stuck = self.store.texts("SELECT name FROM pending JOIN session ON incarnation = session");
+        panic!("something is pending for ever in {stuck:?} of {:?}", self.sessions);
     }
 
     /// Every session is closed, or left until its time is over: nothing remains of it.
@@ -90,15 +106,18 @@ impl World {
         for table in ["session", "subscription", "pending", "event"] {
             assert_eq!(self.store.rows(table), 0, "rows of {table}");
         }
-        let mut letters = BTreeSet::new();
+        let (mut letters, mut acked) = (BTreeMap::new(), BTreeSet::new());
         for edit in self.store.edits() {
             match edit {
-                Edit::SaveDeadLetter(row) => _ = letters.insert(&row.id),
+                Edit::SaveDeadLetter(row) => _ = letters.insert(&row.id, (&row.session, &row.event_id)),
+                Edit::AcknowledgeDeadLetters { session, event_id, .. } => _ = acked.insert((session, event_id)),
                 Edit::DropDeadLetter(id) => _ = letters.remove(id),
                 _ => {}
             }
         }
-        assert_eq!(self.store.rows("dead_letter"), i64::try_from(letters.len()).unwrap());
+        let held = self.store.texts("SELECT id FROM dead_letter");
+        assert!(held.iter().all(|id| letters.contains_key(id)), "a deleted dead letter is still there");
+        assert!(letters.iter().all(|(id, event)| held.contains(*id) || acked.contains(event)), "a dead letter is lost");
         self.machine.cores.iter().for_each(|core| core.protocol.check_empty());
     }
 }

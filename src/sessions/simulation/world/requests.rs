@@ -11,10 +11,19 @@ use crate::store::Edit;
 const KINDS: [&str; 3] = ["task.started", "task.failed", "tool.call.started"];
 const FILTERS: [&str; 5] = ["task.*", "task.started", "tool.*", "tool.call.started", "*"];
 const MODES: [&str; 4] = ["best_effort", "at_least_once", "at_least_once", "replayable"];
+pub(super) const QUEUES: [&str; 3] =
+    [r#","max_in_flight":2"#, r#","distribution":"shared""#, r#","distribution":"shared","max_in_flight":3"#];
 
 impl World {
     /// Writes an event. Answers its index.
-    fn write(&mut self, body: &mut String, session: usize, kind: &'static str, payload: &str, more: &str) -> usize {
+    pub(super) fn write(
+        &mut self,
+        body: &mut String,
+        session: usize,
+        kind: &'static str,
+        payload: &str,
+        more: &str,
+    ) -> usize {
         let index = self.sent.len();
         let source = index % 3;
         body.push_str(&format!(
@@ -27,7 +36,7 @@ impl World {
     }
 
     /// Posts events into a session, which is opened if it does not exist.
-    fn post(&mut self, session: usize, write: impl FnOnce(&mut Self, &mut String)) {
+    pub(super) fn post(&mut self, session: usize, write: impl FnOnce(&mut Self, &mut String)) {
         self.clock += 1;
         let (mut body, first) = (String::new(), self.sent.len());
         self.write(&mut body, session, "session.opened", "{}", "");
@@ -73,16 +82,30 @@ impl World {
         let session = self.any_session();
         let (types, mode) = (self.random.pick(&FILTERS), self.random.pick(&MODES));
         let places: Vec<&Place> = self.logs[session].keys().collect();
-        let wants_past = mode == "replayable" && !places.is_empty() && self.random.chance(2, 3);
+        let wants_past = mode != "best_effort" && !places.is_empty() && self.random.chance(2, 3);
         let after = wants_past.then(|| self.random.pick(&places).clone());
         let from = after
             .as_ref()
             .map_or(String::new(), |place| format!(r#","from_cursor":"{}.{}""#, place.incarnation, place.sequence));
-        let payload = format!(r#"{{"types":["{types}"],"delivery_mode":"{mode}"{from}}}"#);
+        let is_queued = mode != "best_effort" && self.random.chance(1, 4);
+        let queue = if is_queued { self.random.pick(&QUEUES) } else { "" };
+        // The second type matches nothing. It keeps the relay from merging this request with an earlier one.
+        let unique = self.subscriptions.len();
+        let payload = format!(r#"{{"types":["{types}","unique.n{unique}"],"delivery_mode":"{mode}"{from}{queue}}}"#);
         self.post(session, |world, body| {
             let request = world.write(body, session, "subscription.requested", &payload, "");
             let (id, created, cancelled) = (None, None, None);
-            world.subscriptions.push(Subscription { request, session, types, mode, after, id, created, cancelled });
+            world.subscriptions.push(Subscription {
+                request,
+                session,
+                types,
+                mode,
+                is_queued,
+                after,
+                id,
+                created,
+                cancelled,
+            });
         });
     }
 
@@ -104,7 +127,8 @@ impl World {
         let letters: Vec<_> = self.store.edits().iter().filter_map(letter).collect();
         if !letters.is_empty() {
             let (id, event) = letters[self.random.index(letters.len())].clone();
-            let at = self.connect(Ask::new(&format!("POST /aep/api/dlq/{id}/redrive"), ""));
+            let to = self.random.pick(&["", "?to=all"]);
+            let at = self.connect(Ask::new(&format!("POST /aep/api/dlq/{id}/redrive{to}"), ""));
             self.redriven.insert(event);
             self.posts.push(Post { at, events: Vec::new() });
         }

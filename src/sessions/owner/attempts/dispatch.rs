@@ -1,0 +1,55 @@
+//! Sends the deliveries of work queues (`pending/queue.rs`) to live streams (contract §5).
+
+use crate::protocol::moment::Moment;
+use crate::sessions::event::SessionEvent;
+use crate::sessions::mail::SessionRef;
+use crate::sessions::owner::book::flow;
+use crate::sessions::owner::book::session::OpenSession;
+use crate::sessions::owner::desk::Desk;
+use crate::sessions::owner::matching::subject;
+use crate::sessions::owner::past::{self, Posted};
+use crate::sessions::owner::routing::cost;
+use crate::sessions::pending::queue;
+
+/// Small deliveries that one call may send.
+const DELIVERIES_PER_CALL: usize = 64;
+
+/// Sends queued deliveries while the session has a live stream and its queues have capacity.
+pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
+    let mut spent = 0;
+    while spent < DELIVERIES_PER_CALL
+        && let Some(session) = desk.book.get_mut(of).filter(|session| session.viewers.has_live())
+        && let Some(key) = queue::next(&session.deliveries)
+    {
+        spent += 1;
+        if queue::is_sent(&session.deliveries, key) {
+            session.deliveries.queues_mut().advance(key);
+            continue;
+        }
+        match past::read(desk, at, of, key.sequence) {
+            Posted::Coming => return,
+            Posted::Gone => past::forget(desk, of, key.sequence),
+            Posted::Here(logged) => {
+                if flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
+                    return;
+                }
+                let Some(session) = desk.book.get_mut(of) else { return };
+                session.deliveries.queues_mut().advance(key);
+                session.last_traffic = at.now;
+                spent += cost(&logged.event) - 1;
+                super::send(desk, at, of, key, &logged);
+            }
+        }
+    }
+}
+
+/// Returns whether work queues alone deliver this tracked event, so that a stream must not read it from the log.
+pub(crate) fn is_queued(session: &OpenSession, event: &SessionEvent) -> bool {
+    let queues = session.deliveries.queues();
+    if queues.is_empty() {
+        return false;
+    }
+    let subject = subject(event);
+    let tracked = session.subscriptions.iter().filter(|(_, one)| one.mode.is_tracked() && one.filter.matches(&subject));
+    tracked.map(|(number, _)| queues.options(*number).is_some()).reduce(|all, one| all && one).unwrap_or(false)
+}

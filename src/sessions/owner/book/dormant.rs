@@ -1,0 +1,93 @@
+//! The index of dormant sessions: those that timed out and are kept for their tracked subscriptions.
+//!
+//! A dormant session neither counts as open nor reserves its name, so several tenants may have one of the same name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::SessionBook;
+use super::session::{Dormancy, OpenSession};
+use crate::sessions::mail::{SessionName, SessionRef};
+
+#[derive(Debug, Default)]
+pub(super) struct DormantIndex {
+    by_name: BTreeMap<(Arc<str>, Option<Arc<str>>), SessionRef>,
+    by_age: BTreeSet<(u64, SessionRef)>,
+    /// Memory of all dormant sessions, without their logs.
+    bytes: usize,
+}
+
+impl DormantIndex {
+    /// Takes a session out of the index. Returns whether it was dormant.
+    pub(super) fn remove(&mut self, of: SessionRef, session: &mut OpenSession) -> bool {
+        let Some(dormancy) = session.dormancy.take() else { return false };
+        self.by_name.remove(&(Arc::clone(&session.name), session.tenant.clone()));
+        self.by_age.remove(&(dormancy.since_ms, of))
+    }
+}
+
+/// Makes an open session dormant.
+pub(crate) fn park(book: &mut SessionBook, of: SessionRef, dormancy: Dormancy) {
+    let Some(session) = book.sessions.get_mut(of) else { return };
+    session.dormancy = Some(dormancy);
+    book.shared.end_session();
+    book.names.remove(&session.name);
+    book.dormant.by_name.insert((Arc::clone(&session.name), session.tenant.clone()), of);
+    book.dormant.by_age.insert((dormancy.since_ms, of));
+    book.review(of);
+}
+
+/// Gives a dormant session its name back. The caller has counted it as open.
+pub(crate) fn wake(book: &mut SessionBook, of: SessionRef) {
+    let Some(session) = book.sessions.get_mut(of) else { return };
+    book.dormant.remove(of, session);
+    book.ended.remove(&session.name);
+    book.names.insert(Arc::clone(&session.name), of);
+    book.review(of);
+}
+
+/// Returns the open or dormant session with exactly this name and tenant.
+pub(crate) fn exact(book: &SessionBook, wanted: &SessionName) -> Option<SessionRef> {
+    let open = book.names.get(&wanted.name).filter(|of| book.get(**of).is_some_and(|one| one.tenant == wanted.tenant));
+    open.or_else(|| book.dormant.by_name.get(&(Arc::clone(&wanted.name), wanted.tenant.clone()))).copied()
+}
+
+/// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant may
+/// mean the session of any tenant.
+pub(crate) fn candidates(book: &SessionBook, wanted: &SessionName) -> Vec<SessionRef> {
+    let key = (Arc::clone(&wanted.name), wanted.tenant.clone());
+    let exact = book.dormant.by_name.get(&key);
+    if exact.is_some() || wanted.tenant.is_some() {
+        return exact.copied().into_iter().collect();
+    }
+    let named = book.dormant.by_name.range(key..).take_while(|((name, _), _)| *name == wanted.name);
+    named.map(|(_, of)| *of).take(2).collect()
+}
+
+/// Returns this core's oldest dormant session if the process has too many dormant subscriptions.
+pub(crate) fn excess(book: &SessionBook) -> Option<SessionRef> {
+    let is_over = book.shared.dormant.load(Ordering::Relaxed) > book.shared.limits.dormant_subscriptions_max;
+    book.dormant.by_age.first().filter(|_| is_over).map(|(_, of)| *of)
+}
+
+/// Returns whether a session may collect another delivery. Dormant sessions leave an eighth of the memory to open ones.
+pub(crate) fn may_grow(book: &SessionBook, of: SessionRef) -> bool {
+    let share = book.shared.limits.session_bytes_max / book.shared.owners.cores();
+    book.dormant.bytes < share / 8 * 7 || book.get(of).is_some_and(|session| session.dormancy.is_none())
+}
+
+/// Updates the number of dormant subscriptions after a session has changed.
+pub(super) fn recount(book: &mut SessionBook, of: SessionRef) {
+    let Some(session) = book.sessions.get_mut(of) else { return };
+    let (after, bytes) = session.dormancy.map_or((0, 0), |_| (session.subscriptions.len(), session.kept_bytes()));
+    let (before, bytes_before) = std::mem::replace(&mut session.counted_dormant, (after, bytes));
+    book.dormant.bytes = book.dormant.bytes + bytes - bytes_before;
+    if after > before {
+        book.shared.dormant.fetch_add(after - before, Ordering::Relaxed);
+        book.metrics.session_dormant_subscriptions.raise((after - before) as u64);
+    } else if after < before {
+        book.shared.dormant.fetch_sub(before - after, Ordering::Relaxed);
+        book.metrics.session_dormant_subscriptions.lower((before - after) as u64);
+    }
+}

@@ -1,0 +1,88 @@
+//! Session timeouts and subscription expiry (contract §2, §4).
+//!
+//! A session that times out ends, unless it has tracked subscriptions. Then it becomes dormant: its streams and
+//! best-effort subscriptions end, but it keeps collecting events until a client reopens it or it expires.
+
+use std::sync::Arc;
+
+use tracing::warn;
+
+use super::book::session::{Dormancy, Fetched};
+use super::book::{SessionEnd, dormant, flow};
+use super::desk::Desk;
+use super::lives::{self, SessionEnding};
+use super::matching::SubscriptionRef;
+use super::{SessionOwner, routing};
+use crate::protocol::moment::{Moment, milliseconds};
+use crate::sessions::announce;
+use crate::sessions::error::{ErrorCode, SessionFault};
+use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
+use crate::sessions::pending::queue;
+
+/// Times a session out or expires it, if that is due.
+pub(super) fn check(owner: &mut SessionOwner, at: Moment, sent: &mut Outbound, of: SessionRef) {
+    let Some(session) = owner.desk.book.get(of) else { return };
+    if session.expires_at().is_some_and(|deadline| deadline.is_due(at.now)) {
+        return expire(owner, at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
+    }
+    let is_tracked = session.subscriptions.values().any(|one| one.mode.is_tracked() && !one.is_over);
+    let Some(last) = lives::last_if_left(&mut owner.desk, at, of).map(Arc::new) else { return };
+    if !is_tracked || owner.desk.shared.limits.subscription_expiry.is_zero() {
+        return owner.endings.push_back(SessionEnding::of_session(&mut owner.desk, at, of, SessionEnd::Left, last));
+    }
+    owner.desk.announcer.say(of, last, true);
+    owner.tell(at, sent);
+    owner.stalled.remove(&of);
+    make_dormant(&mut owner.desk, at, of);
+    while let Some(oldest) = dormant::excess(&owner.desk.book) {
+        expire(owner, at, oldest, "there are more dormant subscriptions than AEP_SESSION_MAX_DORMANT allows");
+    }
+}
+
+fn make_dormant(desk: &mut Desk, at: Moment, of: SessionRef) {
+    let streams = desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default();
+    for (stream, _) in &streams {
+        flow::order(&mut desk.book, of, *stream, StreamOrder::End);
+    }
+    let Some(session) = desk.book.get_mut(of) else { return };
+    for ((core, conn), worker) in streams {
+        session.viewers.leave(core, conn);
+        queue::release(&mut session.deliveries, worker);
+        session.last_client = at.now;
+    }
+    session.missed = Vec::new();
+    if !session.fetched.is_coming {
+        session.fetched = Fetched::default();
+    }
+    let dormancy = Dormancy {
+        since_ms: milliseconds(at.time).saturating_sub(at.now.0.saturating_sub(session.last_client.0)),
+        expires_at: session.last_client.after(desk.shared.limits.subscription_expiry),
+    };
+    let untracked = session.subscriptions.iter().filter(|(_, one)| !one.mode.is_tracked());
+    for number in untracked.map(|(number, _)| *number).collect::<Vec<_>>() {
+        desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
+        lives::drop_subscription(desk, of, number);
+    }
+    dormant::park(&mut desk.book, of, dormancy);
+    lives::save(desk, of);
+}
+
+/// Ends a session for good and logs each of its subscriptions. Its pending deliveries become dead letters.
+pub(crate) fn expire(owner: &mut SessionOwner, at: Moment, of: SessionRef, why: &str) {
+    let desk = &mut owner.desk;
+    let Some(session) = desk.book.get(of) else { return };
+    let name = Arc::clone(&session.name);
+    let mut notices = Vec::new();
+    for (number, subscription) in session.subscriptions.iter().filter(|(_, one)| !one.is_over) {
+        let (id, pending) = (&subscription.id, session.deliveries.count(*number));
+        warn!("subscription {id} of session {name:?} expired: {why}; {pending} pending deliveries become dead letters");
+        desk.metrics.session_subscriptions_expired.increment();
+        notices.push(announce::expired(id));
+    }
+    for payload in notices {
+        routing::tell(desk, at, of, "subscription.expired", None, &payload);
+    }
+    let fault = SessionFault::new(ErrorCode::SessionError, "subscription expired");
+    let last = desk.announcer.event("session.closed", &name, None, &announce::session_error(&name, &fault), at.time);
+    owner.endings.push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Left, Arc::new(last)).because(&fault));
+}

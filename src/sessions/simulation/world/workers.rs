@@ -1,0 +1,78 @@
+//! Workers that are slow, share a queue, and stay away for long.
+
+use std::collections::BTreeSet;
+
+use super::World;
+use super::requests::QUEUES;
+use crate::limits::Limits;
+use crate::store::Edit;
+
+const WORKER: usize = 0;
+const PUBLISHER: usize = 1;
+const TASKS_PER_BATCH: usize = 20;
+
+impl World {
+    /// All clients disconnect for up to an hour.
+    pub(super) fn stay_away(&mut self) {
+        (0..self.listeners.len()).rev().for_each(|listener| self.part(listener));
+        self.clock += 60_000 + self.random.below(3_600_000);
+    }
+
+    /// With the default timeouts, workers that need up to 20 s per task finish every task once.
+    pub(in crate::sessions::simulation) fn work_through_a_backlog(&mut self) {
+        let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
+        self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
+        self.crash();
+        let queue = if self.random.chance(1, 3) { "" } else { self.random.pick(&QUEUES) };
+        let workers = if queue.contains("shared") { 3 } else { 1 };
+        let filter = format!(r#"{{"types":"task.*","delivery_mode":"at_least_once"{queue}}}"#);
+        for _ in 0..workers {
+            self.post(WORKER, |world, body| _ = world.write(body, WORKER, "subscription.requested", &filter, ""));
+        }
+        self.answer_all();
+        self.stay_away();
+        self.catch_up();
+        self.post_tasks();
+        if self.random.chance(1, 2) {
+            self.restart();
+        }
+        (0..workers).for_each(|_| self.listen(WORKER, None));
+        self.post_tasks();
+        let mut done = BTreeSet::new();
+        while done.len() < 2 * TASKS_PER_BATCH {
+            assert_eq!(self.listeners.len(), workers, "no worker is disconnected");
+            if self.random.chance(1, 8) {
+                self.part(0);
+                self.listen(WORKER, None);
+                self.catch_up();
+            }
+            self.clock += self.random.below(20_000);
+            self.catch_up();
+            let tasks: Vec<_> = self.listeners.iter_mut().filter_map(|worker| worker.tasks.pop_front()).collect();
+            assert!(!tasks.is_empty(), "the workers starve after {done:?}");
+            for task in tasks {
+                let ack = format!(r#"{{"acknowledged_event_id":"{task}"}}"#);
+                assert!(done.insert(task), "handled twice: {ack}");
+                self.post(WORKER, |world, body| _ = world.write(body, WORKER, "event.acknowledged", &ack, ""));
+            }
+            self.catch_up();
+        }
+        assert_eq!((self.store.rows("pending"), self.store.rows("subscription")), (0, 1));
+        assert!(!self.store.edits().iter().any(|edit| matches!(edit, Edit::SaveDeadLetter(_))));
+    }
+
+    fn post_tasks(&mut self) {
+        self.post(PUBLISHER, |world, body| {
+            (0..TASKS_PER_BATCH).for_each(|_| _ = world.write(body, PUBLISHER, "task.started", "1", ""));
+        });
+        self.catch_up();
+    }
+
+    /// Does everything that is due by now.
+    fn catch_up(&mut self) {
+        self.answer_all();
+        while self.next_deadline().is_some_and(|next| next <= self.clock) {
+            self.rest();
+        }
+    }
+}

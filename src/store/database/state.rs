@@ -1,0 +1,97 @@
+//! Saves and loads the state that keeps a restart invisible: session status, nacks and the age of replayable history.
+
+use rusqlite::{Result, params};
+
+use super::{Database, number, number_if_any, signed};
+use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveredState {
+    pub(crate) sessions: Vec<SessionStateRow>,
+    /// Oldest first.
+    pub(crate) ended: Vec<EndedSessionRow>,
+    /// Nacks that no further attempt has followed.
+    pub(crate) rejections: Vec<RejectionRow>,
+    /// In order of sequence.
+    pub(crate) history: Vec<HistorySpanRow>,
+}
+
+/// Up to 16,384 events of a replayable log that arrived in the same quarter of an hour.
+#[derive(Debug)]
+pub(crate) struct HistorySpanRow {
+    pub(crate) session: u64,
+    pub(crate) last_sequence: u64,
+    pub(crate) last_arrived_at_ms: u64,
+    pub(crate) events: u64,
+}
+
+pub(in crate::store) fn load(database: &Database) -> Result<RecoveredState> {
+    let sessions = database.all("SELECT * FROM session", |row| {
+        Ok(SessionStateRow {
+            session: number(row, "incarnation")?,
+            is_ready: row.get("is_ready")?,
+            dormant_since_ms: number_if_any(row, "dormant_since_ms")?,
+        })
+    })?;
+    let ended = database.all("SELECT * FROM ended_session ORDER BY ended_at_ms", |row| {
+        let ended_at_ms = number(row, "ended_at_ms")?;
+        Ok(EndedSessionRow { name: row.get("name")?, is_closed: row.get("is_closed")?, ended_at_ms })
+    })?;
+    let rejections = database.all("SELECT * FROM pending WHERE rejected_attempt = attempts", |row| {
+        Ok(RejectionRow {
+            session: number(row, "session")?,
+            sequence: number(row, "sequence")?,
+            subscription: row.get("subscription")?,
+            attempt: row.get("rejected_attempt")?,
+            at_ms: number(row, "rejected_at_ms")?,
+            error: row.get("rejection")?,
+            retryable: row.get("retryable")?,
+        })
+    })?;
+    // The index has all these columns, so the events themselves are not read.
+    let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
+                 FROM event INDEXED BY event_by_id WHERE replayable
+                 GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
+    let history = database.all(spans, |row| {
+        Ok(HistorySpanRow {
+            session: number(row, "session")?,
+            last_sequence: number(row, "newest")?,
+            last_arrived_at_ms: number(row, "arrived")?,
+            events: number(row, "events")?,
+        })
+    })?;
+    Ok(RecoveredState { sessions, ended, rejections, history })
+}
+
+pub(super) fn save_session(database: &Database, row: &SessionStateRow) -> Result<()> {
+    database.done(
+        "UPDATE session SET is_ready = ?2, dormant_since_ms = ?3 WHERE incarnation = ?1",
+        params![signed(row.session), row.is_ready, row.dormant_since_ms.map(signed)],
+    )
+}
+
+pub(super) fn save_ended(database: &Database, row: &EndedSessionRow) -> Result<()> {
+    let oldest = signed(row.ended_at_ms.saturating_sub(ENDED_KEPT_MS));
+    database.done("DELETE FROM ended_session WHERE ended_at_ms < ?1", params![oldest])?;
+    database.done(
+        "INSERT OR REPLACE INTO ended_session VALUES (?1, ?2, ?3)",
+        params![row.name, row.is_closed, signed(row.ended_at_ms)],
+    )
+}
+
+pub(super) fn save_rejection(database: &Database, row: &RejectionRow) -> Result<()> {
+    database.done(
+        "UPDATE pending SET rejected_attempt = ?4, rejected_at_ms = ?5, rejection = ?6, retryable = ?7
+         WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
+        params![
+            signed(row.session),
+            signed(row.sequence),
+            row.subscription,
+            row.attempt,
+            signed(row.at_ms),
+            row.error,
+            row.retryable
+        ],
+    )
+}

@@ -1,0 +1,96 @@
+//! What a restart or an upgrade must leave unchanged (contract §5).
+
+use std::fs;
+
+use rusqlite::Connection;
+use rusqlite::types::Value as Column;
+use serde_json::json;
+
+use crate::client::{Server, Stream, ack, event, refused, task, tracked, with};
+use crate::support::wait_until;
+
+#[test]
+fn a_restart_keeps_status_cursor_and_sequence() {
+    for is_clean in [true, false] {
+        let mut server = Server::plain();
+        let mut stream = Stream::first(&server, "s");
+        server.subscribe("s", &mut stream, tracked());
+        server.accept("closed", &[event("session.opened", json!({})), event("session.closed", json!({}))]);
+        server.accept("opened", &[event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
+        let sent = [task(), task()];
+        server.submit(&sent);
+        server.accept("s", &sent.each_ref().map(ack));
+        let before = server.subscriptions();
+        assert_eq!(before[0]["last_sequence"], 4);
+        if is_clean {
+            assert!(server.term().success());
+        }
+        server.crash();
+        assert_eq!(server.subscriptions(), before);
+        refused(&server.get("/aep/events?session_id=closed"), 410, "session_closed");
+        let ready = Stream::open(&server, "opened").event("session.ready");
+        assert_eq!(ready["payload"]["capabilities"]["heartbeat_interval_ms"], 2000);
+        server.accept("publisher", &[task()]);
+        // The new `session.ready` is number 5. A crash skips the numbers that untracked events may have had.
+        let next = server.subscriptions()[0]["last_sequence"].as_u64().unwrap();
+        assert!(if is_clean { next == 6 } else { next > 6 }, "{next}");
+    }
+}
+
+#[test]
+fn the_replay_window_holds_across_a_restart_and_spares_pending_events() {
+    let mut server = Server::plain();
+    let replayable = with(tracked(), "delivery_mode", "replayable");
+    let mut stream = Stream::first(&server, "s");
+    server.subscribe("s", &mut stream, replayable.clone());
+    let sent = [(); 4].map(|()| task());
+    server.submit(&sent);
+    let cursors = sent.each_ref().map(|_| stream.event("task.submitted")["delivery"]["cursor"].clone());
+    server.accept("s", &[0, 2, 3].map(|n| ack(&sent[n])));
+    server.kill();
+    let file = Connection::open(server.directory().join("delivery.db")).unwrap();
+    file.execute("UPDATE event SET arrived_at_ms = arrived_at_ms - 30 * 86400000 WHERE sequence <= 5", []).unwrap();
+    server.crash();
+    let mut stream = Stream::resume(&server, "s", sent[0]["id"].as_str().unwrap());
+    stream.expect_tasks(&[sent[1].clone(), sent[3].clone()]);
+    server.enrol("s", with(replayable, "from_cursor", cursors[0].clone()));
+    assert_eq!(stream.skip_to("subscription.rejected")["payload"]["error"]["details"]["earliest_cursor"], cursors[2]);
+    let old = || file.query_row("SELECT count(*) FROM event WHERE sequence <= 5", [], |row| row.get::<_, u32>(0));
+    wait_until("only the pending event is left", || old().unwrap() == 1);
+}
+
+/// `data/0d44905` is the data directory of that release after `kill -9`, without `reserve` and `delivery.db-shm`.
+///
+/// In tenant `acme`, the tasks `t1` to `t4` went to two sessions. `worker` (`at_least_once`) acknowledged `t1` and
+/// rejected `t2` for good. `audit` (`replayable`) acknowledged all four. `t4` has 2,000 bytes of payload.
+#[test]
+fn a_data_directory_of_the_first_release_opens_whole() {
+    let mut server = Server::plain();
+    server.kill();
+    fs::remove_dir_all(server.directory()).unwrap();
+    fs::create_dir(server.directory()).unwrap();
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sessions/data/0d44905")).unwrap() {
+        let entry = entry.unwrap();
+        fs::copy(entry.path(), server.directory().join(entry.file_name())).unwrap();
+    }
+    let file = Connection::open(server.directory().join("delivery.db")).unwrap();
+    // Moves the history into the replay window, whenever this test runs.
+    file.execute("UPDATE event SET arrived_at_ms = unixepoch() * 1000", []).unwrap();
+    let events = || {
+        let query = "SELECT session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable, posted
+                     FROM event WHERE sequence < 100 ORDER BY session, sequence";
+        let columns = |row: &rusqlite::Row<'_>| (0..8).map(|n| row.get(n)).collect();
+        file.prepare(query).unwrap().query_map([], columns).unwrap().map(Result::unwrap).collect::<Vec<Vec<Column>>>()
+    };
+    let before = events();
+    server.crash_into(|options| _ = options.token("sesame"));
+    assert_eq!(events(), before);
+    assert_eq!((server.subscriptions().len(), server.stat("pending"), server.stat("deadLettered")), (2, 2, 1));
+    Stream::resume(&server, "audit", "t1").expect_tasks(&["t2", "t3", "t4"].map(|id| json!({"id": id})));
+    let mut worker = Stream::with(&server, &[("session_id", "worker"), ("tenant_id", "acme")], &[]);
+    assert_eq!(worker.skip_to("task.submitted")["id"], "t3");
+    assert_eq!(worker.skip_to("task.submitted")["payload"], "é".repeat(1000));
+    let letter = server.get("/aep/api/dlq").json()["records"][0]["id"].as_str().unwrap().to_owned();
+    assert_eq!(server.request("POST", &format!("/aep/api/dlq/{letter}/redrive"), &[], b"").status, 202);
+    assert_eq!(worker.skip_to("task.submitted")["id"], "t2");
+}
