@@ -1,0 +1,152 @@
+#!/usr/bin/env python3
+"""Measure how the cost of a tracked task grows with the backlog (Linux only).
+
+For each size, a fresh relay on one core collects that many tasks for an absent
+worker. The worker then reads all of them, which is the worst case for memory,
+and acknowledges them. Tasks have UUIDs as ids.
+
+CPU per task is the relay's user and system time. Memory per pending delivery is
+the difference in anonymous resident memory between the smallest and the largest
+backlog, so fixed costs cancel. Use at least 50,000 tasks, to fill the caches.
+
+The exit status is 1 if a target is missed.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import uuid
+from collections.abc import Iterable
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from pathlib import Path
+
+BATCH = 500
+CPU_GROWTH_MAX = 1.5
+PENDING_BYTES_MAX = 200
+
+
+@dataclass
+class Result:
+    tasks: int
+    fill_us: float
+    drain_us: float
+    waiting_bytes: int
+    in_flight_bytes: int
+
+
+def event(kind: str, payload: dict[str, str]) -> str:
+    envelope: dict[str, object] = {
+        "aep_version": "0.1",
+        "id": str(uuid.uuid4()),
+        "type": kind,
+        "source": "bench:backlog",
+        "created_at": "2026-01-01T00:00:00Z",
+        "payload": payload,
+    }
+    if kind == "task.submitted":
+        # The first ack comes only after the whole backlog has been read.
+        envelope["delivery"] = {"retry": {"ack_timeout_ms": 3_600_000}}
+    return json.dumps(envelope)
+
+
+def post(address: str, session: str, events: Iterable[str]) -> None:
+    connection = HTTPConnection(address, timeout=60)
+    body = "\n".join([event("session.opened", {}), *events])
+    headers = {"Content-Type": "application/x-ndjson"}
+    connection.request("POST", f"/aep/events?session_id={session}", body, headers)
+    outcome = json.load(connection.getresponse())
+    connection.close()
+    if outcome.get("rejected") != 0:
+        sys.exit(f"the relay refused a batch: {outcome}")
+
+
+def cpu_us(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) * 1e6 / os.sysconf("SC_CLK_TCK")
+
+
+def memory(pid: int) -> int:
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition("RssAnon:")[2].split()[0]) * 1024
+
+
+def measure(address: str, pid: int, tasks: int) -> Result:
+    tracked = {"types": "task.*", "delivery_mode": "at_least_once"}
+    post(address, "worker", [event("subscription.requested", tracked)])
+    started = cpu_us(pid)
+    for start in range(0, tasks, BATCH):
+        batch = range(start, min(start + BATCH, tasks))
+        post(address, "boss", (event("task.submitted", {"do": str(n)}) for n in batch))
+    filled, waiting = cpu_us(pid), memory(pid)
+
+    worker = HTTPConnection(address, timeout=60)
+    worker.request("GET", "/aep/events?session_id=worker")
+    stream = worker.getresponse()
+    ids: list[str] = []
+    while len(ids) < tasks:
+        line = stream.readline()
+        if line in (b"", b": heartbeat\n"):
+            sys.exit(f"the stream stopped after {len(ids)} of {tasks} tasks")
+        if line == b"event: task.submitted\n":
+            ids.append(json.loads(stream.readline().removeprefix(b"data: "))["id"])
+    in_flight = memory(pid)
+    for start in range(0, tasks, BATCH):
+        acks = ({"acknowledged_event_id": one} for one in ids[start : start + BATCH])
+        post(address, "worker", (event("event.acknowledged", ack) for ack in acks))
+    drained = cpu_us(pid)
+
+    worker.close()
+    worker.request("GET", "/aep/api/stats")
+    stats = json.load(worker.getresponse())
+    if (stats["acknowledged"], stats["pending"], stats["deadLettered"]) != (tasks, 0, 0):
+        sys.exit(f"the backlog was not drained: {stats}")
+    fill, drain = (filled - started) / tasks, (drained - filled) / tasks
+    return Result(tasks, fill, drain, waiting, in_flight)
+
+
+def run(binary: Path, tasks: int) -> Result:
+    with tempfile.TemporaryDirectory(prefix="aep-backlog-") as directory:
+        settings = {
+            "AEP_PORT": "0",
+            "AEP_CORES": "1",
+            "AEP_LOG": "error",
+            "AEP_SESSIONS": "on",
+            "AEP_DATA_DIR": directory,
+            "AEP_SESSION_MAX_PENDING": str(tasks),
+            "AEP_SESSION_BYTES": str((256 << 20) + 256 * tasks),
+        }
+        with subprocess.Popen([binary.resolve()], env=settings, stdout=subprocess.PIPE) as relay:
+            try:
+                startup = relay.stdout.readline().decode() if relay.stdout else ""
+                if "http://" not in startup:
+                    sys.exit("the relay did not start")
+                return measure(startup.split("http://")[1].split()[0], relay.pid, tasks)
+            finally:
+                relay.kill()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=Path, help="a release build of aep-relay")
+    parser.add_argument("--tasks", type=int, nargs=2, default=[100_000, 1_000_000], help="the two backlog sizes")
+    arguments = parser.parse_args()
+    if not 1000 <= arguments.tasks[0] < arguments.tasks[1]:
+        parser.error("--tasks needs two ascending sizes of at least 1000")
+    small, large = (run(arguments.binary, tasks) for tasks in arguments.tasks)
+    for one in (small, large):
+        print(f"{one.tasks} tasks: CPU per task {one.fill_us:.1f} us to fill, {one.drain_us:.1f} us to drain")
+    growth = max(large.fill_us / small.fill_us, large.drain_us / small.drain_us)
+    added = large.tasks - small.tasks
+    waiting = (large.waiting_bytes - small.waiting_bytes) / added
+    in_flight = (large.in_flight_bytes - small.in_flight_bytes) / added
+    print(f"growth of CPU per task: {growth:.2f} x (limit {CPU_GROWTH_MAX})")
+    print(f"bytes per pending delivery: {waiting:.0f} waiting, {in_flight:.0f} in flight (limit {PENDING_BYTES_MAX})")
+    sys.exit(growth > CPU_GROWTH_MAX or max(waiting, in_flight) > PENDING_BYTES_MAX)
+
+
+if __name__ == "__main__":
+    main()
