@@ -71,6 +71,7 @@ pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Res
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
     let mut warnings = config.warnings();
     warnings.extend(preflight::check_storage(config)?);
+    warnings.extend(devices::check(config)?);
     preflight::check_sockets(config)?;
     Ok(warnings)
 }

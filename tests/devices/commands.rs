@@ -135,3 +135,23 @@ fn the_default_directory_is_never_created_silently() {
         assert!(line.contains("aep-relay-data/accounts.db") && line.contains("--data-dir"), "{line}");
     }
 }
+
+#[test]
+fn startup_and_check_config_refuse_a_bad_policy_or_database_url() {
+    let here = Accounts::new();
+    std::fs::create_dir(&here.0).unwrap();
+    std::fs::write(here.0.join("policy.json"), r#"{"minimumVersion":1}"#).unwrap();
+    for (variable, value, reason) in [
+        ("AEP_DEVICE_POLICY", "policy.json", "must be a JSON object"),
+        ("AEP_DEVICE_POLICY", "missing.json", "missing.json"),
+        ("AEP_DATABASE_URL", "postgres://ada:hunter2@/relay", "has no host"),
+        ("AEP_DATABASE_URL", "postgres://ada:hunter2@/relay?sslmod=require", "sslmod"),
+    ] {
+        for arguments in [&["check-config"][..], &[]] {
+            let mut command = Options::default().env("AEP_DEVICES", "on").env(variable, value).command();
+            let output = command.args(arguments).current_dir(&here.0).output().unwrap();
+            let text = String::from_utf8(output.stderr).unwrap();
+            assert!(!output.status.success() && text.contains(reason) && !text.contains("hunter2"), "{value}: {text}");
+        }
+    }
+}

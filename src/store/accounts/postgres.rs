@@ -95,12 +95,14 @@ impl PostgresEngine {
 
     /// Runs `work` on the current connection, within the current deadline.
     fn go_on<T>(&mut self, work: impl AsyncFnOnce(&PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
-        let lost = || SqlError::Unreachable("the connection was lost".to_owned());
+        let lost = || SqlError::Unreachable("the connection to PostgreSQL was lost".to_owned());
         let connection = self.connection.as_ref().ok_or_else(lost)?;
         let done = self.runtime.block_on(async {
             let Ok(done) = timeout_at(self.until.into(), work(connection)).await else {
                 connection.cancel().await;
-                return Err(SqlError::Unreachable("the query timed out".to_owned()));
+                return Err(SqlError::Unreachable(
+                    "the PostgreSQL query timed out; check the server's load and locks".to_owned(),
+                ));
             };
             done.map_err(|error| sql_error(&error))
         });
