@@ -40,7 +40,7 @@ pub struct NoRoom;
 
 impl fmt::Display for NoRoom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no room within the replay budget")
+        f.write_str("the replay buffers have reached their memory limit")
     }
 }
 

@@ -7,47 +7,38 @@ use crate::python::interpreter;
 use crate::support::Relay;
 use crate::tool;
 
-/// Returns the Python interpreter and the directory of the SDK's sources.
-fn installed() -> Option<(PathBuf, PathBuf)> {
+/// Returns the Python interpreter, if the reference relay is installed.
+fn installed() -> Option<PathBuf> {
     let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference");
     if !sdk.join("tests/fixtures/relay/node_modules/ws").is_dir() {
         tool::skip("reference relay (run tests/reference/install)");
         return None;
     }
-    Some((interpreter()?, sdk))
+    interpreter()
 }
 
 #[track_caller]
-fn expect_success(command: &mut Command) -> String {
+fn expect_success(command: &mut Command) {
     let output = command.output().unwrap();
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{printed}");
-    printed
-}
-
-/// Runs both smoke suites of the SDK, unchanged, against `url`, which leads to `relay`.
-pub fn run_smoke_suites(relay: &Relay, url: &str) {
-    let Some((python, sdk)) = installed() else { return };
-    for suite in ["tests/smoke.py", "tests/smoke_aio.py"] {
-        let mut command = tool::command("timeout", relay);
-        command.arg("120").arg(&python).arg(sdk.join(suite));
-        let printed = expect_success(command.env("AEP_RELAY", url).env("AEP_TOKEN", relay.token().unwrap()));
-        assert!(!printed.contains("SKIP"), "{printed}");
-    }
 }
 
 #[test]
-fn sdk_smoke_suites_pass_with_default_settings() {
+fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
+    let Some(python) = installed() else { return };
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    run_smoke_suites(&relay, &format!("http://{}", relay.address()));
+    let mut command = tool::command(python, &relay);
+    command.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py")]);
+    expect_success(command.env("AEP_RELAY", format!("http://{}", relay.address())).env("AEP_TOKEN", "sesame"));
 }
 
 #[test]
 #[cfg(feature = "client")]
 fn every_difference_from_the_reference_relay_is_documented() {
-    let Some((python, _)) = installed() else { return };
+    let Some(python) = installed() else { return };
     let suite = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/differential.py");
     expect_success(Command::new(python).args(["-B", suite, env!("CARGO_BIN_EXE_aep-relay")]));
 }
