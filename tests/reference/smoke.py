@@ -8,7 +8,7 @@ from clients import REFERENCE, SDK, TOKEN, Server
 
 # This check expects a `metadata` ceiling to remove a payload that contains only metadata. It passes only on a relay
 # that has no event schemas, and contradicts the protocol's conformance case DL11. See docs/migrating.md.
-NEEDS_MISSING_SCHEMAS = ["FAIL  capture param down-levels delivered events"]
+NEEDS_MISSING_SCHEMAS = ["FAIL  aio: capture param down-levels delivered events"]
 
 
 def failures(suite, environment):
