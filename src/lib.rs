@@ -33,6 +33,8 @@
 
 pub mod admin;
 pub mod base;
+#[cfg(feature = "cluster")]
+mod cluster;
 pub mod commands;
 pub mod devices;
 pub mod engine;

@@ -5,6 +5,7 @@
 //! engine drains its connections, and then the snapshot is written and the databases are closed.
 
 mod admin;
+mod cluster;
 mod devices;
 mod ending;
 mod manager;
@@ -45,6 +46,9 @@ use devices::{ACCOUNTS, DeviceCores, PUSH};
 use ending::Ending;
 use reload::{RELOAD, Reloading};
 use sessions::{STORE, SessionCores};
+
+/// Names the metrics of the cluster thread.
+const CLUSTER: &str = "cluster";
 
 /// Serves until a signal or an operator stops the relay. Returns exit status 0 after a clean shutdown, and 1 if startup
 /// failed, the drain timed out or the snapshot could not be written.
@@ -115,6 +119,7 @@ struct Running {
     /// Ends when the cores have, with everything written.
     store: Option<JoinHandle<()>>,
     push: Option<devices::DevicesEnd>,
+    cluster: cluster::ClusterMembership,
     admin: Option<Engine>,
     ending: Arc<Ending>,
     left: Left,
@@ -155,7 +160,8 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
         None => (Vec::new(), None),
     };
     // The port is this process's by now, so no other one takes the same snapshot.
-    let (relays, left) = relays(&config, &metrics);
+    let (mut relays, left) = relays(&config, &metrics);
+    let cluster = cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &ending.vitals)?;
     let (mut relays, mut questions) = (relays.into_iter(), questions.into_iter());
     let engine = bound.start(|core: CoreId| {
         let core = usize::from(core.0);
@@ -167,10 +173,11 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
     if is_watched || manager::watches() {
         watchdog::start(engine.handle(), metrics, cores, Arc::clone(&ending.vitals))?;
     }
+    cluster.await_refill();
     ending.vitals.enter(LifePhase::Serving);
     tell_started(&config, engine.address(), admin.as_ref().map(Engine::address));
     let boot_line = boot_line(&config, engine.address());
-    Ok(Running { engine, reloading, store, push, admin, ending, left, boot_line })
+    Ok(Running { engine, cluster, reloading, store, push, admin, ending, left, boot_line })
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
@@ -211,6 +218,7 @@ fn metrics_of(config: &Config) -> Metrics {
         (config.limits.devices.on, ACCOUNTS),
         (config.limits.devices.on, PUSH),
         (config.admin.is_some(), ADMIN),
+        (config.cluster.is_some(), CLUSTER),
         (true, RELOAD),
     ];
     let threads: Vec<&str> = threads.into_iter().filter(|(runs, _)| *runs).map(|(_, thread)| thread).collect();
@@ -272,6 +280,7 @@ fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenA
         ("metrics", config.metrics),
         ("admin", config.admin.is_some()),
         ("snapshot", config.snapshot.is_some()),
+        ("cluster", config.cluster.is_some()),
         ("sessions", limits.sessions),
         ("devices", limits.devices.on),
         ("push", limits.devices.on && config.push_url.is_some()),
@@ -295,7 +304,7 @@ type AllMail = OneOf<RelayMail, SessionMail, DeviceMail>;
 
 impl Running {
     fn serve(self, started: &Started, message: &str) -> ExitCode {
-        let Self { engine, reloading, store, push, admin, ending, left, boot_line } = self;
+        let Self { engine, cluster, reloading, store, push, admin, ending, left, boot_line } = self;
         // Whoever started the process may have closed its end, or read it never; the relay serves all the same.
         let stdout = match Lines::to(io::stdout(), "boot-line") {
             Ok(stdout) => stdout,
@@ -314,6 +323,7 @@ impl Running {
         manager::ready(&boot_line);
         let _only_once = started.set((ending, reloading));
         let outcome = engine.join();
+        cluster.leave();
         let is_saved = left.is_none_or(|(path, left)| snapshot::save(&path, left.try_iter().collect()));
         if let Some(admin) = admin {
             admin.handle().stop();

@@ -18,6 +18,9 @@ pub(super) fn document(watched: &WatchedRelay, uptime_s: u64, busy_percent: &[u6
     members.number("uptime_s", uptime_s);
     members.string("phase", vitals.phase().word());
     members.raw("ready", if vitals.is_ready() { b"true" } else { b"false" });
+    if let Some(cluster) = vitals.cluster().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
+        members.raw("cluster", &cluster);
+    }
     members.raw("hanging", &array(vitals.hanging().map(|core| core.to_string())));
     let cores = busy_percent.iter().enumerate().map(|(index, busy)| {
         let metrics = watched.metrics.core(index);

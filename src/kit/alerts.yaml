@@ -123,3 +123,25 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has queued pushes but is sending none. Check that Gorush is reachable at --push-url."
+      - alert: AepRelayClusterLagging
+        expr: aep_relay_cluster_lag_seconds >= 5
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is cut off from NATS or cannot keep up with the stream. Its log has the cause."
+      - alert: AepRelayClusterMemberLost
+        expr: aep_relay_cluster_members < min_over_time(aep_relay_cluster_members[5m] offset 10m)
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} sees fewer relays in the cluster than before. The admin page lists the members."
+      - alert: AepRelayClusterGap
+        expr: increase(aep_relay_cluster_gaps_total[10m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} found records missing from the NATS stream. Check AEP_CLUSTER_BYTES and the NATS storage."
+      - alert: AepRelayClusterInvalidRecords
+        expr: increase(aep_relay_cluster_rejected_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} skipped invalid records. Check what else publishes to the NATS stream."

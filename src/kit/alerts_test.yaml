@@ -213,3 +213,43 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
             exp_annotations: { summary: "r has queued pushes but is sending none. Check that Gorush is reachable at --push-url." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_cluster_lag_seconds{job="aep-relay", instance="r"}', values: 0x10 30x20 }
+    alert_rule_test:
+      - { alertname: AepRelayClusterLagging, eval_time: 10m }
+      - alertname: AepRelayClusterLagging
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r is cut off from NATS or cannot keep up with the stream. Its log has the cause." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_cluster_members{job="aep-relay", instance="r"}', values: 3x10 2x20 }
+    alert_rule_test:
+      - { alertname: AepRelayClusterMemberLost, eval_time: 10m }
+      - alertname: AepRelayClusterMemberLost
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r sees fewer relays in the cluster than before. The admin page lists the members." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_cluster_gaps_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - { alertname: AepRelayClusterGap, eval_time: 10m }
+      - alertname: AepRelayClusterGap
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r found records missing from the NATS stream. Check AEP_CLUSTER_BYTES and the NATS storage." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_cluster_rejected_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - { alertname: AepRelayClusterInvalidRecords, eval_time: 10m }
+      - alertname: AepRelayClusterInvalidRecords
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r skipped invalid records. Check what else publishes to the NATS stream." }

@@ -48,6 +48,7 @@ pub use listed::ListedSetting;
 pub use operator::{EntrySelection, OperatorAction, OperatorCommand};
 pub use reload::ReloadError;
 pub use setting::{ConfigError, Source};
+pub(crate) use table::cluster::ClusterSettings;
 pub use table::command_line::CommandLine;
 #[cfg(feature = "client")]
 pub use table::{command_line::documented_command, example_file};
@@ -126,6 +127,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// Every bound.
     pub limits: Limits,
+    /// The cluster to join, if any.
+    pub(crate) cluster: Option<ClusterSettings>,
     listed: Vec<ListedSetting>,
     /// Bytes that the bounds should not exceed together.
     memory: usize,
@@ -298,6 +301,7 @@ impl Config {
             token,
             admin,
             admin_token,
+            cluster: table::cluster::resolve(&settings)?,
             snapshot: settings.path("snapshot")?,
             cores,
             origins: settings.parsed("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
@@ -396,6 +400,7 @@ impl Config {
             "data-dir" if !sessions && !devices => "without --sessions or --devices",
             "data-dir" | "sessions" | "devices" => return None,
             flag if flag.starts_with("admin-") && self.admin.is_none() => "without --admin",
+            _ if row.chapter == table::cluster::CLUSTER && self.cluster.is_none() => "without --cluster-url",
             _ if row.chapter == SESSIONS && !sessions => "without --sessions",
             _ if row.chapter == DEVICES && !devices => "without --devices",
             _ => return None,

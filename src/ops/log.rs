@@ -48,7 +48,7 @@ fn parse_filter(text: &str) -> Option<EnvFilter> {
         let is_level = !part.is_empty() && part.parse::<LevelFilter>().is_ok();
         is_level || part.contains(['=', '[']) || part.starts_with("aep_relay")
     };
-    let filter = EnvFilter::try_new(format!("info,aep_relay::admin=info,{}", parts.join(",")));
+    let filter = EnvFilter::try_new(format!("info,aep_relay::admin=info,async_nats=off,{}", parts.join(",")));
     filter.ok().filter(|_| parts.iter().all(is_valid))
 }
 

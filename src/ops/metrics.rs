@@ -170,6 +170,22 @@ table! {
     pushes: Counters<PushOutcome>,
     /// Push notifications waiting to be sent to the push server.
     push_queue: Gauge,
+    /// Relays in the cluster, as this relay sees it. 0 without a cluster.
+    cluster_members: Gauge,
+    /// Whole seconds that this relay's oldest pending write has waited to come back from the cluster's stream.
+    cluster_lag_seconds: Gauge,
+    /// Records in the cluster's stream that this relay has yet to read.
+    cluster_lag_records: Gauge,
+    /// Bytes of events waiting to be stored in the cluster's stream.
+    cluster_queue_bytes: Gauge,
+    /// Records read from the cluster's stream.
+    cluster_records: Counter,
+    /// Invalid records and lines skipped in the cluster's stream.
+    cluster_rejected: Counter,
+    /// Times that the cluster's stream lost records that this relay depended on.
+    cluster_gaps: Counter,
+    /// Sessions whose history was loaded from the cluster's stream for a resume.
+    cluster_cold_reads: Counter,
     /// Actions requested through the admin API, by action and outcome.
     admin_actions: Counters<AdminLabels>,
     /// 1 while /readyz reports that the relay is not ready, otherwise 0.

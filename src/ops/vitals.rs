@@ -4,6 +4,7 @@
 //! and then no longer hangs. Nothing is done about it here.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 /// Looks without a new turn from which on a core hangs.
 const HANGS_AFTER: u32 = 5;
@@ -39,15 +40,53 @@ pub struct Vitals {
     wanted: AtomicBool,
     /// A bit for each core that hangs.
     hanging: AtomicU64,
+    /// `None` unless the relay is part of a cluster.
+    cluster: Mutex<Option<ClusterStatus>>,
+}
+
+/// The cluster as this relay sees it.
+#[derive(Debug, Clone, Default, serde::Serialize)]
+pub(crate) struct ClusterStatus {
+    /// Whether this relay is connected to NATS and up to date.
+    pub ready: bool,
+    pub members: Vec<MemberStatus>,
+}
+
+/// One relay of the cluster.
+#[derive(Debug, Clone, serde::Serialize)]
+pub(crate) struct MemberStatus {
+    /// Identifies the process.
+    pub instance: String,
+    /// `AEP_RELAY_ID`
+    pub id: String,
+    /// Whether this is the relay that reports.
+    pub local: bool,
+    /// The time that its writes take to come back from the stream.
+    pub lag_ms: u64,
 }
 
 impl Default for Vitals {
     fn default() -> Self {
-        Self { phase: AtomicU8::new(0), wanted: AtomicBool::new(true), hanging: AtomicU64::new(0) }
+        Self {
+            phase: AtomicU8::new(0),
+            wanted: AtomicBool::new(true),
+            hanging: AtomicU64::new(0),
+            cluster: Mutex::default(),
+        }
     }
 }
 
 impl Vitals {
+    /// Returns the state of the cluster, if the relay is part of one.
+    pub(crate) fn cluster(&self) -> Option<ClusterStatus> {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) fn set_cluster(&self, status: ClusterStatus) {
+        *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+    }
+
     /// What the process is doing.
     #[must_use]
     pub fn phase(&self) -> LifePhase {
@@ -77,7 +116,10 @@ impl Vitals {
     /// Whether clients should be sent here.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.is_live() && self.phase() == LifePhase::Serving && self.wanted.load(Ordering::Relaxed)
+        self.is_live()
+            && self.phase() == LifePhase::Serving
+            && self.wanted.load(Ordering::Relaxed)
+            && self.cluster().is_none_or(|cluster| cluster.ready)
     }
 
     /// The cores that hang.

@@ -16,6 +16,8 @@ pub enum Code {
     ControlRequiresDuplex,
     /// Batch over its limit.
     TooManyEvents,
+    /// An event that does not fit in a message of the cluster's NATS server.
+    EventTooLarge,
     /// Not JSON.
     InvalidJson,
     /// JSON, but no event.
@@ -58,6 +60,7 @@ impl WireCode for Code {
             Self::Unauthorized => ("unauthorized", 401),
             Self::ControlRequiresDuplex => ("control-requires-duplex", 403),
             Self::TooManyEvents => ("too-many-events", 413),
+            Self::EventTooLarge => ("payload-too-large", 413),
             Self::InvalidJson => ("invalid-json", 400),
             Self::InvalidEvent => ("invalid-event", 400),
             Self::InvalidFilter => ("invalid-filter", 400),

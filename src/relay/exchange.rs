@@ -4,6 +4,8 @@
 //! Invariants: what is for the reader keeps its order ([`RelayMail::is_for_reader`]), however many turns it takes; a
 //! parked WebSocket is read on only after its answer was queued.
 
+pub(crate) mod cluster;
+
 use crate::engine::service::{ConnId, CoreId, Mail, Outbox, Post};
 use crate::ops::metrics::EvictionCause;
 use crate::protocol::binding::event_stream;
@@ -21,7 +23,11 @@ const SETTLEMENTS_PER_TURN: usize = 512;
 impl Relay {
     /// Sends what the roles of this core have for others; to this core itself at once.
     pub(super) fn carry(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some((to, mail)) = self.sent.pop_front() {
+        while let Some((to, mut mail)) = self.sent.pop_front() {
+            if self.cluster.is_some() {
+                let Some(local) = cluster::intercept(self, to, mail) else { continue };
+                mail = local;
+            }
             match &mail {
                 _ if to == self.core => self.take(out, to, mail),
                 RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
@@ -40,7 +46,10 @@ impl Relay {
             bytes += input.weight();
             sent.push_back((to, RelayMail::Owner(input)));
         });
-        out.outbox().admitted(ACTIVITY.group, bytes);
+        // In a cluster, events count when they come back from the stream.
+        if bytes > 0 && self.cluster.is_none() {
+            out.outbox().admitted(ACTIVITY.group, bytes);
+        }
         self.carry(out);
     }
 
@@ -119,6 +128,7 @@ impl Relay {
             RelayMail::EvictAnswered { cause: EvictionCause::Sessions, done } => {
                 self.session_cap.evicted(&self.shared, done);
             }
+            RelayMail::Cluster(mail) => cluster::on_mail(self, out.outbox(), *mail),
             RelayMail::Gather(ask) => self.lists.on_asked(from, ask),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {

@@ -19,7 +19,7 @@ pub mod capture;
 pub(crate) mod endpoints;
 pub(crate) mod error;
 pub mod event;
-mod exchange;
+pub(crate) mod exchange;
 pub mod filter;
 pub(crate) mod frames;
 pub(crate) mod ingest;
@@ -56,6 +56,7 @@ use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
+use crate::relay::exchange::cluster::{self, CoreCluster};
 use crate::relay::frames::discovery;
 use crate::relay::ingest::allowance::Allowances;
 use crate::relay::ingest::session_cap::{SessionCap, Settlement};
@@ -101,6 +102,8 @@ pub struct Relay {
     messages: VecDeque<LargeMessage>,
     /// WebSockets not read on until there is room for events again.
     parked: Vec<ConnId>,
+    /// `None` for a lone relay.
+    cluster: Option<Box<CoreCluster>>,
 }
 
 impl Relay {
@@ -125,6 +128,7 @@ impl Relay {
             commands: Sent::new(),
             messages: VecDeque::new(),
             parked: Vec::new(),
+            cluster: None,
             metrics,
             shared,
         }
@@ -176,11 +180,14 @@ impl Protocol for Relay {
             ActivityEndpoint::Stream => match endpoints::subscription(&self.shared, out.out().now(), request) {
                 Ok(wanted) => {
                     self.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
-                    self.reader.subscribe(out.outbox(), &mut self.sent, conn, wanted);
+                    cluster::subscribe(self, out.outbox(), conn, wanted);
                     Verdict::Later
                 }
                 Err(response) => Verdict::Respond(response),
             },
+            ActivityEndpoint::Socket if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
+                Verdict::Respond(cluster::unavailable())
+            }
             ActivityEndpoint::Socket => match endpoints::upgrade(&self.websocket_rules, request) {
                 Ok(upgrade) => {
                     let since = humantime::format_rfc3339_seconds(out.out().time_of_day()).to_string();
@@ -236,7 +243,10 @@ impl Protocol for Relay {
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        self.allowances.next_at()
+        match &self.cluster {
+            None => self.allowances.next_at(),
+            Some(cluster) => cluster.next_deadline().into_iter().chain(self.allowances.next_at()).min(),
+        }
     }
 
     fn on_reload(&mut self, limits: &Limits, control: bool) {
@@ -281,6 +291,15 @@ impl Protocol for Relay {
         self.lists.forget(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.parties.on_gone(conn);
+        if let Some(cluster) = &mut self.cluster {
+            cluster.on_gone(conn);
+        }
+    }
+
+    fn on_drain(&mut self, _out: &mut dyn Post<RelayMail>) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.on_drain();
+        }
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
@@ -290,6 +309,7 @@ impl Protocol for Relay {
 
     fn on_turn(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         self.allowances.begin_turn();
+        let feeds_on = self.cluster.is_some() && cluster::on_turn(self, out) == Work::Left;
         self.take_in(out);
         if !self.inflow.had_large() {
             self.read_messages(out);
@@ -322,7 +342,7 @@ impl Protocol for Relay {
         self.release(out);
         let reads_on = !self.inflow.is_empty() || !self.messages.is_empty() || self.ingest.has_jobs();
         let roles_go_on = self.owner.has_work() || self.session_cap.has_work();
-        if reads_on || roles_go_on || self.lists.has_work() || !self.parties.is_idle() {
+        if feeds_on || reads_on || roles_go_on || self.lists.has_work() || !self.parties.is_idle() {
             return Work::Left;
         }
         // Who waits for room is woken when there is more than there was.
@@ -345,6 +365,7 @@ impl Protocol for Relay {
             && self.messages.is_empty()
             && self.sent.is_empty()
             && self.commands.is_empty()
+            && self.cluster.as_ref().is_none_or(|cluster| cluster.is_idle())
     }
 
     fn on_end(self) {

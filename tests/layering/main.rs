@@ -26,13 +26,14 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("engine", &["wire", "base", "limits", "ops::metrics"]),
     ("store", &["engine::service", "engine::spawn", "wire", "base", "limits", "ops::metrics"]),
     ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics"]),
+    ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
     ("gateway", &["relay", "protocol", "engine::service", "wire", "base", "limits", "ops"]),
     ("admin", &["gateway", "store::accounts", "protocol", "engine", "ops", "wire", "base", "limits"]),
     (
         "server",
         &[
-            "admin", "gateway", "relay", "sessions", "devices", "store", "protocol", "engine", "ops", "wire", "base",
-            "limits",
+            "admin", "cluster", "gateway", "relay", "sessions", "devices", "store", "protocol", "engine", "ops",
+            "wire", "base", "limits",
         ],
     ),
     ("commands", &["sessions::admin", "store", "ops", "wire", "base", "server"]),
@@ -58,6 +59,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &["Instant::now", ".elapsed()"],
         &[
             "engine/clock.rs",
+            "cluster/",
             "ops/log/",
             "commands/client/",
             "store/worker.rs",
@@ -88,8 +90,9 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/tail/positions.rs",
         ],
     ),
+    (&["async_nats::"], &["cluster/"]),
     (&["rusqlite::"], &["store/"]),
-    (&["tokio::", "tokio_postgres::"], &["store/accounts/postgres"]),
+    (&["tokio::", "tokio_postgres::"], &["cluster/", "store/accounts/postgres"]),
     (&["ureq::"], &["commands/agent.rs", "commands/dead_letters/relay.rs", "commands/client/", "store/push/gorush.rs"]),
     (
         &["std::net", "TcpListener", "TcpStream"],

@@ -303,6 +303,10 @@ async function settings() {
   about = await ask("state");
   began = Date.now() - 1000 * about.uptime_s;
   fill("settings", about.settings, (s) => s.name, (s) => [s.name, s.value, s.source]);
+  $("cluster").hidden = !about.cluster;
+  if (!about.cluster) return;
+  $("cluster-state").textContent = about.cluster.ready ? "in sync with NATS" : "NOT in sync with NATS";
+  fill("members", about.cluster.members, (m) => m.instance, (m) => [m.local ? `${m.id} (this relay)` : m.id, m.instance, `${m.lag_ms} ms`]);
 }
 const state = (name, text) => { $("link").dataset.state = name; $("link").textContent = text; };
 async function open() {
@@ -327,6 +331,7 @@ async function open() {
         if (kind === "second") seconds = [...seconds, JSON.parse(data)].slice(-SECONDS);
         draw();
         if (told++ % 2) lists().catch(quiet);
+        else if (about.cluster) settings().catch(quiet);
       });
     } catch (error) { if (error.message === "token") return; }
     state("away", "reconnecting");

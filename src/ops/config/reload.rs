@@ -69,6 +69,9 @@ impl Config {
         if new.database_url != self.database_url && !needs_restart.contains(&"database-url") {
             needs_restart.push("database-url");
         }
+        if new.cluster != self.cluster && needs_restart.is_empty() {
+            needs_restart.push("cluster-password-file");
+        }
         if !needs_restart.is_empty() {
             return Err(ReloadError::NeedsRestart(needs_restart));
         }

@@ -22,7 +22,8 @@ impl Unknown {
     pub(super) fn among(names: impl IntoIterator<Item = String>) -> Self {
         let mut settings: Vec<String> = rows().map(SettingRow::variable).collect();
         // These have no flag, or none of who serves. The last two are the build's, and `cargo run` hands them on.
-        let others = ["AEP_TOKEN", "AEP_ADMIN_TOKEN", "AEP_DATABASE_URL", "AEP_URL", "AEP_ADMIN_URL"];
+        let others =
+            ["AEP_TOKEN", "AEP_ADMIN_TOKEN", "AEP_CLUSTER_PASSWORD", "AEP_DATABASE_URL", "AEP_URL", "AEP_ADMIN_URL"];
         settings.extend(others.into_iter().chain(["AEP_BUILD", "AEP_COMMIT"]).map(str::to_owned));
         let mut unknown = Self::default();
         let mut names: Vec<String> = names.into_iter().filter(|name| name.starts_with("AEP_")).collect();

@@ -56,6 +56,7 @@ struct Job {
     lines: BodyLines,
     /// The number of events in the body, if it exceeds `AEP_MAX_BATCH`.
     excess_count: Option<usize>,
+    event_bytes_max: usize,
     /// The line being parsed, if that is a large one.
     large: Option<SlicedParse>,
     batches: Batches,
@@ -100,6 +101,8 @@ pub struct Ingest {
     live: Batches,
     /// The events of WebSockets handed over before.
     barrier: Barrier<Settlement>,
+    /// The largest event that the cluster can store. A lone relay has no such limit.
+    event_bytes_max: usize,
 }
 
 impl Ingest {
@@ -113,6 +116,7 @@ impl Ingest {
             waiting: HashMap::new(),
             live: Batches::new(cores),
             barrier: Barrier::new(cores),
+            event_bytes_max: usize::MAX,
         }
     }
 
@@ -144,6 +148,22 @@ impl Ingest {
         self.live.bytes()
     }
 
+    /// Returns the size above which an event is refused.
+    pub(in crate::relay) fn event_bytes_max(&self) -> usize {
+        self.event_bytes_max
+    }
+
+    pub(in crate::relay) fn limit_event_bytes(&mut self, bytes_max: usize) {
+        self.event_bytes_max = bytes_max;
+    }
+
+    /// Gives up every unanswered POST and returns its connection. Batches already handed over may still be admitted.
+    pub(in crate::relay) fn abandon_posts(&mut self) -> impl Iterator<Item = ConnId> {
+        self.ready.clear();
+        let waiting = std::mem::take(&mut self.waiting).into_values();
+        self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
+    }
+
     /// Takes a body in.
     pub fn begin(&mut self, shared: &Shared, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
         let number = self.next_job;
@@ -154,6 +174,7 @@ impl Ingest {
             kind,
             lines: BodyLines::new(kind, body),
             excess_count: None,
+            event_bytes_max: self.event_bytes_max,
             large: None,
             batches: Batches::new(shared.owners.cores()),
         });
@@ -329,6 +350,9 @@ impl Job {
                     let refusal = Refusal::new(Code::ControlRequiresDuplex, detail);
                     return Err(Refusal { line: Some(number), ..refusal });
                 }
+                Ok(event) if event.raw().len() > self.event_bytes_max => {
+                    return Err(Refusal { line: Some(number), ..event_too_large(self.event_bytes_max) });
+                }
                 Ok(event) => self.batches.push(shared, event, None),
                 Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
@@ -346,6 +370,13 @@ impl Job {
         let missing = self.batches.seal(shared, Receipt::Post(self.number));
         WaitingPost { conn: self.conn, missing, accepted: self.batches.events(), owed: 0 }
     }
+}
+
+/// Returns the refusal of an event that the cluster cannot store.
+#[cold]
+pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<Code> {
+    let detail = format!("the NATS server's max_payload limits one event to {bytes_max} bytes");
+    Refusal::new(Code::EventTooLarge, detail)
 }
 
 /// Returns the 202 response for a body of `count` events.

@@ -26,13 +26,17 @@ impl Relay {
         if !self.ingest.has_ready() {
             return;
         }
-        let Self { core, ingest, allowances, owner, inflow, .. } = self;
+        let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
         let (now, live) = (out.out().now(), ingest.live_bytes());
         ingest.hand_over(&mut |conn, to, batch| {
             let bytes = batch.batch.weight();
-            let room = out.ingest_room(to, ACTIVITY.group);
+            let room = cluster.as_ref().map_or_else(|| out.ingest_room(to, ACTIVITY.group), |cluster| cluster.room());
             if !allowances.passes(out.out().admits(ACTIVITY.group).min(room), conn, bytes, now) {
                 return Some(batch);
+            }
+            if let Some(cluster) = cluster {
+                cluster.publish(*core, to, batch, Default::default());
+                return None;
             }
             out.outbox().admitted(ACTIVITY.group, bytes);
             let input = OwnerInput::Events(batch);
@@ -48,6 +52,9 @@ impl Relay {
 
     /// What WebSockets may send: every owner has room for it, and no consumer that reads is behind.
     pub(in crate::relay) fn room(&self, out: &dyn Post<RelayMail>) -> Admits {
+        if let Some(cluster) = &self.cluster {
+            return cluster.room().min(out.out().admits(ACTIVITY.group));
+        }
         let rooms = self.shared.owners.every_core().map(|core| out.ingest_room(core, ACTIVITY.group));
         rooms.fold(out.out().admits(ACTIVITY.group), Admits::min)
     }

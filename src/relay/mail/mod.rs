@@ -11,6 +11,7 @@
 //!   dropped at the reader and served by the page; whatever it fans out later comes behind that answer.
 
 pub mod claim;
+pub mod cluster;
 pub mod list;
 pub mod page;
 pub mod share;
@@ -105,6 +106,8 @@ pub enum RelayMail {
     Gather(Ask),
     /// The answer to a gathering.
     Gathered(Part),
+    /// A message from the cluster thread, or one that a core sends on its behalf.
+    Cluster(Box<cluster::ClusterMail>),
 }
 
 /// What an owner is told.
@@ -159,6 +162,8 @@ pub struct OwnedBatch {
     pub acknowledge: Option<Receipt>,
     /// Set if the batch is a routed command on its way into the history.
     pub routed: Option<Routed>,
+    /// In a cluster, the arrival number before the first event, derived from its place in the stream. Otherwise 0.
+    pub arrival: u64,
 }
 
 /// Where a batch came from, for the core that took it in.
@@ -229,9 +234,12 @@ impl RelayMail {
             | Self::Page(_)
             | Self::Handover { .. }
             | Self::CommandAnswer { .. } => true,
-            Self::Owner(_) | Self::Evict { .. } | Self::EvictAnswered { .. } | Self::Gather(_) | Self::Gathered(_) => {
-                false
-            }
+            Self::Owner(_)
+            | Self::Cluster(_)
+            | Self::Evict { .. }
+            | Self::EvictAnswered { .. }
+            | Self::Gather(_)
+            | Self::Gathered(_) => false,
         }
     }
 }
@@ -265,6 +273,7 @@ impl RelayMail {
             | Self::Page(_)
             | Self::CommandAnswer { .. }
             | Self::EvictAnswered { .. }
+            | Self::Cluster(_)
             | Self::Gathered(_) => true,
             Self::Owner(_) | Self::Fanout(_) | Self::Handover { .. } | Self::Evict { .. } | Self::Gather(_) => false,
         }

@@ -44,6 +44,20 @@ pub struct Cursor {
     pub live: bool,
     /// What is being read.
     pub phase: ReplayPhase,
+    /// In a cluster, where the session that is being read comes from.
+    pub source: HistorySource,
+}
+
+/// Where a resume in a cluster reads a session's history.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HistorySource {
+    /// The owner has not checked yet.
+    #[default]
+    Undecided,
+    /// The owner's buffer, because the stream has nothing older.
+    Memory,
+    /// A copy from the stream that begins at this position.
+    Stream(Option<Position>),
 }
 
 /// What a cursor reads at present.

@@ -14,7 +14,8 @@
 //! sessions, so whoever sees the new number also sees the tick.
 
 pub mod claims;
-mod commands;
+pub(crate) mod cold;
+pub(crate) mod commands;
 pub mod directory;
 mod replay;
 pub mod snapshot;
@@ -35,7 +36,8 @@ use super::buffer::{Admission, NewEvent};
 use super::event::{Event, Parser};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
-use crate::relay::mail::page::{PageItem, PageRequest, SessionNote};
+use crate::relay::mail::cluster::ClusterLink;
+use crate::relay::mail::page::{Page, PageItem, PageRequest, SessionNote};
 use crate::relay::mail::{Fanout, OwnedBatch, OwnerInput, RelayMail, Routed, Sent, SubRef};
 use crate::relay::owner::commands::Commands;
 use crate::relay::owner::directory::{Directory, SessionId};
@@ -101,6 +103,7 @@ pub struct Owner {
     arrival: u64,
     metrics: Arc<CoreMetrics>,
     heir: Option<Sender<Directory>>,
+    cluster: Option<Arc<ClusterLink>>,
 }
 
 impl Owner {
@@ -124,6 +127,7 @@ impl Owner {
             arrival: 0,
             metrics,
             heir: None,
+            cluster: None,
         }
     }
 
@@ -253,20 +257,15 @@ impl Owner {
         request: PageRequest,
         spent: &mut Spent,
     ) {
-        let room =
-            replay::PageRoom { said: self.shared.limits.page_bytes(), scanned: self.shared.budgets.page_scan_bytes };
-        let page = replay::read(&mut self.directory, parser, self.arrival, room, request);
+        let Some(page) = cold::read(self, parser, from, request) else { return };
         spent.pages += 1;
         spent.scanned += page.scanned;
         spent.largest = page.scanned.max(spent.largest);
-        let unknown = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
-        if unknown > 0 {
-            self.shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);
-        }
-        sent.push_back((from, RelayMail::Page(Box::new(page))));
+        send_page(&self.shared, sent, from, page);
     }
 
     fn begin(&mut self, from: CoreId, batch: Box<OwnedBatch>) {
+        self.arrival = self.arrival.max(batch.arrival);
         self.current =
             Some(Current { from, batch, next: 0, owed: 0, notes: Vec::new(), interested: CoreMask::of(self.core) });
     }
@@ -431,6 +430,15 @@ impl Owner {
         self.commands.check_empty();
         assert!(self.interest.is_empty(), "interests left");
     }
+}
+
+/// Sends a page to the consumer's core, and counts the positions in it that must be checked later.
+pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut Sent, to: CoreId, page: Page) {
+    let unknown = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
+    if unknown > 0 {
+        shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);
+    }
+    sent.push_back((to, RelayMail::Page(Box::new(page))));
 }
 
 #[cfg(test)]

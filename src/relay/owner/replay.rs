@@ -48,7 +48,7 @@ pub fn read(
     request: PageRequest,
 ) -> Page {
     let PageRequest { sub, filter, cursor, memory: PageMemory { items, bytes } } = request;
-    let Cursor { snapshot, announce, live, mut phase } = cursor;
+    let Cursor { snapshot, announce, live, source, mut phase } = cursor;
     let writer = Writer {
         parser,
         filter: &filter,
@@ -73,7 +73,7 @@ pub fn read(
         };
     };
     let Writer { items, bytes, scanned, .. } = reading.writer;
-    let next = next.map(|phase| Cursor { snapshot, announce, live, phase });
+    let next = next.map(|phase| Cursor { snapshot, announce, live, source, phase });
     Page { sub, next, arrival, scanned, items, bytes }
 }
 

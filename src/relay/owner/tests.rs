@@ -49,7 +49,13 @@ fn replays_that_match_nothing_share_what_a_turn_may_look_at() {
     let (mut owner, mut parser) = owner_with_events();
     let filter = Arc::new(Filter::parse(br#"{"run":"nothing"}"#, 10).unwrap());
     for slot in 0..REPLAYS {
-        let cursor = Cursor { snapshot: owner.arrival, announce: false, live: false, phase: ReplayPhase::everything() };
+        let cursor = Cursor {
+            snapshot: owner.arrival,
+            source: Default::default(),
+            announce: false,
+            live: false,
+            phase: ReplayPhase::everything(),
+        };
         ask(&mut owner, &filter, SubRef { slot, generation: 0 }, cursor);
     }
     let mut served = vec![0_usize; REPLAYS as usize];

@@ -10,6 +10,7 @@ use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebS
 use crate::limits::CONNECTION_BYTES;
 use crate::ops::metrics::CommandOutcome;
 use crate::protocol::binding::Binding;
+use crate::protocol::refusal::Refusal;
 use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
@@ -17,8 +18,9 @@ use crate::relay::Relay;
 use crate::relay::error::Code;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventFault, Scope, SlicedParse};
+use crate::relay::exchange::cluster;
 use crate::relay::frames::{discovery, message};
-use crate::relay::ingest::PARSE_BYTES_PER_TURN;
+use crate::relay::ingest::{PARSE_BYTES_PER_TURN, event_too_large};
 use crate::relay::mail::{Command, OwnerInput, RelayMail};
 use crate::relay::party::hello::{Hello, HelloFault};
 use crate::relay::party::request::{FrameRequest, Requester};
@@ -87,6 +89,12 @@ impl Relay {
             None => self.parser.parse(text),
         };
         match parsed {
+            Ok(event) if event.raw().len() > self.ingest.event_bytes_max() => {
+                let Refusal { code, detail, .. } = event_too_large(self.ingest.event_bytes_max());
+                self.metrics.rejected.increment(code.into());
+                let error = message::event_error(Some(event.id()), code, &detail);
+                refuse(&mut self.reader, out.outbox(), conn, code, &error);
+            }
             Ok(event) if event.scope() == Scope::Command => {
                 let mut batch = Batch::default();
                 batch.push(event);
@@ -193,13 +201,18 @@ impl Relay {
             FrameRequest::Subscribe(wanted) => {
                 self.flush_live(out);
                 self.parties.await_answer(conn);
-                self.reader.subscribe(out.outbox(), &mut self.sent, conn, wanted);
+                cluster::subscribe(self, out.outbox(), conn, wanted);
             }
             FrameRequest::Unsubscribe(subs, answer) => {
                 for sub in subs {
                     self.reader.unsubscribe(out.outbox(), &mut self.sent, sub);
                 }
                 self.reader.push_frame(out.outbox(), conn, &answer);
+            }
+            FrameRequest::Roster(id) if self.cluster.is_some() => {
+                self.flush_live(out);
+                self.parties.await_answer(conn);
+                cluster::ask_roster(self, conn, id, Box::new(|_session, _agent| true));
             }
             FrameRequest::Roster(id) => {
                 self.parties.await_answer(conn);

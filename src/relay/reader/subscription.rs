@@ -47,7 +47,7 @@ impl Replay {
     /// The replay that `from` asks for: for each owner, what it is asked first.
     #[must_use]
     pub fn new(from: &From, live: bool, owners: &Owners) -> Option<Box<Self>> {
-        let cursor = |announce, phase| Cursor { snapshot: 0, announce, live, phase };
+        let cursor = |announce, phase| Cursor { snapshot: 0, source: Default::default(), announce, live, phase };
         let paging = match from {
             From::Now if live => return None,
             From::Now | From::All => {

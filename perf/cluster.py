@@ -1,0 +1,217 @@
+#!/usr/bin/env python3
+"""Compare a cluster with a lone relay and with bare JetStream, and calculate a sizing table.
+
+Needs nats-server and `cargo build --release --features load`. Each pair is measured back to back on fresh
+processes, and the medians are printed as Markdown. The defaults take about three minutes.
+"""
+
+import argparse
+import json
+import math
+import os
+import resource
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+Figures = dict[str, float]
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("AEP_")}
+EVENT_BYTES = 300
+BATCH = 50
+PUBLISHERS = 32
+PUBLISH_MIB = 32
+RECEIVE_MIB = 8
+
+
+@dataclass
+class Server:
+    url: str
+    pid: int
+
+    def memory_mib(self, field: str) -> float:
+        status = Path(f"/proc/{self.pid}/status").read_text()
+        return int(status.split(f"{field}:")[1].split()[0]) / 1024
+
+    def cpu_seconds(self) -> float:
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+@contextmanager
+def running(*command: object) -> Iterator["subprocess.Popen[str]"]:
+    with subprocess.Popen([str(word) for word in command], stdout=subprocess.PIPE, text=True, env=ENVIRONMENT) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+@contextmanager
+def nats_server() -> Iterator[Server]:
+    program = shutil.which("nats-server") or "/usr/sbin/nats-server"
+    with tempfile.TemporaryDirectory() as directory:
+        options = ["-js", "-a", "127.0.0.1", "-p", "-1", "-sd", directory, "-l", f"{directory}/log"]
+        with running(program, *options, "--ports_file_dir", directory) as child:
+            deadline = time.monotonic() + 10
+            while not (ports := "".join(path.read_text() for path in Path(directory).glob("*.ports"))):
+                if time.monotonic() > deadline:
+                    sys.exit("nats-server did not start")
+                time.sleep(0.02)
+            yield Server(json.loads(ports)["nats"][0], child.pid)
+
+
+@dataclass
+class Bench:
+    binaries: Path
+    seconds: float
+    consumers: int
+
+    @contextmanager
+    def relay(self, nats: Server | None, *options: str) -> Iterator[Server]:
+        cluster = ["--cluster-url", nats.url, "--cluster-bytes", "2GiB"] if nats else []
+        with running(self.binaries / "aep-relay", "--port=0", "--cores=1", "--log=error", *cluster, *options) as child:
+            words = child.stdout.readline().split() if child.stdout else []
+            if not words:
+                sys.exit("the relay did not start")
+            yield Server(words[2], child.pid)
+
+    def measure(self, program: str, *arguments: object) -> Figures:
+        command = [str(word) for word in (self.binaries / program, *arguments, f"--duration={self.seconds}s")]
+        result = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT, timeout=120, check=False)
+        if result.returncode:
+            sys.exit(f"{program} failed:\n{result.stdout}{result.stderr}")
+        figures: Figures = json.loads(result.stdout)
+        return figures
+
+    def load(self, scenario: str, targets: list[Server], *options: str) -> Figures:
+        """Run aep-load, measuring the CPU of the last target."""
+        urls = ",".join(target.url for target in targets)
+        common = [f"--target={urls}", f"--pid={targets[-1].pid}", f"--size={EVENT_BYTES}", "--json"]
+        return self.measure("aep-load", scenario, *common, *options)
+
+    def fanout(self, batch: int) -> Figures:
+        pace = [f"--batch={batch}", f"--rate={50 if batch == 1 else 10 * batch}", "--warmup=300ms"]
+        with self.relay(None) as relay:
+            lone = self.load("fanout", [relay], f"--consumers={self.consumers}", *pace)
+        with nats_server() as nats, self.relay(nats) as home, self.relay(nats) as far:
+            # The publisher and one extra consumer use the first target. All other consumers use the far relay.
+            remote = self.load("fanout", [home] + [far] * self.consumers, f"--consumers={self.consumers + 1}", *pace)
+        return {
+            f"lone_{batch}": lone["server_cpu_us_per_event"] / self.consumers,
+            f"remote_{batch}": remote["server_cpu_us_per_event"] / self.consumers,
+        }
+
+    def latency(self) -> Figures:
+        with nats_server() as nats:
+            bare = self.measure("aep-jetstream", nats.url, f"--bytes={EVENT_BYTES}")
+            with self.relay(nats) as relay:
+                ours = self.load("ingest", [relay])
+        return {"bare_us": 1e6 / bare["records_per_second"], "answer_us": 1e6 / ours["events_per_s"]}
+
+    def ingest(self) -> Figures:
+        publishers = f"--publishers={PUBLISHERS}"
+        with nats_server() as nats:
+            bare = self.measure("aep-jetstream", nats.url, publishers, f"--bytes={BATCH * EVENT_BYTES}", "--read-back")
+        with nats_server() as nats, self.relay(nats) as relay:
+            ours = self.load("ingest", [relay], publishers, f"--batch={BATCH}")
+        return {"bare_rate": BATCH * bare["records_per_second"], "rate": ours["events_per_s"]}
+
+    def record_costs(self, relays: int) -> Figures:
+        """Measure the CPU time per single event, in NATS and in the last of `relays` relays."""
+        with nats_server() as nats, ExitStack() as stack:
+            fleet = [stack.enter_context(self.relay(nats)) for _ in range(relays)]
+            watched = {f"nats_{relays}": nats, f"reader_{relays}": fleet[-1]}
+            before = {name: server.cpu_seconds() for name, server in watched.items()}
+            events = self.load("ingest", fleet[:1], f"--publishers={PUBLISHERS}")["published"]
+            return {name: 1e6 * (server.cpu_seconds() - before[name]) / events for name, server in watched.items()}
+
+    def stall(self) -> float:
+        """Return by how many MiB the relay grows while NATS is stopped and WebSocket publishers keep sending."""
+        limits = [f"--cluster-publish-bytes={PUBLISH_MIB}MiB", f"--receive-bytes={RECEIVE_MIB}MiB", "--max-body=1MiB"]
+        with nats_server() as nats, self.relay(nats, *limits) as relay:
+            before = relay.memory_mib("VmRSS")
+            os.kill(nats.pid, signal.SIGSTOP)
+            options = ["--publish=ws", f"--publishers={PUBLISHERS}", "--batch=5000", "--patience=30s"]
+            with running(self.binaries / "aep-load", "ingest", f"--target={relay.url}", *options) as load:
+                time.sleep(8)
+                if load.poll() is not None:
+                    sys.exit("the publishers ended early")
+                return relay.memory_mib("VmHWM") - before
+
+
+def print_targets(figures: Figures, consumers: int, growth: float) -> None:
+    budget = PUBLISH_MIB + RECEIVE_MIB
+    figures = {**figures, "growth": growth, "budget": budget}
+    print("| Scenario | Cluster | Baseline | Ratio | Target | Met |\n|---|---|---|---|---|---|")
+    for name, ours, baseline, relation, target in [
+        (f"CPU µs per delivery, {consumers:,} consumers, single events", "remote_1", "lone_1", "≤", 1.05),
+        (f"CPU µs per delivery, batches of {BATCH}", f"remote_{BATCH}", f"lone_{BATCH}", "≤", 1.3),
+        ("Mean µs to the 202, against a bare publish", "answer_us", "bare_us", "≤", 2),
+        ("Batched events per second, against a bare client", "rate", "bare_rate", "≥", 0.7),
+        ("MiB of growth with NATS stalled, against the budgets", "growth", "budget", "≤", 1),
+    ]:
+        ratio = figures[ours] / figures[baseline]
+        is_met = ratio <= target if relation == "≤" else ratio >= target
+        values = " | ".join(f"{figures[key]:,.{0 if figures[key] >= 20 else 2}f}" for key in (ours, baseline))
+        print(f"| {name} | {values} | {ratio:.2f} | {relation} {target} | {'yes' if is_met else 'no'} |")
+
+
+def print_sizing(figures: Figures) -> None:
+    delivery, reading = figures["remote_1"], figures["reader_3"]
+    per_relay = max(0.0, (figures["nats_3"] - figures["nats_1"]) / 2)
+    storing = max(0.0, figures["nats_1"] - per_relay)
+    print(
+        f"\nCalculated, not measured. Inputs, for single {EVENT_BYTES}-byte events: {delivery:.1f} µs per delivery, "
+        f"{reading:.1f} µs for a relay to read\nan event, and in NATS {storing:.1f} µs per event plus "
+        f"{per_relay:.1f} µs per relay. Each relay has 8 cores at half load, 5 Gbit/s to\nspare and at most "
+        "100,000 connections. The publishing ceiling allows one core for NATS and one for a relay's reading.\n"
+    )
+    print("| Consumers | Events/s each | Relays | First limit on a relay | Publishing ceiling, events/s | Set by |")
+    print("|---|---|---|---|---|---|")
+    for consumers in (10_000, 100_000, 1_000_000):
+        for rate in (1, 10, 100):
+            needed, limit = max(
+                (consumers / 100_000, "`AEP_MAX_CONNECTIONS`"),
+                (consumers * rate * delivery / 4e6, "delivery CPU"),
+                (consumers * rate * EVENT_BYTES * 8 / 5e9, "network"),
+            )
+            relays = math.ceil(needed)
+            cost, bottleneck = max((storing + relays * per_relay, "NATS"), (reading, "relay"))
+            print(f"| {consumers:,} | {rate} | {relays} | {limit} | {round(1e6 / cost, -2):,.0f} | {bottleneck} |")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--binaries", type=Path, default=Path("target/release"), help="directory of the built programs")
+    parser.add_argument("--seconds", type=float, default=3, help="length of each measurement")
+    parser.add_argument("--rounds", type=int, default=4, help="how often each measurement is repeated")
+    parser.add_argument("--consumers", type=int, default=1000, help="consumers in the fan-out scenarios")
+    arguments = parser.parse_args()
+    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+    # Unwind on SIGTERM too, so that the servers are stopped.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
+    samples: dict[str, list[float]] = defaultdict(list)
+    for _ in range(arguments.rounds):
+        figures = bench.fanout(1) | bench.fanout(BATCH) | bench.latency() | bench.ingest()
+        figures |= bench.record_costs(1) | bench.record_costs(3)
+        print(json.dumps(figures), file=sys.stderr)
+        for name, value in figures.items():
+            samples[name].append(value)
+    medians = {name: statistics.median(values) for name, values in samples.items()}
+    print_targets(medians, bench.consumers, bench.stall())
+    print_sizing(medians)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,89 @@
+//! Reads the whole stream in order, across reconnects, and reports where its continuity breaks.
+//!
+//! The stream only discards its oldest records, so sequence numbers have no holes: a jump means that records were
+//! discarded unread. After a reconnect, the last record is read again. If it has changed, the stream was replaced.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc::Sender;
+use tokio::time::sleep;
+
+use super::ClusterContext;
+use super::nats::{RETRY_DELAY, StoredRecord};
+
+/// Limits the time that a refill takes when records are small.
+const REFILL_RECORDS_MAX: u64 = 1_000_000;
+/// How often in a row the stream must end before the last record read. A deposed leader can report an old end.
+const REGRESSIONS_MAX: u32 = 3;
+
+pub(super) enum FeedEvent {
+    /// The next record does not follow the previous one.
+    Gap,
+    Record(StoredRecord),
+}
+
+struct StreamFollower {
+    context: Arc<ClusterContext>,
+    events: Sender<FeedEvent>,
+    /// The sequence number and checksum of the last record read.
+    last: Option<(u64, u32)>,
+    regressions: u32,
+}
+
+/// Sends the stream's records to `events` until that channel closes.
+pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
+    let mut follower = StreamFollower { context, events, last: None, regressions: 0 };
+    let mut logged = String::new();
+    while !follower.events.is_closed() {
+        if follower.context.stream.is_connected()
+            && let Err(error) = follower.read().await
+            && error != logged
+        {
+            tracing::warn!("reading the cluster's stream failed and will be retried: {error}");
+            logged = error;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+impl StreamFollower {
+    /// Reads with one consumer until it fails or the stream turns out to be a different one.
+    async fn read(&mut self) -> Result<(), String> {
+        let state = self.context.stream.ensure().await?.state;
+        let start = match self.last {
+            Some((sequence, _)) if sequence > state.last_sequence => {
+                self.regressions += 1;
+                return if self.regressions < REGRESSIONS_MAX { Ok(()) } else { self.report_gap().await };
+            }
+            Some((sequence, _)) => sequence,
+            None => {
+                let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
+                let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
+                state.last_sequence.saturating_sub(records).max(1)
+            }
+        };
+        self.regressions = 0;
+        let mut reader = self.context.stream.read(start, String::new()).await?;
+        loop {
+            let record = reader.next().await?;
+            // The first line identifies a record.
+            let this = (record.sequence, crc32fast::hash(&record.payload[..record.payload.len().min(64)]));
+            match self.last {
+                // A replica that is still catching up starts earlier than requested.
+                Some(last) if this.0 < last.0 || this == last => continue,
+                Some(last) if this.0 == last.0 => return self.report_gap().await,
+                Some(last) if this.0 > last.0 + 1 => self.report_gap().await?,
+                _ => {}
+            }
+            self.last = Some(this);
+            if self.events.send(FeedEvent::Record(record)).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn report_gap(&mut self) -> Result<(), String> {
+        self.last = None;
+        self.events.send(FeedEvent::Gap).await.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,129 @@
+//! Runs several relays as one, on a NATS JetStream stream (`docs/cluster.md`).
+//!
+//! The stream is the only sequencer. Each relay appends records to it and applies every record in stream order, its own
+//! included. A write is complete when it has come back. That one round trip also serves as the read barrier before a
+//! replay, as the heartbeat, and as the measure of health.
+//!
+//! Everything here runs on one thread with a single-threaded Tokio runtime. The cores' side is
+//! `relay/exchange/cluster.rs`.
+//!
+//! - `record` defines the format, and `nats` connects and manages the stream.
+//! - `writer` appends records, and `feed` reads them and detects gaps.
+//! - `node` is the event loop. It keeps `members`, `claims` and `commands` up to date.
+//! - `history` loads sessions that have left memory.
+
+mod claims;
+mod commands;
+mod feed;
+mod history;
+mod members;
+mod nats;
+mod node;
+mod record;
+mod writer;
+
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use crate::engine::service::CoreId;
+use crate::engine::spawn;
+use crate::ops::config::ClusterSettings;
+use crate::ops::metrics::CoreMetrics;
+use crate::ops::vitals::{ClusterStatus, Vitals};
+use crate::relay::exchange::cluster::attach;
+use crate::relay::mail::cluster::{ByteCount, ClusterLink, ClusterMail, ClusterRequest};
+use crate::relay::{Relay, Shared};
+use nats::NatsStream;
+use node::ClusterNode;
+
+/// How long the startup message waits for the buffers to refill. The relay stays not ready until they have.
+const REFILL_WAIT: Duration = Duration::from_secs(5);
+/// How long shutdown waits for the record that tells the other relays.
+const LEAVE_WAIT: Duration = Duration::from_secs(1);
+
+/// Sends a message to a core.
+type PostToCore = Box<dyn Fn(CoreId, ClusterMail) + Send + Sync>;
+
+/// What every part of the cluster thread uses.
+struct ClusterContext {
+    /// Identifies this process in records.
+    instance: u64,
+    settings: ClusterSettings,
+    stream: NatsStream,
+    shared: Arc<Shared>,
+    link: Arc<ClusterLink>,
+    post: PostToCore,
+    metrics: Arc<CoreMetrics>,
+    vitals: Arc<Vitals>,
+}
+
+/// The handle of the running cluster thread.
+pub(crate) struct ClusterThread {
+    link: Arc<ClusterLink>,
+    /// These channels signal by disconnecting.
+    refilled: mpsc::Receiver<()>,
+    ended: mpsc::Receiver<()>,
+}
+
+impl ClusterThread {
+    /// Connects to NATS, creates or checks the stream, attaches `relays` and starts the thread.
+    pub(crate) fn start(
+        settings: ClusterSettings,
+        relays: &mut [Relay],
+        post: PostToCore,
+        metrics: Arc<CoreMetrics>,
+        vitals: Arc<Vitals>,
+    ) -> Result<Self, String> {
+        vitals.set_cluster(ClusterStatus::default());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| format!("cannot start its event loop: {error}"))?;
+        let instance = getrandom::u64().map_err(|error| format!("cannot get a random number: {error}"))?;
+        let stream = runtime.block_on(NatsStream::open(&settings))?;
+        // The cores bound this channel: events by `queued`, other requests by one for each connection.
+        let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
+        let event_bytes_max = stream.event_bytes_max();
+        let link = Arc::new(ClusterLink {
+            send: Box::new(move |core, request| drop(sender.send((core, request)))),
+            queued: ByteCount::default(),
+            queued_bytes_max: settings.publish_bytes,
+            event_bytes_max: AtomicUsize::new(event_bytes_max),
+            is_available: AtomicBool::new(true),
+            is_ready: AtomicBool::new(false),
+        });
+        let shared = attach(relays, &link).ok_or("the relay has no cores")?;
+        if event_bytes_max < shared.limits.body_bytes_max {
+            tracing::warn!(
+                "the NATS server's max_payload limits one event to {event_bytes_max} bytes, less than AEP_MAX_BODY"
+            );
+        }
+        let context = Arc::new(ClusterContext {
+            instance,
+            settings,
+            stream,
+            shared,
+            link: Arc::clone(&link),
+            post,
+            metrics,
+            vitals,
+        });
+        let ((refilling, refilled), (running, ended)) = (mpsc::channel(), mpsc::channel());
+        let work = move || {
+            runtime.block_on(ClusterNode::run(context, requests, refilling));
+            drop(running);
+        };
+        spawn("cluster", work).map_err(|error| format!("cannot start a thread: {error}"))?;
+        Ok(Self { link, refilled, ended })
+    }
+
+    /// Waits briefly for the buffers to refill, so that a relay is usually ready when it prints its startup message.
+    pub(crate) fn await_refill(&self) {
+        let _either_way = self.refilled.recv_timeout(REFILL_WAIT);
+    }
+
+    /// Tells the other relays that this one has stopped. If that fails, they notice its missing heartbeats.
+    pub(crate) fn leave(self) {
+        (self.link.send)(CoreId::OUTSIDE, ClusterRequest::Leave);
+        let _either_way = self.ended.recv_timeout(LEAVE_WAIT);
+    }
+}

@@ -1,0 +1,83 @@
+//! Applies one record of the stream: events go to their owner cores, and notes update the cluster's state.
+
+use super::ClusterNode;
+use crate::cluster::nats::StoredRecord;
+use crate::cluster::record::{ClusterNote, ParsedRecord, RecordError, RecordLine, VERSION};
+use crate::relay::event::Scope;
+use crate::relay::mail::cluster::HandoverResult;
+
+impl ClusterNode {
+    pub(super) fn apply(&mut self, stored: &StoredRecord) {
+        let parsed = ParsedRecord::parse(&stored.payload);
+        if let Err(RecordError::NewerVersion(version)) = parsed {
+            tracing::error!(
+                sequence = stored.sequence,
+                "the cluster's stream has a record in format {version}, but this relay reads only format {VERSION}; it \
+                 has stopped reading and must be upgraded"
+            );
+            self.is_halted = true;
+            return;
+        }
+        if self.view.first == 0 {
+            self.view.first = stored.sequence;
+        }
+        self.view.sequence = stored.sequence;
+        self.commands.advance(stored.time_ms);
+        self.context.metrics.cluster_records.increment();
+        self.context.metrics.cluster_lag_records.set(stored.pending);
+        let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
+        self.view.members.on_record(record.instance);
+        for (arrival, line) in record.lines(self.view.base + stored.sequence) {
+            let applied = match line {
+                RecordLine::Event(raw) => {
+                    let event = self.parser.parse(raw).ok().filter(|event| event.scope() != Scope::Command);
+                    event.map(|event| self.cores.event(event, arrival, None))
+                }
+                RecordLine::Note(note, attachment) => self.apply_note(record.instance, note, attachment, arrival),
+                RecordLine::Invalid => None,
+            };
+            self.context.metrics.cluster_rejected.add(u64::from(applied.is_none()));
+        }
+        if record.instance == self.context.instance {
+            self.writer.on_returned(record.number);
+        }
+    }
+
+    /// Applies a note written by the relay `from`. Returns `None` if its attachment is invalid.
+    fn apply_note(&mut self, from: u64, note: ClusterNote, attachment: &[u8], arrival: u64) -> Option<()> {
+        let (view, local) = (&mut self.view, self.context.instance);
+        match note {
+            ClusterNote::Join { id } => {
+                view.members.on_beat(from, &id, 0);
+                view.announce_after = Some(view.sequence);
+            }
+            ClusterNote::Beat { id, lag_ms } => view.members.on_beat(from, &id, lag_ms),
+            ClusterNote::Announced { after } if after >= view.first => view.members.on_announced(from),
+            ClusterNote::Gone { instance } => {
+                view.members.remove(instance);
+                view.claims.end_relay(instance);
+                // This relay was only paused or cut off. The agents that are still connected get their claims back.
+                if instance == local {
+                    view.announce_after = Some(view.sequence);
+                }
+            }
+            ClusterNote::Claim { conn, session } => view.claims.begin((from, conn), &session, attachment),
+            ClusterNote::Unclaim { conn, session } => view.claims.end((from, conn), &session),
+            ClusterNote::Offer { number, to, conn, expires_ms } if to == local && !self.is_leaving => {
+                let event = self.parser.parse(attachment).ok().filter(|event| event.scope() == Scope::Command)?;
+                self.commands.on_offer((from, number), conn, expires_ms, event, &mut self.writer);
+            }
+            ClusterNote::Take { command } => self.commands.on_take(command, &mut self.writer),
+            ClusterNote::Settled { command, conn, result } => {
+                if result == HandoverResult::Delivered {
+                    let event = self.parser.parse(attachment).ok().filter(|event| event.scope() == Scope::Command)?;
+                    self.cores.event(event, arrival, (from == local).then(|| conn.parts()));
+                    self.cores.flush();
+                }
+                self.commands.on_settled(command, result);
+            }
+            ClusterNote::Announced { .. } | ClusterNote::Offer { .. } => {}
+        }
+        Some(())
+    }
+}

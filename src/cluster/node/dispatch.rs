@@ -1,0 +1,92 @@
+//! Sends the stream's events to the cores that own their sessions, in batches and within a memory limit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::ClusterContext;
+use crate::engine::service::{ConnId, CoreId};
+use crate::relay::event::Event;
+use crate::relay::mail::cluster::{ByteCount, ClusterMail, FeedItem};
+use crate::relay::mail::{OwnedBatch, Receipt, Routed};
+
+/// Reading pauses while the cores have this many bytes left to apply.
+const UNAPPLIED_BYTES_MAX: usize = 8 << 20;
+
+pub(super) struct CoreDispatch {
+    context: Arc<ClusterContext>,
+    /// Unsent items, by core.
+    items: Vec<Vec<FeedItem>>,
+    unapplied: ByteCount,
+}
+
+impl CoreDispatch {
+    pub(super) fn new(context: Arc<ClusterContext>) -> Self {
+        let items = context.shared.owners.every_core().map(|_| Vec::new()).collect();
+        Self { context, items, unapplied: ByteCount::default() }
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.unapplied.get() < UNAPPLIED_BYTES_MAX
+    }
+
+    /// Queues an event. `target` is the local connection that has already received it as a command.
+    pub(super) fn event(&mut self, event: Event<'_>, arrival: u64, target: Option<(CoreId, ConnId)>) {
+        let shared = &self.context.shared;
+        let owner = shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()));
+        let (items, tick) = (&mut self.items[usize::from(owner.0)], shared.take_ticks(1));
+        if let Some(FeedItem::Events(last)) = items.last_mut()
+            && last.arrival + last.batch.len() as u64 + 1 == arrival
+            && (last.routed.is_none() && target.is_none())
+            && last.batch.len() < shared.budgets.batch_events
+            && last.batch.bytes_len() + event.raw().len() <= shared.limits.stage_bytes()
+        {
+            return last.batch.push(event);
+        }
+        // The owner reports new sessions once: in the command's answer, or else in the acknowledgement.
+        let routed = target.map(|target| Routed { sender: (CoreId::OUTSIDE, target.1), target });
+        let acknowledge = routed.is_none().then_some(Receipt::Live);
+        let mut owned =
+            OwnedBatch { first_tick: tick, arrival: arrival - 1, routed, acknowledge, ..OwnedBatch::default() };
+        owned.batch.push(event);
+        items.push(FeedItem::Events(Box::new(owned)));
+    }
+
+    pub(super) fn push(&mut self, core: CoreId, item: FeedItem) {
+        self.items[usize::from(core.0)].push(item);
+    }
+
+    pub(super) fn broadcast(&mut self, item: impl Fn() -> FeedItem) {
+        self.items.iter_mut().for_each(|items| items.push(item()));
+    }
+
+    pub(super) fn flush(&mut self) {
+        let weight = |item: &FeedItem| match item {
+            FeedItem::Events(events) => events.batch.weight(),
+            _ => size_of::<FeedItem>(),
+        };
+        for (core, items) in (0..).map(CoreId).zip(&mut self.items).filter(|(_, items)| !items.is_empty()) {
+            let charge = self.unapplied.charge(items.iter().map(weight).sum());
+            (self.context.post)(core, ClusterMail::Feed(std::mem::take(items), charge));
+        }
+    }
+
+    /// Makes every core end its streams and WebSockets.
+    pub(super) fn dismiss_all(&self) {
+        for core in self.context.shared.owners.every_core() {
+            (self.context.post)(core, ClusterMail::DismissAll(self.unapplied.charge(1)));
+        }
+    }
+
+    /// Waits until the cores have done everything that they were asked.
+    pub(super) async fn drain(&mut self) {
+        self.flush();
+        while self.unapplied.get() > 0 {
+            pause().await;
+        }
+    }
+}
+
+/// Gives the cores time to apply what they were sent.
+pub(super) async fn pause() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}

@@ -1,0 +1,374 @@
+//! The cluster thread's event loop. It turns the cores' requests into records and acts when they have come back.
+//! `apply` handles the records that it reads, and `health` reports how far behind it is.
+
+mod apply;
+mod dispatch;
+mod health;
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::time::MissedTickBehavior;
+
+use super::ClusterContext;
+use super::claims::ClaimTable;
+use super::commands::{CUT_OFF, CommandRouter};
+use super::feed::{self, FeedEvent};
+use super::history::{self, HistoryJob};
+use super::members::MemberTable;
+use super::record::{ClusterNote, ConnKey, RecordTopic};
+use super::writer::StreamWriter;
+use crate::base::time::whole_ms;
+use crate::engine::service::{ConnId, CoreId};
+use crate::relay::error::Code;
+use crate::relay::event::Parser;
+use crate::relay::mail::cluster::{ByteCharge, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery};
+use crate::relay::mail::{OwnedBatch, Receipt};
+use dispatch::CoreDispatch;
+use health::HealthMonitor;
+
+const TICK: Duration = Duration::from_millis(250);
+const TICKS_PER_BEAT: u32 = 4;
+/// Records that the feed may read ahead of the event loop.
+const READ_AHEAD: usize = 32;
+/// Requests handled before the loop returns to the stream.
+const REQUESTS_PER_STEP: usize = 256;
+
+/// What to do when the lines queued before it have come back.
+enum AfterWrite {
+    Acknowledge {
+        core: CoreId,
+        owner: CoreId,
+        receipt: Option<Receipt>,
+        _charge: ByteCharge,
+    },
+    Fence(ReadFence),
+    Query(ClaimQuery),
+    Joined,
+    Beat(Instant),
+    /// This relay has repeated its claims since the given sequence number.
+    Announced(u64),
+    Leave,
+    Exit,
+}
+
+/// A request that needs the cluster's claims.
+enum ClaimQuery {
+    Route(u64),
+    Roster(CoreId, RosterQuery),
+}
+
+/// What this relay has learned from the stream. A gap discards it.
+#[derive(Default)]
+struct StreamView {
+    /// The sequence numbers of the first and the last record applied, or 0.
+    first: u64,
+    sequence: u64,
+    /// Added to a sequence number, this gives the feed index, which keeps rising even if the stream is replaced.
+    base: u64,
+    members: MemberTable,
+    claims: ClaimTable,
+    /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
+    has_read_join: bool,
+    has_joined: bool,
+    /// This relay's heartbeats that have come back.
+    beats: u64,
+    /// Whether `claims` has the claims of every member.
+    has_all_claims: bool,
+    /// The newest record that asks this relay to repeat its claims, until it begins to.
+    announce_after: Option<u64>,
+}
+
+pub(super) struct ClusterNode {
+    context: Arc<ClusterContext>,
+    /// `AEP_RELAY_ID`
+    id: String,
+    parser: Parser,
+    writer: StreamWriter<AfterWrite>,
+    cores: CoreDispatch,
+    commands: CommandRouter,
+    health: HealthMonitor,
+    history: UnboundedSender<HistoryJob>,
+    view: StreamView,
+    /// The claims of this relay's connections, including those that are not in the stream yet.
+    own_claims: ClaimTable,
+    queries: VecDeque<ClaimQuery>,
+    /// Ticks since the last heartbeat came back. `None` while one is in flight.
+    idle_ticks: Option<u32>,
+    round_trip: Duration,
+    is_announcing: bool,
+    is_leaving: bool,
+    /// Set by a record in a newer format. Skipping it could lose events silently.
+    is_halted: bool,
+}
+
+impl ClusterNode {
+    /// Runs until the relay has left the cluster. Drops `refilling` when the relay first becomes ready.
+    pub(super) async fn run(
+        context: Arc<ClusterContext>,
+        mut requests: UnboundedReceiver<(CoreId, ClusterRequest)>,
+        refilling: std::sync::mpsc::Sender<()>,
+    ) {
+        let ((records, mut feed), (history, jobs)) = (mpsc::channel(READ_AHEAD), mpsc::unbounded_channel());
+        tokio::spawn(feed::follow(Arc::clone(&context), records));
+        tokio::spawn(history::serve(Arc::clone(&context), jobs));
+        let mut node = Self::new(context, history, refilling);
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut asked, mut read) = (Vec::new(), Vec::new());
+        node.join();
+        while node.finish_step().is_continue() {
+            if node.view.has_read_join && !node.view.has_joined {
+                node.cores.drain().await;
+                node.view.has_joined = true;
+                node.health.check(&node.writer, &node.view, &node.cores);
+                continue;
+            }
+            let has_room = node.cores.has_room();
+            let has_queries = node.view.has_all_claims && !node.queries.is_empty();
+            tokio::select! {
+                _ = requests.recv_many(&mut asked, REQUESTS_PER_STEP) => {}
+                1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
+                () = dispatch::pause(), if !has_room => {}
+                () = tokio::task::yield_now(), if has_queries => {}
+                _ = ticks.tick() => node.on_tick(),
+            }
+            for (core, request) in asked.drain(..) {
+                node.on_request(core, request);
+            }
+            for event in read.drain(..) {
+                match event {
+                    _ if node.is_halted => {}
+                    FeedEvent::Record(record) => node.apply(&record),
+                    FeedEvent::Gap => node.on_gap().await,
+                }
+            }
+        }
+    }
+
+    fn new(
+        context: Arc<ClusterContext>,
+        history: UnboundedSender<HistoryJob>,
+        refilling: std::sync::mpsc::Sender<()>,
+    ) -> Self {
+        Self {
+            id: context.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", context.instance >> 32)),
+            parser: Parser::lenient(context.shared.fingerprinter.clone()),
+            writer: StreamWriter::new(Arc::clone(&context)),
+            cores: CoreDispatch::new(Arc::clone(&context)),
+            commands: CommandRouter::new(Arc::clone(&context)),
+            health: HealthMonitor::new(Arc::clone(&context), refilling),
+            history,
+            view: StreamView::default(),
+            own_claims: ClaimTable::default(),
+            queries: VecDeque::new(),
+            idle_ticks: Some(0),
+            round_trip: Duration::ZERO,
+            is_announcing: false,
+            is_leaving: false,
+            is_halted: false,
+            context,
+        }
+    }
+
+    fn join(&mut self) {
+        self.writer.note(RecordTopic::Members, &ClusterNote::Join { id: self.id.clone() }, None);
+        self.writer.then(AfterWrite::Joined);
+    }
+
+    /// Schedules `action` for when every record that the stream holds now has been applied. Any record sent from now on
+    /// is stored after those, so concurrent callers share one heartbeat.
+    fn after_sync(&mut self, action: AfterWrite) {
+        if !self.writer.has_unsent(RecordTopic::Members) {
+            let beat = ClusterNote::Beat { id: self.id.clone(), lag_ms: whole_ms(self.round_trip) };
+            self.writer.note(RecordTopic::Members, &beat, None);
+        }
+        self.writer.then(action);
+    }
+
+    fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
+        match request {
+            ClusterRequest::Publish { owner, batch, details, charge } => {
+                self.publish(core, &batch, &details);
+                self.writer.then(AfterWrite::Acknowledge { core, owner, receipt: batch.acknowledge, _charge: charge });
+            }
+            ClusterRequest::Unclaim { conn, sessions } => {
+                for session in sessions {
+                    self.set_claim(ConnKey::new(core, conn), &session, None);
+                }
+            }
+            ClusterRequest::Command(command) => {
+                let number = self.commands.accept(core, command);
+                if self.context.link.is_available.load(Ordering::Relaxed) {
+                    self.after_sync(AfterWrite::Query(ClaimQuery::Route(number)));
+                } else {
+                    self.commands.answer(number, Err((Code::NoRoute, CUT_OFF)));
+                }
+            }
+            ClusterRequest::HandedOver(command, result) => self.commands.settle(command, result, &mut self.writer),
+            ClusterRequest::Roster(query) => self.after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query))),
+            ClusterRequest::Sync(fence) => self.after_sync(AfterWrite::Fence(fence)),
+            ClusterRequest::ReadCold(request) => {
+                let StreamView { sequence, base, .. } = self.view;
+                let _never_closed = self.history.send(HistoryJob { owner: core, request, sequence, base });
+            }
+            ClusterRequest::Leave => {
+                self.is_leaving = true;
+                self.writer.then(AfterWrite::Leave);
+            }
+        }
+    }
+
+    /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
+    fn publish(&mut self, core: CoreId, batch: &OwnedBatch, details: &HashMap<ConnId, Arc<str>>) {
+        let mut text = Vec::with_capacity(batch.batch.bytes_len());
+        batch.batch.events().for_each(|event| text.extend_from_slice(event.raw()));
+        let mut text = Bytes::from(text);
+        let mut claims = batch.claims.iter().peekable();
+        let (mut session, mut topic) = (None, RecordTopic::Agents);
+        for (index, event) in (0..).zip(batch.batch.events()) {
+            if event.session() != session {
+                session = event.session();
+                topic = session.map_or(RecordTopic::Agents, RecordTopic::session);
+            }
+            while let Some(claim) = claims.next_if(|claim| claim.event == index) {
+                let details = details.get(&claim.conn).filter(|_| claim.begins.is_some());
+                self.set_claim(ConnKey::new(core, claim.conn), session.unwrap_or_default(), details);
+            }
+            self.writer.line(topic, text.split_to(event.raw().len()), None);
+        }
+    }
+
+    /// Begins a claim of one of this relay's connections, or ends it if there are no `details`.
+    fn set_claim(&mut self, conn: ConnKey, session: &str, details: Option<&Arc<str>>) {
+        match details {
+            Some(details) => self.own_claims.begin((self.context.instance, conn), session, details.as_bytes()),
+            None => self.own_claims.end((self.context.instance, conn), session),
+        }
+        write_claim(&self.context, &mut self.writer, conn, session, details);
+    }
+
+    /// Acts on completed writes, then sends what this step has produced to NATS and the cores.
+    fn finish_step(&mut self) -> ControlFlow<()> {
+        loop {
+            self.announce_claims();
+            let Some(action) = self.writer.take_completed() else { break };
+            self.on_written(action)?;
+        }
+        let view = &mut self.view;
+        // A relay that did not read the stream from its start needs a heartbeat interval to hear of every member.
+        let knows_members = view.has_joined && (view.first == 1 || view.beats >= 2);
+        view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced());
+        // One query in a step, because a large roster takes time.
+        match self.queries.pop_front_if(|_| view.has_all_claims) {
+            Some(ClaimQuery::Route(number)) => self.commands.route(number, &view.claims, &mut self.writer),
+            Some(ClaimQuery::Roster(core, query)) => {
+                (self.context.post)(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
+            }
+            None => {}
+        }
+        self.writer.flush();
+        self.cores.flush();
+        ControlFlow::Continue(())
+    }
+
+    /// Repeats this relay's claims if another relay needs them. One round is in flight at a time.
+    fn announce_claims(&mut self) {
+        let Some(after) = self.view.announce_after.take_if(|_| !self.is_announcing && !self.is_leaving) else { return };
+        self.is_announcing = true;
+        for (conn, session, details) in self.own_claims.all() {
+            write_claim(&self.context, &mut self.writer, conn, session, Some(details));
+        }
+        self.writer.then(AfterWrite::Announced(after));
+    }
+
+    fn on_written(&mut self, action: AfterWrite) -> ControlFlow<()> {
+        match action {
+            AfterWrite::Acknowledge { core, owner, receipt, .. } => {
+                if let Some(receipt) = receipt {
+                    self.cores.push(owner, FeedItem::Stored(core, receipt));
+                }
+            }
+            AfterWrite::Fence(fence) => {
+                let fence = Arc::new(fence);
+                self.cores.broadcast(|| FeedItem::Fence(Arc::clone(&fence)));
+            }
+            AfterWrite::Query(query) => self.queries.push_back(query),
+            AfterWrite::Joined => self.view.has_read_join = true,
+            AfterWrite::Beat(sent) => {
+                (self.idle_ticks, self.round_trip) = (Some(0), sent.elapsed());
+                self.view.beats += 1;
+                for (instance, id) in self.view.members.count_silence() {
+                    tracing::warn!(relay = id, "a relay in the cluster stopped responding, so its agents' claims end");
+                    self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance }, None);
+                }
+            }
+            AfterWrite::Announced(after) => {
+                self.is_announcing = false;
+                self.writer.note(RecordTopic::Members, &ClusterNote::Announced { after }, None);
+            }
+            AfterWrite::Leave => {
+                self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance: self.context.instance }, None);
+                self.writer.then(AfterWrite::Exit);
+            }
+            AfterWrite::Exit => return ControlFlow::Break(()),
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn on_tick(&mut self) {
+        self.idle_ticks = self.idle_ticks.map(|ticks| ticks + 1);
+        if self.idle_ticks.take_if(|ticks| *ticks >= TICKS_PER_BEAT).is_some() && !self.is_leaving {
+            self.after_sync(AfterWrite::Beat(Instant::now()));
+        }
+        self.writer.resend_lost(self.view.sequence);
+        self.commands.expire();
+        self.health.check(&self.writer, &self.view, &self.cores);
+    }
+
+    /// Starts over like a new relay. The sessions that lost events are unknown, so every consumer must resume, and is
+    /// then told of its own gaps.
+    async fn on_gap(&mut self) {
+        tracing::error!(
+            after = self.view.sequence,
+            "records are missing from the cluster's stream: it was replaced, or discarded them before this relay read \
+             them (AEP_CLUSTER_BYTES, AEP_CLUSTER_AGE); consumers must reconnect"
+        );
+        self.view.has_joined = false;
+        self.health.check(&self.writer, &self.view, &self.cores);
+        self.context.metrics.cluster_gaps.increment();
+        self.context.link.is_available.store(false, Ordering::Relaxed);
+        self.cores.dismiss_all();
+        self.cores.drain().await;
+        self.cores.broadcast(|| FeedItem::Clear);
+        self.cores.drain().await;
+        self.view = StreamView { base: self.view.base + self.view.sequence, ..StreamView::default() };
+        self.commands.on_gap();
+        self.writer.resend_lost(u64::MAX);
+        self.join();
+        self.health.check(&self.writer, &self.view, &self.cores);
+    }
+}
+
+/// Queues the beginning of a claim, or its end if there are no `details`.
+fn write_claim(
+    context: &ClusterContext,
+    writer: &mut StreamWriter<AfterWrite>,
+    conn: ConnKey,
+    session: &str,
+    details: Option<&Arc<str>>,
+) {
+    // An oversized record would block the session forever. The name alone decides, so that both ends of a claim agree.
+    let Some(room) = context.stream.event_bytes_max().checked_sub(crate::wire::json::quoted(session).len()) else {
+        return;
+    };
+    let (topic, session) = (RecordTopic::session(session), session.to_owned());
+    let note =
+        if details.is_some() { ClusterNote::Claim { conn, session } } else { ClusterNote::Unclaim { conn, session } };
+    writer.note(topic, &note, details.filter(|details| details.len() <= room).cloned());
+}

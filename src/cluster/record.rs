@@ -1,0 +1,184 @@
+//! The format of records in the stream. `docs/cluster.md` has an example.
+//!
+//! The first line is `aep-cluster VERSION INSTANCE NUMBER`. Each further line is an event, byte for byte, or `!` and a
+//! [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment: a command, or a claim's roster members.
+
+use std::io::Write;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::engine::service::{ConnId, CoreId};
+use crate::relay::mail::cluster::{CommandId, HandoverResult};
+
+pub(super) const VERSION: u32 = 1;
+/// Each record gets `2^LINE_BITS` arrival numbers. That is far more than the lines that a relay puts in one.
+const LINE_BITS: u32 = 16;
+
+/// Identifies a connection within its relay: core, slot and generation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct ConnKey(u16, u32, u32);
+
+impl ConnKey {
+    pub(super) fn new(core: CoreId, conn: ConnId) -> Self {
+        Self(core.0, conn.slot, conn.generation)
+    }
+
+    pub(super) fn parts(self) -> (CoreId, ConnId) {
+        (CoreId(self.0), ConnId { slot: self.1, generation: self.2 })
+    }
+}
+
+/// A statement by the relay that wrote the record.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ClusterNote {
+    /// The writer has started, and asks every relay to repeat its claims.
+    Join {
+        id: String,
+    },
+    /// The writer is alive.
+    Beat {
+        id: String,
+        lag_ms: u64,
+    },
+    /// The writer has repeated all its claims since the record with this sequence number.
+    Announced {
+        after: u64,
+    },
+    /// This relay has stopped or fallen silent. Its claims end.
+    Gone {
+        instance: u64,
+    },
+    /// The attachment is a JSON object with the connection's members of a roster entry.
+    Claim {
+        conn: ConnKey,
+        session: String,
+    },
+    Unclaim {
+        conn: ConnKey,
+        session: String,
+    },
+    /// The attached command is for `conn` on the relay `to`, which must take it by the stream time `expires_ms`.
+    Offer {
+        number: u64,
+        to: u64,
+        conn: ConnKey,
+        expires_ms: u64,
+    },
+    /// The writer is about to deliver this command.
+    Take {
+        command: CommandId,
+    },
+    /// The command is finished. If it was delivered, it is attached and enters the session's history here.
+    Settled {
+        command: CommandId,
+        conn: ConnKey,
+        result: HandoverResult,
+    },
+}
+
+impl ClusterNote {
+    /// Returns the note's line, without an attachment or a line ending.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut line = vec![b'!'];
+        simd_json::to_writer(&mut line, self).expect("a note has only strings and integers");
+        line
+    }
+}
+
+/// One line of a record.
+pub(super) enum RecordLine<'a> {
+    /// Not validated yet.
+    Event(&'a [u8]),
+    Note(ClusterNote, &'a [u8]),
+    Invalid,
+}
+
+/// Why a message in the stream cannot be read.
+pub(super) enum RecordError {
+    Garbage,
+    NewerVersion(u32),
+}
+
+pub(super) struct ParsedRecord<'a> {
+    /// The relay that wrote it.
+    pub instance: u64,
+    /// Unique among that relay's records.
+    pub number: u64,
+    body: &'a [u8],
+}
+
+impl<'a> ParsedRecord<'a> {
+    pub(super) fn parse(payload: &'a [u8]) -> Result<Self, RecordError> {
+        let (head, body) = split_at_byte(payload, b'\n');
+        let head = std::str::from_utf8(head).ok().and_then(|head| head.strip_prefix("aep-cluster "));
+        let mut words = head.unwrap_or_default().split(' ');
+        let version = words.next().and_then(|word| word.parse().ok());
+        let instance = words.next().and_then(|word| u64::from_str_radix(word, 16).ok());
+        match (version, instance, words.next().and_then(|word| word.parse().ok())) {
+            (Some(VERSION), Some(instance), Some(number)) => Ok(Self { instance, number, body }),
+            (Some(version), Some(_), Some(_)) if version > VERSION => Err(RecordError::NewerVersion(version)),
+            _ => Err(RecordError::Garbage),
+        }
+    }
+
+    /// Returns each line with its arrival number. `index` is the record's place in the feed.
+    pub(super) fn lines(&self, index: u64) -> impl Iterator<Item = (u64, RecordLine<'a>)> + use<'a> {
+        let mut rest = self.body;
+        let lines = std::iter::from_fn(move || {
+            let line;
+            (line, rest) = split_at_byte(Some(rest).filter(|rest| !rest.is_empty())?, b'\n');
+            let Some(note) = line.strip_prefix(b"!") else { return Some(RecordLine::Event(line)) };
+            let (note, attachment) = split_at_byte(note, b'\t');
+            Some(decode(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
+        });
+        ((index << LINE_BITS) + 1..(index + 1) << LINE_BITS).zip(lines)
+    }
+}
+
+fn decode(note: &[u8]) -> Option<ClusterNote> {
+    // Serde skips unknown members recursively. The relay's own scanner limits the depth first.
+    crate::wire::json::scan(note).ok()?;
+    simd_json::from_slice(&mut note.to_vec()).ok()
+}
+
+/// Returns the feed index of the record that an arrival number belongs to.
+pub(super) fn index_of(arrival: u64) -> u64 {
+    arrival >> LINE_BITS
+}
+
+pub(super) fn write_head(out: &mut Vec<u8>, instance: u64, number: u64) {
+    let _infallible = writeln!(out, "aep-cluster {VERSION} {instance:016x} {number}");
+}
+
+fn split_at_byte(bytes: &[u8], separator: u8) -> (&[u8], &[u8]) {
+    memchr::memchr(separator, bytes).map_or((bytes, &[]), |at| (&bytes[..at], &bytes[at + 1..]))
+}
+
+/// What a record is about. It decides the subject, and a relay's records keep their order within it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum RecordTopic {
+    Members,
+    /// Events without a session.
+    Agents,
+    /// A hash of the name, which may hold characters that subjects cannot.
+    Session([u8; 16]),
+}
+
+impl RecordTopic {
+    pub(super) fn session(name: &str) -> Self {
+        let digest = Sha256::digest(name);
+        Self::Session(std::array::from_fn(|at| digest[at]))
+    }
+
+    pub(super) fn subject(self, cluster: &str) -> String {
+        match self {
+            Self::Members => format!("aep.{cluster}.log.c"),
+            Self::Agents => format!("aep.{cluster}.log.a"),
+            Self::Session(hash) => format!("aep.{cluster}.log.s.{}", URL_SAFE_NO_PAD.encode(hash)),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The cluster's settings: their table rows and how they are read.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::{BYTES_MAX, SettingKind, SettingRow, TIMES_OR_NEVER};
+use crate::ops::config::setting::{ConfigError, Settings};
+use crate::ops::config::token;
+
+/// The heading in the help text.
+pub(in crate::ops::config) const CLUSTER: &str = "Cluster";
+
+const URL_ACCEPTED: &str = "nats://HOST[:PORT] or tls://HOST[:PORT], or several separated by commas; put credentials in \
+                            AEP_CLUSTER_USER and AEP_CLUSTER_PASSWORD";
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(86_400);
+
+const fn row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
+    SettingRow {
+        flag,
+        chapter: CLUSTER,
+        help,
+        default: Some(default),
+        reloadable: false,
+        kind: SettingKind::Own(value),
+    }
+}
+
+pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
+    row(
+        "cluster-url",
+        "URL",
+        "default: no cluster",
+        "NATS servers that join several relays into one, separated by commas: nats://host:port or tls://host:port",
+    ),
+    row("cluster-name", "NAME", "default aep", "Name of the cluster. Relays with the same name share one stream"),
+    row("relay-id", "NAME", "default: random", "Name of this relay in the cluster's list of members"),
+    row("cluster-user", "NAME", "default: none", "NATS user name"),
+    row(
+        "cluster-password-file",
+        "PATH",
+        "default: none",
+        "File with the NATS password, as an alternative to AEP_CLUSTER_PASSWORD. Without a user, it is sent as a token",
+    ),
+    row("cluster-creds", "PATH", "default: none", "NATS credentials file with a user JWT and NKey seed"),
+    row(
+        "cluster-ca",
+        "PATH",
+        "default: the system's CAs",
+        "PEM file with the CAs to trust for NATS. Makes TLS mandatory",
+    ),
+    row("cluster-replicas", "COUNT", "default: 3 if NATS is clustered, otherwise 1", "Copies of the stream in NATS"),
+    row("cluster-storage", "KIND", "default file", "Where NATS keeps the stream: file or memory"),
+    row(
+        "cluster-bytes",
+        "BYTES",
+        "default 4GiB",
+        "Maximum size of the stream. Above it, NATS discards the oldest records",
+    ),
+    row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps a record"),
+    row(
+        "cluster-publish-time",
+        "SECONDS",
+        "default 10",
+        "How long to wait for NATS before answering requests with 503",
+    ),
+    row(
+        "cluster-publish-bytes",
+        "BYTES",
+        "default 32MiB",
+        "Memory for events waiting to be stored in NATS. When it is full, publishers wait",
+    ),
+    row(
+        "cluster-isolation-time",
+        "SECONDS",
+        "default 15",
+        "How long to wait for NATS before ending all streams and WebSockets. 0 keeps them open",
+    ),
+    row(
+        "cluster-cold-bytes",
+        "BYTES",
+        "default 192MiB",
+        "Memory for history read from NATS for resuming consumers. One session may use a third",
+    ),
+];
+
+/// A NATS password or token. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct NatsPassword(pub String);
+
+impl fmt::Debug for NatsPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("NatsPassword")
+    }
+}
+
+/// The resolved settings. [`CLUSTER_ROWS`] describes each.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ClusterSettings {
+    pub urls: Vec<String>,
+    pub name: String,
+    pub relay_id: Option<String>,
+    pub user: Option<String>,
+    pub password: Option<NatsPassword>,
+    pub creds: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
+    pub replicas: Option<usize>,
+    pub in_memory: bool,
+    pub stream_bytes: usize,
+    pub age: Duration,
+    pub publish_time: Duration,
+    pub publish_bytes: usize,
+    pub isolation_time: Duration,
+    pub cold_bytes: usize,
+}
+
+/// Reads the settings. Returns `None` if no cluster is configured.
+pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<ClusterSettings>, ConfigError> {
+    let name = |flag| {
+        settings.parsed(flag, "1 to 63 letters, digits, hyphens or underscores", |text| {
+            (text.len() < 64 && consists_of(text, b"-_")).then(|| text.to_owned())
+        })
+    };
+    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let (password, _) = token::secret(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file", "a password", text)?;
+    let resolved = ClusterSettings {
+        urls: urls(settings)?,
+        name: name("cluster-name")?.unwrap_or_else(|| "aep".to_owned()),
+        relay_id: name("relay-id")?,
+        user: settings.parsed("cluster-user", "a user name", text)?,
+        password: password.map(NatsPassword),
+        creds: settings.path("cluster-creds")?,
+        ca: settings.path("cluster-ca")?,
+        replicas: Some(settings.count("cluster-replicas", 0, 1..=5)?).filter(|count| *count > 0),
+        in_memory: settings.either("cluster-storage", "file", "memory")?,
+        stream_bytes: settings.bytes("cluster-bytes", 4 << 30, 4 << 20..=BYTES_MAX, "")?,
+        age: settings.seconds("cluster-age", DAY, [60 * SECOND, 3650 * DAY])?,
+        publish_time: settings.seconds("cluster-publish-time", 10 * SECOND, [SECOND, DAY])?,
+        publish_bytes: settings.bytes("cluster-publish-bytes", 32 << 20, 1 << 20..=BYTES_MAX, "")?,
+        isolation_time: settings.seconds("cluster-isolation-time", 15 * SECOND, TIMES_OR_NEVER)?,
+        cold_bytes: settings.bytes("cluster-cold-bytes", 192 << 20, 3 << 20..=BYTES_MAX, "")?,
+    };
+    Ok(Some(resolved).filter(|resolved| !resolved.urls.is_empty()))
+}
+
+fn urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
+    let Some(setting) = settings.given("cluster-url") else { return Ok(Vec::new()) };
+    let name = &setting.name;
+    if !cfg!(feature = "cluster") {
+        return Err(ConfigError::new(format!("{name} is set, but this binary was built without the cluster feature")));
+    }
+    if let Some(snapshot) = settings.given("snapshot") {
+        return Err(ConfigError::new(format!("{name} is set, so NATS keeps the history; unset {}", snapshot.name)));
+    }
+    let parse = |url: &str| {
+        let url = url.trim().trim_end_matches('/').to_ascii_lowercase();
+        let host = url.strip_prefix("nats://").or_else(|| url.strip_prefix("tls://"))?;
+        consists_of(host, b"-_.:[]").then_some(url)
+    };
+    // The error omits the value, which may contain a password.
+    let urls: Option<_> = setting.value.split(',').map(parse).collect();
+    urls.ok_or_else(|| ConfigError::secret(name, "is invalid", URL_ACCEPTED))
+}
+
+fn consists_of(text: &str, punctuation: &[u8]) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
+}

@@ -1,0 +1,324 @@
+//! One core's part in a cluster.
+//!
+//! Events, claims and commands go to the cluster thread instead of their session's owner. The owner admits events when
+//! they come back from the stream, so every relay sees one order. A replay begins once every core has caught up
+//! with the stream. Without a cluster, these functions do what a lone relay does, or nothing.
+
+#![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread attaches a core"))]
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::base::time::Deadline;
+use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
+use crate::protocol::binding::Binding;
+use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::protocol::shares::ACTIVITY;
+use crate::relay::Relay;
+use crate::relay::event::Event;
+use crate::relay::ingest::session_cap::Settlement;
+use crate::relay::mail::cluster::{
+    ByteCharge, ClusterLink, ClusterMail, ClusterRequest, FeedItem, HandoverResult, ReadFence, RosterFilter,
+    RosterQuery,
+};
+use crate::relay::mail::list::List;
+use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
+use crate::relay::owner::{self, cold};
+use crate::relay::reader::consumers::Wanted;
+use crate::relay::reader::subscription;
+use crate::relay::shared::Shared;
+
+/// How often a core with waiting publishers checks whether the cluster's queue has room again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The cluster state of one core.
+#[derive(Debug)]
+pub(in crate::relay) struct CoreCluster {
+    link: Arc<ClusterLink>,
+    /// Items from the stream. The last item of each message carries the message's charge.
+    feed: VecDeque<(FeedItem, Option<ByteCharge>)>,
+    /// Subscriptions that wait for the fence with this number.
+    subscribing: HashMap<ConnId, (u64, Wanted)>,
+    fences: u64,
+    /// Commands and roster requests in flight.
+    unanswered: usize,
+    dismissing: Option<ByteCharge>,
+    is_draining: bool,
+    recheck_at: Option<Deadline>,
+}
+
+impl CoreCluster {
+    /// Returns which publishers the cluster's queue has room for.
+    pub(in crate::relay) fn room(&self) -> Admits {
+        Admits::of(self.link.queued.get(), self.link.queued_bytes_max)
+    }
+
+    pub(in crate::relay) fn is_available(&self) -> bool {
+        self.link.is_available.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::relay) fn is_idle(&self) -> bool {
+        self.unanswered == 0 && self.subscribing.is_empty()
+    }
+
+    pub(in crate::relay) fn next_deadline(&self) -> Option<Deadline> {
+        self.recheck_at
+    }
+
+    /// Stops admitting events. Other relays keep publishing, so the drain would otherwise never end.
+    pub(in crate::relay) fn on_drain(&mut self) {
+        self.is_draining = true;
+    }
+
+    pub(in crate::relay) fn on_gone(&mut self, conn: ConnId) {
+        self.subscribing.remove(&conn);
+    }
+
+    /// Sends events to the stream. `owner` acknowledges them once they have come back.
+    pub(in crate::relay) fn publish(
+        &self,
+        core: CoreId,
+        owner: CoreId,
+        batch: Box<OwnedBatch>,
+        details: HashMap<ConnId, Arc<str>>,
+    ) {
+        let charge =
+            self.link.queued.charge(batch.batch.weight() + details.values().map(|text| text.len()).sum::<usize>());
+        (self.link.send)(core, ClusterRequest::Publish { owner, batch, details, charge });
+    }
+}
+
+/// Makes the relays of all cores part of a cluster. Returns the state that they share.
+pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Arc<Shared>> {
+    for relay in &mut *relays {
+        relay.cluster = Some(Box::new(CoreCluster {
+            link: Arc::clone(link),
+            feed: VecDeque::new(),
+            subscribing: HashMap::new(),
+            fences: 0,
+            unanswered: 0,
+            dismissing: None,
+            is_draining: false,
+            recheck_at: None,
+        }));
+        cold::attach(&mut relay.owner, Arc::clone(link));
+        relay.ingest.limit_event_bytes(link.event_bytes_max.load(Ordering::Relaxed));
+    }
+    relays.first().map(|relay| Arc::clone(&relay.shared))
+}
+
+/// Returns the response for a request that needs the stream while it is unavailable.
+pub(in crate::relay) fn unavailable() -> Response {
+    Refusal::new(HttpCode::Busy, "this relay is not in sync with its NATS cluster; retry, or use another relay")
+        .response(refusal::come_back_later())
+}
+
+/// Takes the outgoing messages that the cluster handles. Returns any other message.
+#[inline(never)]
+pub(super) fn intercept(relay: &mut Relay, to: CoreId, mail: RelayMail) -> Option<RelayMail> {
+    let Some(cluster) = &mut relay.cluster else { return Some(mail) };
+    match mail {
+        RelayMail::Owner(OwnerInput::Events(batch)) => {
+            let mut details = HashMap::new();
+            for note in batch.claims.iter().filter(|note| note.begins.is_some()) {
+                details.entry(note.conn).or_insert_with(|| {
+                    let portion = relay.parties.get(note.conn).and_then(|party| party.portion(List::Roster, || 0));
+                    let members = portion.as_ref().and_then(|portion| portion.behind.strip_prefix(b","));
+                    Arc::from(format!("{{{}", String::from_utf8_lossy(members.unwrap_or(b"}"))))
+                });
+            }
+            cluster.publish(relay.core, to, batch, details);
+        }
+        RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }) => {
+            (cluster.link.send)(relay.core, ClusterRequest::Unclaim { conn, sessions });
+        }
+        RelayMail::Owner(OwnerInput::Command(command)) => {
+            cluster.unanswered += 1;
+            (cluster.link.send)(relay.core, ClusterRequest::Command(command));
+        }
+        // Events from the stream have no publishing core, so their owner enforces the session limit.
+        RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
+            if owed > 0 {
+                relay.session_cap.push(Settlement { owed, answer: None });
+            }
+        }
+        other => return Some(other),
+    }
+    None
+}
+
+/// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.
+pub(in crate::relay) fn subscribe(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, wanted: Wanted) {
+    // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It waits
+    // only on a relay that is behind, which would deliver old events as live ones.
+    let is_live_only = wanted.live && wanted.from == subscription::From::Now;
+    let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Relaxed);
+    let Some(cluster) = relay.cluster.as_mut().filter(|cluster| waits(&cluster.link)) else {
+        return relay.reader.subscribe(out, &mut relay.sent, conn, wanted);
+    };
+    cluster.fences += 1;
+    cluster.subscribing.insert(conn, (cluster.fences, wanted));
+    // During an outage the fence bypasses the thread, so that refused requests do not pile up there.
+    let is_broken = !cluster.is_available();
+    let fence = ReadFence { core: relay.core, conn, number: cluster.fences, is_broken: AtomicBool::new(is_broken) };
+    if is_broken {
+        relay.sent.push_back((relay.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
+    } else {
+        (cluster.link.send)(relay.core, ClusterRequest::Sync(fence));
+    }
+}
+
+/// Requests the cluster's roster for a client, limited to the claims that `filter` passes.
+pub(in crate::relay) fn ask_roster(relay: &mut Relay, conn: ConnId, id: Box<str>, filter: RosterFilter) {
+    let Some(cluster) = &mut relay.cluster else { return };
+    cluster.unanswered += 1;
+    let bytes_max = relay.shared.limits.listing_bytes_max();
+    (cluster.link.send)(relay.core, ClusterRequest::Roster(RosterQuery { conn, id, bytes_max, filter }));
+}
+
+#[inline(never)]
+pub(super) fn on_mail(relay: &mut Relay, out: &mut dyn Outbox, mail: ClusterMail) {
+    let Some(cluster) = &mut relay.cluster else { return };
+    match mail {
+        ClusterMail::Feed(mut items, charge) => {
+            let last = items.pop().map(|item| (item, Some(charge)));
+            cluster.feed.extend(items.into_iter().map(|item| (item, None)).chain(last));
+        }
+        ClusterMail::Synced(ReadFence { conn, number, is_broken, .. }) => {
+            let is_awaited = cluster.subscribing.get(&conn).is_some_and(|(awaited, _)| *awaited == number);
+            match is_awaited.then(|| cluster.subscribing.remove(&conn)).flatten() {
+                Some(_) if is_broken.into_inner() || !cluster.is_available() => refuse_subscription(relay, out, conn),
+                Some((_, wanted)) => relay.reader.subscribe(out, &mut relay.sent, conn, wanted),
+                None => {}
+            }
+        }
+        ClusterMail::Handover(id, conn, command) => {
+            let link = Arc::clone(&cluster.link);
+            // A draining relay no longer reads the claimant's reply.
+            let result = if cluster.is_draining {
+                HandoverResult::Disconnected
+            } else {
+                hand_over(relay, out, conn, &command.event(0))
+            };
+            (link.send)(relay.core, ClusterRequest::HandedOver(id, result));
+        }
+        ClusterMail::Answer(conn, frame) => {
+            cluster.unanswered -= 1;
+            if let Some(frame) = frame {
+                relay.reader.push_frame(out, conn, &frame);
+            }
+            relay.answered(out, conn);
+        }
+        ClusterMail::ColdPage(reader, page) => owner::send_page(&relay.shared, &mut relay.sent, reader, page),
+        ClusterMail::ColdMiss(request) => relay.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
+        ClusterMail::ColdFailed(sub) => {
+            if let Some(conn) = relay.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
+                relay.reader.dismiss(out, conn);
+            }
+        }
+        // It only wakes the core for `on_turn`.
+        ClusterMail::Unavailable => {}
+        ClusterMail::DismissAll(charge) => cluster.dismissing = Some(charge),
+    }
+}
+
+fn hand_over(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> HandoverResult {
+    match relay.parties.get(conn).and_then(|party| party.hello.as_ref()) {
+        Some(hello) if !hello.control.accepts(command.kind()) => HandoverResult::Unsupported,
+        Some(_) if relay.reader.push_command(out, conn, command) => HandoverResult::Delivered,
+        _ => HandoverResult::Disconnected,
+    }
+}
+
+fn refuse_subscription(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId) {
+    if relay.parties.get(conn).is_some() {
+        relay.reader.dismiss(out, conn);
+        relay.answered(out, conn);
+    } else {
+        relay.reader.remove_consumer(out, &mut relay.sent, conn);
+        out.respond(conn, unavailable());
+    }
+}
+
+/// Refuses waiting requests if the cluster is unavailable, and passes events from the stream to the owner.
+#[inline(never)]
+pub(in crate::relay) fn on_turn(relay: &mut Relay, out: &mut dyn Post<RelayMail>) -> Work {
+    let Some(mut cluster) = relay.cluster.take() else { return Work::Idle };
+    relay.ingest.limit_event_bytes(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+    let is_available = cluster.is_available();
+    if !is_available {
+        for conn in relay.ingest.abandon_posts() {
+            out.outbox().respond(conn, unavailable());
+        }
+    }
+    if !is_available || cluster.is_draining {
+        for conn in std::mem::take(&mut cluster.subscribing).into_keys() {
+            refuse_subscription(relay, out.outbox(), conn);
+        }
+    }
+    cluster.dismissing.take_if(|_| dismiss_some(relay, out.outbox()) == Work::Idle);
+    let work = apply_feed(relay, &mut cluster, out);
+    let work = if cluster.dismissing.is_some() { Work::Left } else { work };
+    let may_wait =
+        relay.ingest.has_jobs() || relay.ingest.has_ready() || !relay.parked.is_empty() || !relay.messages.is_empty();
+    cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
+    relay.cluster = Some(cluster);
+    work
+}
+
+/// Ends a turn's worth of streams and WebSockets, telling them to reconnect.
+fn dismiss_some(relay: &mut Relay, out: &mut dyn Outbox) -> Work {
+    relay.reader.settle_all(out);
+    let all = relay.reader.subscriptions();
+    let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
+    let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
+    // An SSE stream can only be ended after its response has begun.
+    let is_registered = |sub| all.get(sub).is_some_and(|subscription| subscription.is_registered());
+    let begun = open.filter(|(_, consumer)| {
+        consumer.binding() == Binding::WebSocket || consumer.subs().iter().copied().any(is_registered)
+    });
+    let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(relay.shared.budgets.goodbyes).collect();
+    for conn in conns {
+        relay.reader.dismiss(out, conn);
+    }
+    work
+}
+
+/// Passes items to the owner, at the pace that a heavy publisher would be allowed.
+fn apply_feed(relay: &mut Relay, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
+    while let Some((item, _)) = cluster.feed.front() {
+        match item {
+            FeedItem::Events(_) if cluster.is_draining => {}
+            // The engine wakes this core when consumers have caught up.
+            FeedItem::Events(_) if out.out().admits(ACTIVITY.group) != Admits::Everything => return Work::Idle,
+            FeedItem::Events(_) if relay.owner.undone_bytes() > relay.shared.limits.stage_bytes() / 4 => {
+                return Work::Left;
+            }
+            FeedItem::Clear if !relay.owner.is_idle() => return Work::Left,
+            _ => {}
+        }
+        let Some((item, _charge)) = cluster.feed.pop_front() else { break };
+        match item {
+            FeedItem::Events(_) if cluster.is_draining => {}
+            FeedItem::Events(batch) => {
+                out.outbox().admitted(ACTIVITY.group, batch.batch.weight());
+                relay.owner.push(CoreId::OUTSIDE, OwnerInput::Events(batch));
+            }
+            // An empty batch makes the owner acknowledge after it has fanned out the events before it.
+            FeedItem::Stored(publisher, receipt) => {
+                let empty = OwnedBatch { acknowledge: Some(receipt), ..OwnedBatch::default() };
+                relay.owner.push(publisher, OwnerInput::Events(Box::new(empty)));
+            }
+            FeedItem::Fence(fence) => {
+                fence.is_broken.fetch_or(cluster.is_draining, Ordering::Relaxed);
+                if let Some(fence) = Arc::into_inner(fence) {
+                    relay.sent.push_back((fence.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
+                }
+            }
+            FeedItem::Clear => cold::forget_history(&mut relay.owner),
+        }
+    }
+    Work::Idle
+}

@@ -1,0 +1,169 @@
+//! The interface between the cores and the cluster thread (`src/cluster`): their messages and shared counters.
+
+#![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread uses one half"))]
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use crate::engine::service::{ConnId, CoreId};
+use crate::relay::buffer::Marks;
+use crate::relay::event::{Batch, Position};
+use crate::relay::mail::page::{Page, PageRequest};
+use crate::relay::mail::{Command, OwnedBatch, Receipt, SubRef};
+
+/// State that the cores share with the cluster thread.
+pub(crate) struct ClusterLink {
+    /// Sends a core's request to the thread. It never blocks.
+    pub send: Box<dyn Fn(CoreId, ClusterRequest) + Send + Sync>,
+    /// Events that have not come back from the stream yet.
+    pub queued: ByteCount,
+    pub queued_bytes_max: usize,
+    /// The largest event that fits in a NATS message.
+    pub event_bytes_max: AtomicUsize,
+    /// False while requests that need the stream must be refused.
+    pub is_available: AtomicBool,
+    /// Whether the relay is connected and up to date.
+    pub is_ready: AtomicBool,
+}
+
+impl fmt::Debug for ClusterLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterLink").field("queued", &self.queued).finish_non_exhaustive()
+    }
+}
+
+/// The size of a queue that spans threads.
+#[derive(Debug, Default)]
+pub(crate) struct ByteCount(Arc<AtomicUsize>);
+
+impl ByteCount {
+    pub(crate) fn get(&self) -> usize {
+        self.0.load(Ordering::Acquire)
+    }
+
+    /// Counts `bytes` until the result is dropped.
+    pub(crate) fn charge(&self, bytes: usize) -> ByteCharge {
+        self.0.fetch_add(bytes, Ordering::AcqRel);
+        ByteCharge(Arc::clone(&self.0), bytes)
+    }
+}
+
+/// Bytes that count toward a queue's size for as long as this value lives.
+#[derive(Debug)]
+pub struct ByteCharge(Arc<AtomicUsize>, usize);
+
+impl Drop for ByteCharge {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::AcqRel);
+    }
+}
+
+/// Decides from a claim's session and agent whether a client may see it in the roster.
+pub(crate) type RosterFilter = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;
+
+/// A client's request for the cluster's roster.
+pub(crate) struct RosterQuery {
+    pub conn: ConnId,
+    /// The JSON text of the request's `id`.
+    pub id: Box<str>,
+    pub bytes_max: usize,
+    pub filter: RosterFilter,
+}
+
+/// Identifies one sending of a command: the sender's relay, and that relay's number for it.
+pub type CommandId = (u64, u64);
+
+/// What became of a command on its claimant's relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum HandoverResult {
+    Delivered,
+    Unsupported,
+    Disconnected,
+    Expired,
+}
+
+/// A request for a page of history that the owner's memory lacks.
+#[derive(Debug)]
+pub struct ColdRequest {
+    /// The consumer's core.
+    pub reader: CoreId,
+    /// The page, which begins with the missing session.
+    pub page: Box<PageRequest>,
+    /// The session's earliest position in memory, and what memory knows of its evictions.
+    pub held: Option<(Position, Marks)>,
+}
+
+/// A message from a core to the cluster thread.
+pub(crate) enum ClusterRequest {
+    /// Store events. `details` has the roster members of each connection that begins a claim in the batch.
+    Publish {
+        owner: CoreId,
+        batch: Box<OwnedBatch>,
+        details: HashMap<ConnId, Arc<str>>,
+        charge: ByteCharge,
+    },
+    Unclaim {
+        conn: ConnId,
+        sessions: Vec<Box<str>>,
+    },
+    Command(Box<Command>),
+    HandedOver(CommandId, HandoverResult),
+    Roster(RosterQuery),
+    /// Send this fence to every core, after all records that the stream holds now.
+    Sync(ReadFence),
+    ReadCold(ColdRequest),
+    /// The cores have ended.
+    Leave,
+}
+
+/// Holds a subscription back until every core has caught up with the stream.
+#[derive(Debug)]
+pub struct ReadFence {
+    /// The subscriber's core.
+    pub core: CoreId,
+    /// The subscriber.
+    pub conn: ConnId,
+    /// Distinguishes requests on one connection.
+    pub number: u64,
+    /// Set by a core that is shutting down and has skipped events.
+    pub is_broken: AtomicBool,
+}
+
+/// Work that a core does in stream order.
+#[derive(Debug)]
+pub enum FeedItem {
+    /// Events of sessions that this core owns.
+    Events(Box<OwnedBatch>),
+    /// A batch that the given core published for this owner is stored.
+    Stored(CoreId, Receipt),
+    /// The last core to reach the fence sends [`ClusterMail::Synced`].
+    Fence(Arc<ReadFence>),
+    /// The stream has a gap: forget all buffered history.
+    Clear,
+}
+
+/// A message to a core.
+#[derive(Debug)]
+pub enum ClusterMail {
+    /// The next items from the stream.
+    Feed(Vec<FeedItem>, ByteCharge),
+    /// Every core has passed the fence.
+    Synced(ReadFence),
+    /// Deliver a command to its claimant, and report the result.
+    Handover(CommandId, ConnId, Batch),
+    /// A command or roster request is finished. Send the client this frame, if any.
+    Answer(ConnId, Option<Vec<u8>>),
+    /// To the owner: a page from the stream, for a consumer on the given core.
+    ColdPage(CoreId, Page),
+    /// To the owner: the stream has nothing older, so serve this request from memory.
+    ColdMiss(ColdRequest),
+    /// To the consumer's core: the history could not be read, so the consumer must reconnect.
+    ColdFailed(SubRef),
+    /// The cluster has become unavailable.
+    Unavailable,
+    /// End every stream and WebSocket, then drop the charge.
+    DismissAll(ByteCharge),
+}

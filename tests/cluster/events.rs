@@ -1,0 +1,132 @@
+//! Ordering, durability and resuming on any relay.
+
+use std::thread;
+
+use crate::nats::{Link, Nats, relay};
+use crate::support::{Sse, Ws, agent_event, event, wait_until};
+use crate::{after, events, large_events, replay};
+
+#[test]
+fn consumers_on_all_relays_see_one_order_of_concurrent_publishers() {
+    let Some(nats) = Nats::start() else { return };
+    let relays = [nats.relay(), nats.relay(), relay(&nats.url(), &[("AEP_CORES", "1")])];
+    let mut consumers = relays.each_ref().map(|relay| Sse::subscribe(relay, &[]));
+    let sent = [0, 100, 200].map(|first| events("a name. with * and >", first..first + 100));
+    thread::scope(|scope| {
+        scope.spawn(|| sent[0].chunks(1).for_each(|chunk| relays[0].publish(chunk)));
+        scope.spawn(|| sent[1].chunks(3).for_each(|chunk| relays[1].publish(chunk)));
+        let mut emitter = Ws::hello(&relays[2], "emitter", "e");
+        sent[2].iter().for_each(|event| emitter.text(event));
+        emitter.sync();
+    });
+    let seen = consumers.each_mut().map(|consumer| (0..300).map(|_| consumer.event()).collect::<Vec<_>>());
+    assert!(seen[0] == seen[1] && seen[1] == seen[2]);
+    for sent in &sent {
+        assert!(seen[0].iter().filter(|event| sent.contains(event)).eq(sent));
+    }
+    let presence = [agent_event("agent.presence").build()];
+    relays[0].publish(&presence);
+    consumers.iter_mut().for_each(|consumer| consumer.expect(&presence));
+}
+
+#[test]
+fn accepted_event_is_in_the_next_replay_on_a_delayed_relay() {
+    let Some(nats) = Nats::start() else { return };
+    let link = Link::to(nats.address());
+    let (near, far) = (nats.relay(), relay(&link.url(), &[]));
+    link.delay(20);
+    let sent = events("s", 0..25);
+    for count in 1..=sent.len() {
+        near.publish(&sent[count - 1..count]);
+        assert_eq!(replay(&far, "all"), sent[..count]);
+    }
+}
+
+#[test]
+fn history_survives_kill_of_the_relay_and_of_nats() {
+    let Some(mut nats) = Nats::start() else { return };
+    let mut first = nats.relay();
+    // The large events span several pulls from the stream.
+    let sent = [events("s", 0..50), large_events("s", 50..58, 1_000_000)].concat();
+    first.publish(&sent);
+    first.kill();
+    nats.kill();
+    nats.restart();
+    let second = nats.relay();
+    assert!(replay(&second, "all") == sent);
+    assert!(!second.stderr().contains("will be retried"), "{}", second.stderr());
+}
+
+#[test]
+fn strict_relay_delivers_what_a_compatible_relay_accepted() {
+    let Some(nats) = Nats::start() else { return };
+    let strict = relay(&nats.url(), &[("AEP_VALIDATE", "strict")]);
+    let sent = [event("s", 0).text("time", "yesterday").build()];
+    assert_eq!(strict.post(&sent[0]).status, 400);
+    nats.relay().publish(&sent);
+    assert_eq!(replay(&strict, "all"), sent);
+}
+
+#[test]
+fn evicted_sessions_are_resumed_from_the_stream() {
+    let Some(nats) = Nats::start() else { return };
+    let (home, small) =
+        (nats.relay(), relay(&nats.url(), &[("AEP_MAX_SESSIONS", "5"), ("AEP_MAX_FROM", "50"), ("AEP_CORES", "1")]));
+    let sent: Vec<_> = (0..30).map(|index| events(&format!("s{index:02}"), 0..6)).collect();
+    home.publish(&sent.concat());
+    // Redelivered events appear once.
+    home.publish(&sent[0]);
+    wait_until("sessions are evicted", || small.metric("events_in", "") == 186 && small.count("sessions") == 5);
+    // The last two sessions do not exist.
+    let names: Vec<_> = (0..32).map(|index| format!("s{index:02}")).collect();
+    let from = after(&names.iter().map(String::as_str).collect::<Vec<_>>(), 2);
+    let expected: Vec<_> = sent.iter().flat_map(|events| events[3..].to_vec()).collect();
+    assert_eq!(replay(&small, &from), expected);
+    assert_eq!(small.count("sessions"), 5);
+}
+
+#[test]
+fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
+    let Some(nats) = Nats::start() else { return };
+    let (home, small) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "50")]));
+    let sent = large_events("s", 0..340, 4000);
+    home.publish(&sent[..300]);
+    thread::scope(|scope| {
+        scope.spawn(|| sent[300..].chunks(1).for_each(|chunk| home.publish(chunk)));
+        let consumers = [(); 4].map(|()| Sse::subscribe(&small, &[("from", &after(&["s"], 9))]));
+        for mut consumer in consumers {
+            consumer.expect(&sent[10..]);
+        }
+    });
+    assert!(replay(&small, &after(&["s"], 0)) == sent[1..]);
+    let reads = small.metric("cluster_cold_reads", "");
+    assert!(replay(&small, &after(&["s"], 5)) == sent[6..]);
+    assert_eq!(small.metric("cluster_cold_reads", ""), reads, "consumers share a read");
+}
+
+#[test]
+fn gap_is_announced_only_if_both_memory_and_stream_lack_the_events() {
+    let Some(nats) = Nats::start() else { return };
+    let [small, medium, large] = ["2", "15", "100"].map(|count| relay(&nats.url(), &[("AEP_BUFFER", count)]));
+    let (sent, from) = (events("s", 0..20), after(&["s"], 1));
+    large.publish(&sent[..10]);
+    let last = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
+    large.publish(&sent[10..]);
+    wait_until("all have read it", || [&small, &medium].iter().all(|relay| relay.metric("events_in", "") == 20));
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &format!(r#"{{"seq":{}}}"#, last + 1));
+    let with_notice = |first: usize| [&[format!("replay-exhausted s 0:{first}")], &sent[first..]].concat();
+    assert_eq!(replay(&small, &from), with_notice(10));
+    assert_eq!(replay(&medium, &from), with_notice(5));
+    assert_eq!(replay(&large, &from), sent[2..]);
+}
+
+#[test]
+fn history_over_the_cold_budget_is_announced_as_a_gap() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_BUFFER", "2"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+    let sent = large_events("s", 0..100, 20_000);
+    relay.publish(&sent);
+    let seen = replay(&relay, &after(&["s"], 0));
+    let first: usize = seen[0].strip_prefix("replay-exhausted s 0:").unwrap().parse().unwrap();
+    assert!((48..80).contains(&first) && seen[1..] == sent[first..], "{first}");
+}

@@ -1,0 +1,149 @@
+//! Failures are visible, name their cause, and heal.
+
+use std::io::Write;
+use std::time::Duration;
+
+use crate::nats::{JETSTREAM, Link, Nats, Site, configure, relay};
+use crate::support::{Options, Sse, Ws, command, event, frame_bytes, opcode, upgrade_request, wait_until};
+use crate::{after, events, is_ready, large_events, replay};
+
+/// Starts a relay that must exit with `status` and mention `cause`.
+#[track_caller]
+pub fn expect_failure(url: &str, settings: &[(&str, &str)], status: i32, cause: &str) {
+    let mut options = Options::default();
+    configure(options.before("set -- 20 \"$0\"; exec timeout \"$@\""), url, settings);
+    let output = options.command().output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(status) && stderr.contains(cause) && !stderr.contains("hunter"), "{output:?}");
+}
+
+#[test]
+fn startup_errors_name_their_cause() {
+    let Some(mut plain) = Nats::with(Site::new(), "") else { return };
+    expect_failure(&plain.url(), &[], 1, "JetStream is disabled");
+    plain.kill();
+    expect_failure(&plain.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "1")], 1, "check AEP_CLUSTER_URL");
+    expect_failure(&format!("nats://me:hunter2@{}", plain.address()), &[], 2, "AEP_CLUSTER_PASSWORD");
+    expect_failure(&plain.url(), &[("AEP_SNAPSHOT", "snapshot")], 2, "unset AEP_SNAPSHOT");
+    let small = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 64MB }").unwrap();
+    expect_failure(&small.url(), &[], 1, "too little storage");
+    let _first = relay(&small.url(), &[("AEP_CLUSTER_BYTES", "8MiB")]);
+    expect_failure(&small.url(), &[], 1, "has max_bytes (AEP_CLUSTER_BYTES) 8388608, but this relay needs 268435456");
+}
+
+#[test]
+fn event_over_max_payload_is_refused_and_larger_batches_are_split() {
+    let Some(nats) = Nats::with(Site::new(), &format!("{JETSTREAM}\nmax_payload: 65536")) else { return };
+    let relay = nats.relay();
+    let sized = |builder: crate::support::EventBuilder, bytes: usize| {
+        let empty = builder.clone().data(r#"{"a":""}"#).build().len();
+        builder.data(&format!(r#"{{"a":"{}"}}"#, "x".repeat(bytes - empty))).build()
+    };
+    let over = sized(event("s", 1), 64_513);
+    let refusal =
+        relay.post_lines(format!("{}\n{over}", event("s", 0).build())).expect_refusal(413, "payload-too-large");
+    assert!(refusal["line"] == 2 && refusal["detail"].as_str().unwrap().contains("max_payload"), "{refusal}");
+    let mut agent = Ws::hello(&relay, "emitter", "e");
+    agent.text(&over);
+    agent.expect_error("payload-too-large");
+    let batch = events("s", 0..1000);
+    relay.publish(&batch);
+    let largest = [sized(event("s", 1000), 64_512), sized(command("control.cancel", "s"), 64_512)];
+    largest.iter().for_each(|event| agent.text(event));
+    agent.expect(&largest[1..]);
+    agent.sync();
+    assert!(replay(&relay, "all") == [&batch[..], &largest].concat());
+}
+
+#[test]
+fn isolated_relay_refuses_clients_and_recovers() {
+    let Some(nats) = Nats::start() else { return };
+    let link = Link::to(nats.address());
+    let cut_off = relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2"), ("AEP_CLUSTER_ISOLATION_TIME", "3")]);
+    let (other, sent) = (nats.relay(), events("s", 0..3));
+    let (mut stream, mut socket) = (Sse::subscribe(&cut_off, &[]), Ws::consumer(&cut_off, "{}"));
+    other.publish(&sent[..1]);
+    stream.expect(&sent[..1]);
+    socket.expect(&sent[..1]);
+    assert!(is_ready(&cut_off));
+
+    link.hold(true, true);
+    for response in
+        [cut_off.post(&sent[1]), cut_off.get("/stream"), Ws::refused(&cut_off, upgrade_request(&cut_off, &[]))]
+    {
+        response.expect_refusal(503, "busy");
+        assert_eq!(response.field("retry-after"), Some("1"));
+    }
+    assert!(!is_ready(&cut_off) && cut_off.metric("cluster_lag_seconds", "") >= 2);
+    other.publish(&sent[1..]);
+    let closing = socket.json();
+    assert!(closing["type"] == "closing" && closing.to_string().contains(r#""seq":0"#), "{closing}");
+    assert!(stream.chunk().unwrap().starts_with(b"retry: ") && stream.chunk().is_none());
+
+    link.release();
+    wait_until("the relay recovers", || is_ready(&cut_off));
+    assert_eq!(replay(&cut_off, &after(&["s"], 0)), sent[1..]);
+}
+
+#[test]
+fn stalled_nats_applies_backpressure_and_loses_nothing() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_BYTES", "1MiB"), ("AEP_CLUSTER_ISOLATION_TIME", "0")]);
+    let emitter = Ws::hello(&relay, "emitter", "e").into_http();
+    emitter.stream().set_write_timeout(Some(Duration::from_millis(500))).unwrap();
+    nats.signal("STOP");
+    let frames =
+        (0..2000).map(|seq| frame_bytes(true, opcode::TEXT, large_events("s", seq..seq + 1, 30_000)[0].as_bytes()));
+    let written = frames.take_while(|frame| emitter.stream().write_all(frame).is_ok()).count() as u64;
+    let queued = relay.metric("cluster_queue_bytes", "");
+    assert!(written < 2000 && (1..2 << 20).contains(&queued), "{written} events written, {queued} bytes queued");
+    nats.signal("CONT");
+    wait_until("every event is stored", || relay.metric("events_in", "") == written);
+}
+
+#[test]
+fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
+    let (sent, unrouted) = (events("s", 0..2), command("control.cancel", "s").build());
+    let mixed = format!("aep-cluster 1 ff 1\n{{\n!{{\"what\":1}}\n!{}\n{unrouted}\n{}\n", "[".repeat(100_000), sent[0]);
+    for garbage in ["", "hello", "aep-cluster 7", &mixed] {
+        nats.request("aep.aep.log.x", garbage);
+    }
+    relay.publish(&sent[1..]);
+    assert_eq!((replay(&relay, "all"), relay.metric("cluster_rejected", "")), (sent, 7));
+    nats.request("aep.aep.log.c", "aep-cluster 2 ff 2\n");
+    wait_until("the relay gives up", || !is_ready(&relay) && relay.stderr().contains("must be upgraded"));
+}
+
+#[test]
+fn records_discarded_before_a_relay_read_them_are_announced_as_a_gap() {
+    let Some(nats) = Nats::start() else { return };
+    let bytes = [("AEP_CLUSTER_BYTES", "4MiB")];
+    let (home, behind) = (relay(&nats.url(), &bytes), relay(&nats.url(), &bytes));
+    let (mut consumer, sent) = (Ws::consumer(&behind, r#"{"session":"s"}"#), events("s", 0..3));
+    home.publish(&sent[..1]);
+    consumer.expect(&sent[..1]);
+    behind.signal("STOP");
+    // The first filler exceeds what the paused relay has pulled. The second pushes the event out of the stream.
+    let filler = large_events("filler", 0..6, 900_000);
+    for batch in [&filler, &sent[1..2], &filler, &sent[2..]] {
+        batch.chunks(1).for_each(|event| home.publish(event));
+    }
+    behind.signal("CONT");
+    assert_eq!(consumer.json()["type"], "closing");
+    wait_until("the relay recovers", || is_ready(&behind));
+    assert_eq!(replay(&behind, &after(&["s"], 0)), ["replay-exhausted s 0:2", &sent[2]]);
+    assert!(behind.metric("cluster_gaps", "") > 0);
+}
+
+#[test]
+fn deleted_stream_is_recreated_and_reported() {
+    let Some(nats) = Nats::start() else { return };
+    let (relay, sent) = (nats.relay(), events("s", 0..11));
+    sent[..10].chunks(1).for_each(|event| relay.publish(event));
+    nats.request("$JS.API.STREAM.DELETE.AEP_aep", "");
+    wait_until("the relay starts over", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
+    relay.publish(&sent[10..]);
+    assert_eq!(replay(&relay, &after(&["s"], 0)), ["replay-exhausted s 0:10", &sent[10]]);
+}

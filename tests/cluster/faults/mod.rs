@@ -1,0 +1,114 @@
+//! Kills, pauses and partitions under load. `CLUSTER_ROUNDS` and `CLUSTER_SEED` choose the faults.
+
+#![allow(clippy::print_stderr, reason = "the schedule explains a failure")]
+
+mod clients;
+
+use std::net::TcpListener;
+use std::thread::sleep;
+use std::time::Duration;
+
+use crate::is_ready;
+use crate::nats::{Link, Nats, configure};
+use crate::support::Relay;
+use clients::Workload;
+
+/// Three relays. Each keeps its port across restarts, as under socket activation, and has its own links to NATS.
+struct Fleet {
+    ports: [TcpListener; 3],
+    links: [Vec<Link>; 3],
+    relays: Vec<Relay>,
+}
+
+impl Fleet {
+    fn start(servers: &[Nats]) -> Self {
+        let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let links = [(); 3].map(|()| servers.iter().map(|server| Link::to(server.address())).collect());
+        let mut fleet = Self { ports, links, relays: Vec::new() };
+        fleet.relays = (0..3).map(|index| fleet.spawn(index)).collect();
+        fleet
+    }
+
+    fn spawn(&self, index: usize) -> Relay {
+        let urls: Vec<_> = self.links[index].iter().map(Link::url).collect();
+        Relay::start(|options| configure(options.given(&self.ports[index]), &urls.join(","), &[]))
+    }
+
+    fn workload(&self) -> Workload {
+        Workload::start(self.relays.iter().map(Relay::address).collect())
+    }
+
+    fn await_recovery(&self, workload: &mut Workload) {
+        workload.await_progress(|| self.relays.iter().all(is_ready));
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    KillRelay,
+    KillNats,
+    PartitionRelay,
+    PauseNats,
+    PauseRelay,
+    PartitionNats,
+}
+
+#[test]
+fn seeded_faults_lose_and_reorder_nothing_and_repeat_no_command() {
+    use Fault::*;
+    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
+    let (rounds, seed): (u64, u64) = (setting("CLUSTER_ROUNDS", 6), setting("CLUSTER_SEED", 1));
+    let mut state = seed;
+    let mut random = |below: u64| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % below
+    };
+    let Some((mut servers, routes)) = Nats::three() else { return };
+    let mut fleet = Fleet::start(&servers);
+    assert_eq!(servers[0].request("$JS.API.STREAM.INFO.AEP_aep", "")["config"]["num_replicas"], 3);
+    let mut workload = fleet.workload();
+    let faults = [KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay, PartitionNats];
+    for (round, fault) in (0..rounds).zip(faults.into_iter().cycle()) {
+        fleet.await_recovery(&mut workload);
+        // After the first cycle, some faults outlast the election, membership and isolation timeouts.
+        let longest_ms = if round >= 6 && random(4) == 0 { 18_000 } else { 3000 };
+        let (victim, time, directions) =
+            (random(3) as usize, Duration::from_millis(200 + random(longest_ms)), random(3));
+        eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}");
+        match fault {
+            KillRelay => fleet.relays[victim].kill(),
+            KillNats => servers[victim].kill(),
+            PauseRelay => fleet.relays[victim].signal("STOP"),
+            PauseNats => servers[victim].signal("STOP"),
+            PartitionRelay => fleet.links[victim].iter().for_each(|link| link.hold(directions != 0, directions != 1)),
+            PartitionNats => routes[victim]
+                .iter()
+                .chain(routes.iter().map(|from| &from[victim]))
+                .for_each(|link| link.hold(true, true)),
+        }
+        sleep(time);
+        match fault {
+            KillRelay => fleet.relays[victim] = fleet.spawn(victim),
+            KillNats => servers[victim].restart(),
+            PauseRelay => fleet.relays[victim].signal("CONT"),
+            PauseNats => servers[victim].signal("CONT"),
+            PartitionRelay | PartitionNats => fleet.links.iter().chain(&routes).flatten().for_each(Link::release),
+        }
+    }
+    fleet.await_recovery(&mut workload);
+    eprintln!("{}", workload.verify(&fleet.relays));
+}
+
+#[test]
+fn rolling_restart_under_load_loses_nothing() {
+    let Some(nats) = Nats::start() else { return };
+    let mut fleet = Fleet::start(std::slice::from_ref(&nats));
+    let mut workload = fleet.workload();
+    for index in 0..3 {
+        fleet.await_recovery(&mut workload);
+        assert!(fleet.relays[index].term().success());
+        fleet.relays[index] = fleet.spawn(index);
+    }
+    fleet.await_recovery(&mut workload);
+    eprintln!("{}", workload.verify(&fleet.relays));
+}

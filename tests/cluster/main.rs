@@ -1,0 +1,56 @@
+//! Several relays on real `nats-server` processes. Without that program, the tests skip unless `AEP_INTEROP=require`.
+
+#![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
+
+mod commands;
+mod events;
+mod failures;
+mod faults;
+mod nats;
+mod operation;
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
+#[path = "../support/mod.rs"]
+mod support;
+#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
+#[path = "../interop/tool.rs"]
+mod tool;
+
+use std::ops::Range;
+
+use support::{Http, Message, Relay, Response, Sse, event, wait_until};
+
+fn events(session: &str, seqs: Range<u64>) -> Vec<String> {
+    seqs.map(|seq| event(session, seq).build()).collect()
+}
+
+fn large_events(session: &str, seqs: Range<u64>, bytes: usize) -> Vec<String> {
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(bytes));
+    seqs.map(|seq| event(session, seq).data(&data).build()).collect()
+}
+
+/// Returns a `from` parameter that resumes each session after `seq`.
+fn after(sessions: &[&str], seq: u64) -> String {
+    let positions = sessions.iter().map(|session| serde_json::json!({ "session": session, "epoch": 0, "seq": seq }));
+    positions.collect::<serde_json::Value>().to_string()
+}
+
+/// Returns the events and gap notices of a replay.
+#[track_caller]
+fn replay(relay: &Relay, from: &str) -> Vec<String> {
+    let text = |(Message::Event { data: text, .. } | Message::Comment(text))| text;
+    Sse::replay(relay, &[("from", from)]).into_iter().map(text).collect()
+}
+
+#[track_caller]
+fn admin(relay: &Relay, path: &str) -> Response {
+    wait_until("the admin address is printed", || relay.stdout().ends_with('\n'));
+    let mut http = Http::to(relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap());
+    http.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
+    http.response()
+}
+
+fn is_ready(relay: &Relay) -> bool {
+    let status = admin(relay, "/readyz").status;
+    assert!(status == 200 || status == 503, "{status}");
+    status == 200
+}

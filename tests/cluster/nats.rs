@@ -1,0 +1,222 @@
+//! `nats-server` as a child process, and a TCP forwarder that simulates partitions and delay.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use crate::support::{DEADLINE, Options, Relay, wait_until};
+use crate::tool;
+
+pub const TOKEN: &str = "sesame";
+pub const JETSTREAM: &str = "jetstream { store_dir: store }";
+
+/// Finds a server program. Debian installs them outside a normal user's search path.
+pub fn program(name: &str) -> Option<PathBuf> {
+    let found = tool::find(&[name]).or_else(|| Some(Path::new("/usr/sbin").join(name)).filter(|path| path.is_file()));
+    if found.is_none() {
+        tool::skip(name);
+    }
+    found
+}
+
+/// A directory and a loopback IP address for one server, so that its ports stay its own across restarts.
+pub struct Site {
+    pub ip: Ipv4Addr,
+    pub directory: PathBuf,
+}
+
+impl Site {
+    pub fn new() -> Self {
+        static NEXT: AtomicU8 = AtomicU8::new(2);
+        let [.., high, low] = std::process::id().to_be_bytes();
+        let ip = Ipv4Addr::new(127, high.max(1), low, NEXT.fetch_add(1, Ordering::Relaxed));
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("cluster-{ip}"));
+        let _ = fs::remove_dir_all(&directory);
+        fs::create_dir_all(&directory).unwrap();
+        Self { ip, directory }
+    }
+
+    pub fn address(&self, port: u16) -> SocketAddr {
+        (self.ip, port).into()
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        // A failed test keeps the server's log and store.
+        if !thread::panicking() {
+            let _ = fs::remove_dir_all(&self.directory);
+        }
+    }
+}
+
+pub struct Nats {
+    child: Child,
+    pub site: Site,
+}
+
+impl Nats {
+    pub fn start() -> Option<Self> {
+        Self::with(Site::new(), JETSTREAM)
+    }
+
+    pub fn with(site: Site, config: &str) -> Option<Self> {
+        let config = format!("listen: \"{}\"\nlog_file: log\n{config}\n", site.address(14222));
+        fs::write(site.directory.join("nats.conf"), config).unwrap();
+        let nats = Self { child: Self::spawn(&site)?, site };
+        wait_until("NATS listens", || TcpStream::connect(nats.address()).is_ok());
+        Some(nats)
+    }
+
+    /// Starts three clustered servers. `routes[a][b]` carries the connections that server `a` opens to server `b`.
+    pub fn three() -> Option<(Vec<Self>, Vec<Vec<Link>>)> {
+        let sites = [Site::new(), Site::new(), Site::new()];
+        let routes: Vec<Vec<Link>> =
+            (0..3).map(|_| sites.iter().map(|to| Link::to(to.address(16222))).collect()).collect();
+        let start = |(index, site): (usize, Site)| {
+            let urls: Vec<String> = (0..3).filter(|to| *to != index).map(|to| routes[index][to].url()).collect();
+            // Nothing listens on the advertised port, so neither servers nor relays can bypass the links.
+            let (listen, unused) = (site.address(16222), site.address(16223));
+            let cluster = format!(
+                "name: test, listen: \"{listen}\", advertise: \"{unused}\", no_advertise: true, routes: {urls:?}"
+            );
+            Self::with(site, &format!("{JETSTREAM}\nserver_name: n{index}\ncluster {{ {cluster} }}"))
+        };
+        Some((sites.into_iter().enumerate().map(start).collect::<Option<_>>()?, routes))
+    }
+
+    fn spawn(site: &Site) -> Option<Child> {
+        let mut command = Command::new(program("nats-server")?);
+        Some(command.args(["-c", "nats.conf"]).current_dir(&site.directory).stdin(Stdio::null()).spawn().unwrap())
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.site.address(14222)
+    }
+
+    pub fn url(&self) -> String {
+        format!("nats://{}", self.address())
+    }
+
+    #[track_caller]
+    pub fn relay(&self) -> Relay {
+        relay(&self.url(), &[])
+    }
+
+    pub fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    pub fn restart(&mut self) {
+        self.child = Self::spawn(&self.site).unwrap();
+    }
+
+    pub fn signal(&self, name: &str) {
+        assert!(
+            Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.child.id())).status().unwrap().success()
+        );
+    }
+
+    /// Sends a NATS request that must succeed, and returns the JSON reply.
+    #[track_caller]
+    pub fn request(&self, subject: &str, payload: &str) -> serde_json::Value {
+        let mut stream = TcpStream::connect(self.address()).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        let length = payload.len();
+        write!(stream, "CONNECT {{\"verbose\":false}}\r\nSUB reply 1\r\nPUB {subject} reply {length}\r\n{payload}\r\n")
+            .unwrap();
+        let reply = BufReader::new(stream).lines().map(Result::unwrap).find(|line| line.starts_with('{')).unwrap();
+        assert!(!reply.contains("\"error\""), "{reply}");
+        serde_json::from_str(&reply).unwrap()
+    }
+}
+
+impl Drop for Nats {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+pub fn configure(options: &mut Options, url: &str, settings: &[(&str, &str)]) {
+    options.token(TOKEN).env("AEP_CLUSTER_URL", url).env("AEP_CLUSTER_BYTES", "256MiB").env("AEP_ADMIN", "127.0.0.1:0");
+    for (name, value) in settings {
+        options.env(name, value);
+    }
+}
+
+#[track_caller]
+pub fn relay(url: &str, settings: &[(&str, &str)]) -> Relay {
+    Relay::start(|options| configure(options, url, settings))
+}
+
+#[derive(Default)]
+struct LinkState {
+    /// Toward the server, and from it.
+    held: [AtomicBool; 2],
+    delay_ms: AtomicU64,
+}
+
+/// Forwards TCP connections. Held bytes arrive late, as they do when a partition heals.
+pub struct Link {
+    address: SocketAddr,
+    state: Arc<LinkState>,
+}
+
+impl Link {
+    pub fn to(server: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let link = Self { address: listener.local_addr().unwrap(), state: Arc::default() };
+        let state = Arc::clone(&link.state);
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let Ok(server) = TcpStream::connect(server) else { continue };
+                let up = (client.try_clone().unwrap(), server.try_clone().unwrap());
+                for (direction, (from, to)) in [up, (server, client)].into_iter().enumerate() {
+                    let state = Arc::clone(&state);
+                    thread::spawn(move || forward(from, to, &state, direction));
+                }
+            }
+        });
+        link
+    }
+
+    pub fn url(&self) -> String {
+        format!("nats://{}", self.address)
+    }
+
+    pub fn hold(&self, toward_server: bool, from_server: bool) {
+        self.state.held[0].store(toward_server, Ordering::SeqCst);
+        self.state.held[1].store(from_server, Ordering::SeqCst);
+    }
+
+    pub fn release(&self) {
+        self.hold(false, false);
+    }
+
+    pub fn delay(&self, ms: u64) {
+        self.state.delay_ms.store(ms, Ordering::SeqCst);
+    }
+}
+
+fn forward(mut from: TcpStream, mut to: TcpStream, state: &LinkState, direction: usize) {
+    let _ = to.set_nodelay(true);
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let count = from.read(&mut buffer).unwrap_or(0);
+        thread::sleep(Duration::from_millis(state.delay_ms.load(Ordering::SeqCst)));
+        while state.held[direction].load(Ordering::SeqCst) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        if count == 0 || to.write_all(&buffer[..count]).is_err() {
+            let _ = to.shutdown(Shutdown::Both);
+            return;
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Credentials, TLS, monitoring, the documented quick start, and other clients behind a balancer.
+
+use std::fs;
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
+
+use crate::failures::expect_failure;
+use crate::nats::{JETSTREAM, Nats, Site, TOKEN, program, relay};
+use crate::support::{Http, Relay, Sse, request, wait_until};
+use crate::tool::{self, Program};
+use crate::{admin, events};
+
+/// Returns the first code block in `language` from the manual.
+fn documented(language: &str) -> &'static str {
+    let rest = include_str!("../../docs/cluster.md").split_once(&format!("```{language}\n")).unwrap().1;
+    rest.split_once("```").unwrap().0
+}
+
+#[track_caller]
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{printed}");
+    printed
+}
+
+#[test]
+fn documented_three_commands_start_a_cluster() {
+    let Some(server) = program("nats-server") else { return };
+    let site = Site::new();
+    let start = |line: &str| {
+        let line = line.trim_end_matches('&').replace("127.0.0.1", &site.ip.to_string());
+        let mut words = line.split_whitespace();
+        let is_server = words.next() == Some("nats-server");
+        let mut command = Command::new(if is_server { &server } else { Path::new(env!("CARGO_BIN_EXE_aep-relay")) });
+        command
+            .env_clear()
+            .env("AEP_HOST", site.ip.to_string())
+            .stderr(fs::File::create(site.directory.join("log")).unwrap());
+        Program::start(command.args(words).current_dir(&site.directory))
+    };
+    let mut programs: Vec<_> = documented("sh").lines().map(start).collect();
+    assert_eq!(programs.len(), 3);
+    assert!(programs[1..].iter_mut().all(|relay| relay.line().starts_with("aep-relay on")));
+    let [mut publisher, mut consumer] = [8787, 8788].map(|port| Http::to(site.address(port)));
+    let sent = events("s", 0..1);
+    publisher.send(request("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
+    assert_eq!(publisher.response().status, 202);
+    consumer.send(request("GET", "/stream?from=all", &[], b""));
+    Sse::accept(consumer).0.expect(&sent);
+}
+
+#[test]
+fn tls_and_credentials_are_verified() {
+    let Some(openssl) = program("openssl") else { return };
+    let site = Site::new();
+    let arguments = format!(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=nats \
+         -addext subjectAltName=IP:{} -addext basicConstraints=CA:FALSE",
+        site.ip
+    );
+    run(Command::new(openssl).args(arguments.split(' ')).current_dir(&site.directory));
+    let ca = site.directory.join("cert.pem").display().to_string();
+    let config = "tls { cert_file: cert.pem, key_file: key.pem }\nauthorization { user: relay, password: hunter2 }";
+    let Some(nats) = Nats::with(site, &format!("{JETSTREAM}\n{config}")) else { return };
+    let url = format!("tls://{}", nats.address());
+    let [ca, user, password] =
+        [("AEP_CLUSTER_CA", &*ca), ("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD", "hunter2")];
+    expect_failure(&url, &[user, password], 1, "check AEP_CLUSTER_CA");
+    expect_failure(&url, &[ca, user, (password.0, "hunter3")], 1, "check the credentials");
+    expect_failure(&url, &[ca, ("AEP_CLUSTER_CREDS", ca.1)], 1, "cannot use AEP_CLUSTER_CREDS");
+    let secure = relay(&url, &[ca, user, password, ("AEP_LOG", "trace")]);
+    secure.publish(&events("s", 0..1));
+    assert!(!(secure.stderr() + &admin(&secure, "/state").text()).contains("hunter"));
+    let nats = Nats::with(Site::new(), &format!("{JETSTREAM}\nauthorization {{ token: hunter2 }}")).unwrap();
+    relay(&nats.url(), &[password]).publish(&events("s", 0..1));
+}
+
+#[test]
+fn members_are_listed_and_leave_at_shutdown() {
+    let Some(nats) = Nats::start() else { return };
+    let [a, mut b] = ["a", "b"].map(|id| relay(&nats.url(), &[("AEP_RELAY_ID", id)]));
+    let _unrelated = relay(&nats.url(), &[("AEP_CLUSTER_NAME", "other")]);
+    let members = || {
+        let state = admin(&a, "/state").json();
+        let all = state["cluster"]["members"].as_array().unwrap().iter().filter(|member| member["lag_ms"].is_u64());
+        let mut members: Vec<_> =
+            all.map(|member| format!("{} {}", member["id"].as_str().unwrap(), member["local"])).collect();
+        members.sort();
+        members
+    };
+    wait_until("both are listed", || members() == ["a true", "b false"]);
+    assert_eq!(a.metric("cluster_members", ""), 2);
+    assert!(b.term().success());
+    wait_until("one is left", || members() == ["a true"]);
+    assert!(!a.stderr().contains("stopped responding"));
+}
+
+#[test]
+fn only_a_clustered_relay_runs_the_cluster_thread() {
+    let Some(nats) = Nats::start() else { return };
+    let has_thread = |relay: Relay| {
+        let mut threads = fs::read_dir(format!("/proc/{}/task", relay.pid())).unwrap().flatten();
+        threads.any(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name == "cluster\n"))
+    };
+    assert!(has_thread(nats.relay()) && !has_thread(Relay::plain()));
+}
+
+#[test]
+fn sdk_smoke_suites_pass_through_nginx_round_robin() {
+    let (Some(nats), Some(nginx)) = (Nats::start(), program("nginx")) else { return };
+    let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference");
+    let Some(python) = std::env::var_os("AEP_PYTHON").filter(|_| sdk.is_dir()) else {
+        return tool::skip("SDK (run tests/reference/install and set AEP_PYTHON)");
+    };
+    let (relays, site) = ([nats.relay(), nats.relay(), nats.relay()], Site::new());
+    let balancer = site.address(18080);
+    let mut config = documented("nginx").replace("127.0.0.1:8080", &balancer.to_string());
+    for (index, relay) in (1..).zip(&relays) {
+        config = config.replace(&format!("relay{index}:8787"), &relay.address().to_string());
+    }
+    let paths =
+        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path tmp;")).concat();
+    let config = format!(
+        "daemon off; master_process off; pid pid; error_log log; events {{}} http {{ access_log off; {paths} {config} }}"
+    );
+    fs::write(site.directory.join("nginx.conf"), config).unwrap();
+    let _nginx =
+        Program::start(Command::new(nginx).arg("-p").arg(&site.directory).args(["-e", "log", "-c", "nginx.conf"]));
+    wait_until("nginx listens", || TcpStream::connect(balancer).is_ok());
+    let mut suites = tool::command(python, &relays[0]);
+    suites.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py")]);
+    run(suites.env("AEP_RELAY", format!("http://{balancer}")).env("AEP_TOKEN", TOKEN));
+    assert!(relays.iter().all(|relay| relay.metric("accepted", "") > 2), "every relay served clients");
+}
+
+#[test]
+#[cfg(feature = "load")]
+fn load_generator_verifies_consumers_that_move_between_relays() {
+    let Some(nats) = Nats::start() else { return };
+    let relays = [nats.relay(), nats.relay(), nats.relay()];
+    let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
+    let arguments = "resume --consumers 2 --rate 300 --duration 2s --cut-every 40 --patience 20s --target".split(' ');
+    run(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
+    assert!(relays.iter().all(|relay| relay.metric("replays", "") > 0), "consumers resumed on every relay");
+}
