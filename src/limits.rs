@@ -65,6 +65,8 @@ pub struct Limits {
     pub batch_events_max: usize,
     /// Whether events must match the full schema. Otherwise the looser rules of the reference relay apply.
     pub strict_validation: bool,
+    /// Whether connections use TLS, which adds to the memory that each may hold.
+    pub tls: bool,
     /// Events kept per session; the lowest position leaves first.
     pub buffer_events_max: usize,
     /// Sessions kept; the least recently written one is evicted.
@@ -218,6 +220,8 @@ pub const STORE_BYTES: usize = 128 << 20;
 pub const CONNECTIONS_MAX: usize = 1_000_000;
 /// What is counted for one connection's own state (slab entry, subscription, class membership) in the budget.
 pub const CONNECTION_BYTES: usize = 1 << 10;
+/// What TLS adds to a connection in the budget: its handshake or session state, and one partly received record.
+const TLS_CONNECTION_BYTES: usize = 24 << 10;
 /// What is counted for the process whatever it serves: program, log, what the allocator keeps for itself.
 pub const PROCESS_BYTES: usize = 8 << 20;
 /// The same for each core: stack, read buffer, mailboxes.
@@ -271,6 +275,7 @@ impl Default for Limits {
             body_bytes_max,
             batch_events_max: 10_000,
             strict_validation: false,
+            tls: false,
             buffer_events_max: 10_000,
             sessions_max,
             replay_bytes_max: 1 << 30,
@@ -427,6 +432,11 @@ impl Limits {
             budget.items.push(("session logs and pending deliveries", self.session_bytes_max));
             budget.items.push(("open sessions", open));
             budget.items.push(("queued database writes", STORE_BYTES));
+        }
+        if self.tls {
+            budget
+                .items
+                .push(("TLS handshakes and sessions", TLS_CONNECTION_BYTES.saturating_mul(self.connections_max)));
         }
         if self.devices.on {
             budget.items.push(("updates queued for phones", self.devices.waiting_bytes_max));

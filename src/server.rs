@@ -13,6 +13,7 @@ mod preflight;
 mod reload;
 mod sessions;
 mod snapshot;
+mod tls;
 mod watchdog;
 
 use std::error::Error;
@@ -46,6 +47,7 @@ use devices::{ACCOUNTS, DeviceCores, PUSH};
 use ending::Ending;
 use reload::{RELOAD, Reloading};
 use sessions::{STORE, SessionCores};
+use tls::ServerTls;
 
 /// Names the metrics of the cluster thread.
 const CLUSTER: &str = "cluster";
@@ -138,10 +140,10 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
     let admin = manager::admin_settings(&config, &given_to_admin)?;
     let is_watched = config.admin.is_some();
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
-    let bound = bind(&config, given, &metrics)?;
+    let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
+    let bound = bind(&config, given, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let (ending, questions) = Ending::of(bound.handle(), &config, &metrics);
-    let reloading = Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone());
-    let reloading = Arc::new(reloading);
+    let reloading = Arc::new(Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls));
     let admin = admin.as_ref().map(|admin| {
         let steering = admin::Helm {
             ending: Arc::clone(&ending),
@@ -265,10 +267,11 @@ fn boot_line(config: &Config, address: &ListenAddress) -> String {
     let address = match address {
         // As it was written.
         ListenAddress::Inet(address) if address.ip() == config.host.ip() => {
-            format!("http://{}:{}", config.host, address.port())
+            format!("{}:{}", config.host, address.port())
         }
-        _ => RelayUrl::of_listener(&address.to_string()).to_string(),
+        _ => address.to_string(),
     };
+    let address = RelayUrl::of_listener(&address).with_tls(config.limits.tls);
     format!("aep-relay on {address} ({cores}, {control})")
 }
 
@@ -277,6 +280,7 @@ fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenA
     let limits = &config.limits;
     let features = [
         ("token", config.token.is_some()),
+        ("tls", limits.tls),
         ("metrics", config.metrics),
         ("admin", config.admin.is_some()),
         ("snapshot", config.snapshot.is_some()),
@@ -315,7 +319,8 @@ impl Running {
         };
         stdout.push(format!("{boot_line}\n").as_bytes());
         if let Some(admin) = &admin {
-            stdout.push(format!("admin on {}\n", RelayUrl::of_listener(&admin.address().to_string())).as_bytes());
+            let url = RelayUrl::of_listener(&admin.address().to_string()).with_tls(admin.handle().uses_tls());
+            stdout.push(format!("admin on {url}\n").as_bytes());
         }
         if !message.is_empty() {
             stdout.push(message.as_bytes());

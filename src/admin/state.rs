@@ -14,6 +14,7 @@ pub(super) fn document(watched: &WatchedRelay, uptime_s: u64, busy_percent: &[u6
     members.string("version", env!("CARGO_PKG_VERSION"));
     members.number("pid", u64::from(watched.pid));
     members.string("address", &watched.address.to_string());
+    members.raw("tls", if watched.engine.uses_tls() { b"true" } else { b"false" });
     members.string("started", &date_time(milliseconds(watched.started)));
     members.number("uptime_s", uptime_s);
     members.string("phase", vitals.phase().word());

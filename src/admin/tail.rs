@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::base::listen_address::ListenAddress;
 use crate::engine::service::{ConnId, Outbox, Pushed};
-use crate::engine::spawn;
+use crate::engine::{EngineHandle, spawn};
 use crate::protocol::Request;
 use crate::wire::http1::StreamFraming;
 
@@ -69,13 +69,14 @@ impl Tail {
         head.push_str("\r\n");
         let between = Arc::<Between>::default();
         let (tell, address, shared) = (watched.teller(), watched.address.clone(), Arc::clone(&between));
+        let engine = watched.engine.clone();
         spawn("admin-tail", move || {
             let hand_on = |messages: Vec<u8>| {
                 shared.waiting.fetch_add(messages.len(), Ordering::Relaxed);
                 tell(AdminMail::Tail(conn, Some(messages)));
             };
             // However it ended, the viewer learns that there is no more.
-            let _ended = follow(&address, &head, sample, &shared, hand_on);
+            let _ended = connect(&engine, &address).and_then(|stream| follow(stream, &head, sample, &shared, hand_on));
             tell(AdminMail::Tail(conn, None));
         })?;
         Ok(Self { framing: StreamFraming::of(request.head.version), between })
@@ -103,8 +104,10 @@ impl Drop for Tail {
 }
 
 /// A connection to what listens there, on this machine.
-fn connect(address: &ListenAddress) -> io::Result<TcpStream> {
+fn connect(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStream> {
     match address {
+        // The certificate need not be valid for a local address.
+        _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect()?).into()),
         ListenAddress::Inet(address) => TcpStream::connect_timeout(&reachable(*address), LOOK),
         ListenAddress::Unix(path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
     }
@@ -122,13 +125,12 @@ fn reachable(address: SocketAddr) -> SocketAddr {
 
 /// Asks for the stream and hands on its messages until either side is over.
 fn follow(
-    address: &ListenAddress,
+    mut stream: TcpStream,
     head: &str,
     sample: u64,
     between: &Between,
     hand_on: impl Fn(Vec<u8>),
 ) -> io::Result<()> {
-    let mut stream = connect(address)?;
     stream.set_read_timeout(Some(LOOK))?;
     stream.write_all(head.as_bytes())?;
     let mut messages = Messages::default();

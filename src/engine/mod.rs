@@ -34,6 +34,7 @@
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
 //! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
+//! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Mail from other threads | `mailbox/post.rs` |
 
 mod blocks;
@@ -54,12 +55,14 @@ mod token;
 mod write_queue;
 
 use std::fmt;
-use std::io::Error;
+use std::io::{Error, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use ::mio::net::TcpListener;
+use ::mio::net::{TcpListener, TcpStream};
 use ::mio::{Poll, Waker};
 use crossbeam_channel::unbounded;
 
@@ -137,6 +140,25 @@ impl EngineHandle {
         self.0.inboxes.iter().for_each(Inbox::rouse);
     }
 
+    /// Returns whether TCP connections must use TLS.
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.0.tls.get().is_some()
+    }
+
+    /// Opens a connection from within the process. It needs no TLS, and is otherwise served like any other.
+    pub(crate) fn connect(&self) -> Result<UnixStream, Error> {
+        let (client, server) = UnixStream::pair()?;
+        server.set_nonblocking(true)?;
+        let entrances = self.0.entrances.get().filter(|_| !self.is_draining()).ok_or(ErrorKind::ConnectionRefused)?;
+        let core = self.0.place(CoreId(0)).ok_or(ErrorKind::ConnectionRefused)?;
+        if entrances[usize::from(core.0)].send(TcpStream::from(OwnedFd::from(server))).is_err() {
+            self.0.unplace(core);
+            return Err(ErrorKind::ConnectionRefused.into());
+        }
+        self.rouse(core);
+        Ok(client)
+    }
+
     /// Has a core take another turn, whatever it is doing. Whether it lives.
     pub fn rouse(&self, core: CoreId) -> bool {
         let inbox = self.0.inboxes.get(usize::from(core.0)).filter(|inbox| !inbox.has_ended());
@@ -212,6 +234,14 @@ impl<M: Mail> Bound<M> {
         Ok(self)
     }
 
+    /// Requires TLS on TCP connections if there is a `config`.
+    pub(crate) fn with_tls(self, config: Option<Arc<rustls::ServerConfig>>) -> Self {
+        if let Some(config) = config {
+            self.process.tls.get_or_init(|| config);
+        }
+        self
+    }
+
     /// See [`Engine::handle`].
     #[must_use]
     pub fn handle(&self) -> EngineHandle {
@@ -235,6 +265,7 @@ impl<M: Mail> Bound<M> {
         let Self { address, process, resources, metrics, is_watched, .. } = self;
         let cores = resources.len();
         let (to, incoming): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
+        process.entrances.get_or_init(|| to.clone());
         let clock = Clock::start();
         let mut ready = Vec::with_capacity(cores);
         for (core, (resources, incoming)) in (0..).map(CoreId).zip(resources.into_iter().zip(incoming)) {

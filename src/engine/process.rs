@@ -6,8 +6,12 @@
 //! Invariants: each count is raised and lowered by the same core for the same thing, so it returns to 0 when all
 //! connections are gone. Counts may be a little stale elsewhere; every bound tolerates one connection per core more.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use crossbeam_channel::Sender;
+use mio::net::TcpStream;
+use rustls::ServerConfig;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::mailbox::Inbox;
@@ -51,6 +55,10 @@ pub(super) struct Process {
     /// One bit per core that has not said that it works at nothing, since the process drains.
     at_work: AtomicU64,
     pub(super) reached: Reached,
+    /// Set before the cores start if TCP connections must use TLS.
+    pub(super) tls: OnceLock<Arc<ServerConfig>>,
+    /// Passes new connections to each core. Set when the cores start.
+    pub(super) entrances: OnceLock<Vec<Sender<TcpStream>>>,
 }
 
 /// What the process was asked for from outside. Every core is woken for it.
@@ -126,6 +134,8 @@ impl Process {
             is_port_given,
             at_work: AtomicU64::new(u64::MAX),
             reached: Reached::default(),
+            tls: OnceLock::new(),
+            entrances: OnceLock::new(),
         }
     }
 

@@ -5,16 +5,26 @@
 //! Interest is registered once, for both directions and edge-triggered, and never changed: who stops reading just does
 //! not read and remembers that it could.
 
+pub(super) mod tls;
+
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
+use rustls::ServerConfig;
+use socket2::SockRef;
 
-/// A connection's socket.
+use self::tls::TlsSession;
+
+/// A connection's socket and its TLS session, if it has one. Reads and writes carry the bytes on the wire.
 #[derive(Debug)]
-pub(super) struct Socket(TcpStream);
+pub(super) struct Socket {
+    stream: TcpStream,
+    tls: Option<Box<TlsSession>>,
+}
 
 /// What a read brought.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,31 +42,72 @@ impl Socket {
     /// is broken, which its first use will tell.
     pub(super) fn new(stream: TcpStream) -> Self {
         let _broken = stream.set_nodelay(true);
-        Self(stream)
+        Self { stream, tls: None }
+    }
+
+    /// Takes over an accepted stream. With a `config`, a TCP connection must use TLS; a Unix socket never does.
+    pub(super) fn accepted(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> io::Result<Self> {
+        let tls = match config {
+            Some(config) if !SockRef::from(&stream).local_addr()?.is_unix() => {
+                Some(Box::new(TlsSession::new(Arc::clone(config))?))
+            }
+            _ => None,
+        };
+        Ok(Self { tls, ..Self::new(stream) })
+    }
+
+    pub(super) fn tls(&self) -> Option<&TlsSession> {
+        self.tls.as_deref()
+    }
+
+    pub(super) fn tls_mut(&mut self) -> Option<&mut TlsSession> {
+        self.tls.as_deref_mut()
+    }
+
+    pub(super) fn is_handshaking(&self) -> bool {
+        self.tls().is_some_and(TlsSession::is_handshaking)
+    }
+
+    /// Drops the session, so that a plain HTTP client can read its refusal. The connection must then be closed.
+    pub(super) fn abandon_tls(&mut self) {
+        self.tls = None;
+    }
+
+    /// Returns how much ciphertext waits in the session.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.tls().map_or(0, |tls| tls.unsent().len())
+    }
+
+    /// Writes the ciphertext that waits in the session. Returns how much was taken.
+    pub(super) fn write_unsent(&mut self) -> io::Result<usize> {
+        let Some(tls) = self.tls.as_mut().filter(|tls| !tls.unsent().is_empty()) else { return Ok(0) };
+        let taken = full_is_zero(retry(|| self.stream.write(tls.unsent())))?;
+        tls.advance(taken);
+        Ok(taken)
     }
 
     /// Registers both directions. Closing the socket ends it.
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
-        registry.register(&mut self.0, token, Interest::READABLE | Interest::WRITABLE)
+        registry.register(&mut self.stream, token, Interest::READABLE | Interest::WRITABLE)
     }
 
     /// Where it comes from. None once it is closed or reset: the system has forgotten then. Nor has who came through
     /// the file system an address.
     pub(super) fn peer(&self) -> Option<SocketAddr> {
-        self.0.peer_addr().ok()
+        self.stream.peer_addr().ok()
     }
 
     /// Sets how long the kernel waits for the peer to accept data before it fails the connection.
     pub(super) fn set_stall_timeout(&self, timeout: Option<Duration>) {
         #[cfg(target_os = "linux")]
-        let _not_tcp = socket2::SockRef::from(&self.0).set_tcp_user_timeout(timeout);
+        let _not_tcp = SockRef::from(&self.stream).set_tcp_user_timeout(timeout);
         #[cfg(not(target_os = "linux"))]
         let _unsupported = timeout;
     }
 
     /// Reads what is there, at most as much as fits.
     pub(super) fn read(&mut self, into: &mut [u8]) -> io::Result<Received> {
-        match retry(|| self.0.read(into)) {
+        match retry(|| self.stream.read(into)) {
             Ok(0) => Ok(Received::End),
             Ok(bytes) => Ok(Received::Bytes(bytes)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Received::WouldBlock),
@@ -66,28 +117,28 @@ impl Socket {
 
     /// Writes one slice; answers how much of it was taken, 0 if the socket is full.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        full_is_zero(retry(|| self.0.write(bytes)))
+        full_is_zero(retry(|| self.stream.write(bytes)))
     }
 
     /// Writes several slices with one call; answers how much was taken, 0 if the socket is full.
     pub(super) fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        full_is_zero(retry(|| self.0.write_vectored(slices)))
+        full_is_zero(retry(|| self.stream.write_vectored(slices)))
     }
 
     /// Whether a read would find something, be it the end or a failure.
     pub(super) fn has_input(&self) -> bool {
-        !matches!(retry(|| self.0.peek(&mut [0])), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
+        !matches!(retry(|| self.stream.peek(&mut [0])), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
 
     /// Whether the connection has failed: by a reset, or by its peer's silence. After the peer's end no read tells it
     /// any more.
     pub(super) fn has_failed(&self) -> bool {
-        !matches!(self.0.take_error(), Ok(None))
+        !matches!(self.stream.take_error(), Ok(None))
     }
 
     /// Tells the peer that nothing more comes, behind everything written.
     pub(super) fn shut_write(&mut self) {
-        let _already_closed = self.0.shutdown(Shutdown::Write);
+        let _already_closed = self.stream.shutdown(Shutdown::Write);
     }
 }
 

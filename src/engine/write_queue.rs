@@ -8,7 +8,7 @@
 //! Invariants:
 //! - The pieces are those of the backlog, then `first`, then `more`; `more` is empty while `first` is.
 //! - `sent` < length of the front piece, or 0 without one; only the front piece is partly sent.
-//! - `bytes` = lengths of all pieces − `sent`.
+//! - `bytes` = lengths of all pieces − `sent` + the ciphertext that waits in the TLS session.
 //! - While bytes of an HTTP head are unsent (`head_left`), nothing joins a piece: a piece is a head or messages.
 //!
 //! An idle queue holds no heap memory beyond a small spill-over.
@@ -49,7 +49,19 @@ impl WriteQueue {
 
     /// Bytes that lie in this queue's own memory.
     pub(super) fn backlog_bytes(&self) -> usize {
-        self.backlog.as_ref().map_or(0, |backlog| backlog.bytes())
+        self.backlog.as_ref().map_or(0, |backlog| backlog.bytes() + backlog.encrypted())
+    }
+
+    /// Returns how many of [`Self::bytes`] are ciphertext that waits in the TLS session.
+    pub(super) fn encrypted(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.encrypted())
+    }
+
+    /// Records how much ciphertext waits in the TLS session.
+    pub(super) fn set_encrypted(&mut self, bytes: usize) {
+        self.bytes = self.bytes - self.encrypted() + bytes;
+        self.backlog.get_or_insert_default().set_encrypted(bytes);
+        self.backlog.take_if(|backlog| backlog.is_empty());
     }
 
     /// Queues a run of this turn. Answers false for one of an earlier turn, of which nothing is queued.
@@ -84,7 +96,7 @@ impl WriteQueue {
     pub(super) fn push_head(&mut self, blocks: &mut Blocks, run: Run) {
         let queued = self.push(blocks, run, 0);
         debug_assert!(queued, "a head is written in the turn that queues it");
-        self.head_left = u32::try_from(self.bytes).unwrap_or(u32::MAX);
+        self.head_left = u32::try_from(self.bytes - self.encrypted()).unwrap_or(u32::MAX);
     }
 
     /// Everything unsent, first to last.
@@ -103,6 +115,22 @@ impl WriteQueue {
         let backlog = self.backlog.iter().flat_map(|backlog| backlog.parts());
         let slices = self.slices().map(|slice| blocks.bytes(slice));
         backlog.chain(slices).map(move |part| part.get(std::mem::take(&mut sent)..).unwrap_or_default())
+    }
+
+    /// Returns up to `bytes_max` unsent bytes as one slice. They are copied into `scratch` if they span several parts.
+    pub(super) fn contiguous<'a>(&'a self, blocks: &'a Blocks, bytes_max: usize, scratch: &'a mut Vec<u8>) -> &'a [u8] {
+        let len = self.bytes.min(bytes_max);
+        if let Some(whole) = self.front(blocks).get(self.sent as usize..self.sent as usize + len) {
+            return whole;
+        }
+        scratch.clear();
+        for part in self.parts(blocks) {
+            scratch.extend_from_slice(&part[..part.len().min(len - scratch.len())]);
+            if scratch.len() == len {
+                break;
+            }
+        }
+        scratch
     }
 
     /// The socket took that many bytes.
@@ -168,26 +196,26 @@ impl WriteQueue {
 
     fn front_len(&self) -> Option<u32> {
         match &self.backlog {
-            Some(backlog) => backlog.pieces().next().map(|piece| piece.len),
-            None => (self.first.len > 0).then_some(self.first.len),
+            Some(backlog) if backlog.bytes() > 0 => backlog.pieces().next().map(|piece| piece.len),
+            _ => (self.first.len > 0).then_some(self.first.len),
         }
     }
 
     fn front<'a>(&'a self, blocks: &'a Blocks) -> &'a [u8] {
         match &self.backlog {
-            Some(backlog) => backlog.front(),
-            None if self.first.len > 0 => blocks.bytes(&self.first),
-            None => &[],
+            Some(backlog) if backlog.bytes() > 0 => backlog.front(),
+            _ if self.first.len > 0 => blocks.bytes(&self.first),
+            _ => &[],
         }
     }
 
     fn pop_front(&mut self, blocks: &mut Blocks) {
-        let Some(backlog) = &mut self.backlog else {
+        let Some(backlog) = self.backlog.as_mut().filter(|backlog| backlog.bytes() > 0) else {
             blocks.release(std::mem::replace(&mut self.first, self.more.pop_front().unwrap_or_default()));
             return;
         };
         backlog.pop_front();
-        if backlog.bytes() == 0 {
+        if backlog.is_empty() {
             self.backlog = None;
         }
     }
@@ -198,7 +226,7 @@ impl WriteQueue {
         if let Some(backlog) = &mut self.backlog {
             backlog.truncate(left);
             left -= backlog.bytes();
-            if backlog.bytes() == 0 {
+            if backlog.is_empty() {
                 self.backlog = None;
             }
         }
@@ -217,7 +245,7 @@ impl WriteQueue {
             }
             kept
         });
-        self.bytes = keep;
+        self.bytes = keep + self.encrypted();
         // The front piece may end exactly where the socket stopped.
         self.advance(blocks, 0);
     }

@@ -103,6 +103,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot use its account database, so devices cannot sign in. The log has the database error."
+      - alert: AepRelayCertificateExpiring
+        expr: (aep_relay_tls_certificate_expiry_seconds > 0) - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The TLS certificate of {{ $labels.instance }} has under 14 days left. Renew it and reload the relay."
       # Some refusals are normal, because uninstalling the app invalidates its push token.
       - alert: AepRelayPushesRefused
         expr: |

@@ -253,3 +253,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
             exp_annotations: { summary: "r skipped invalid records. Check what else publishes to the NATS stream." }
+  - interval: 1m
+    input_series:
+      # 14 days and 10 minutes after the start of the test.
+      - { series: 'aep_relay_tls_certificate_expiry_seconds{job="aep-relay", instance="r"}', values: 1210200x30 }
+      - { series: 'aep_relay_tls_certificate_expiry_seconds{job="aep-relay", instance="plain"}', values: 0x30 }
+    alert_rule_test:
+      - { alertname: AepRelayCertificateExpiring, eval_time: 5m }
+      - alertname: AepRelayCertificateExpiring
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "The TLS certificate of r has under 14 days left. Renew it and reload the relay." }

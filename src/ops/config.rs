@@ -60,6 +60,7 @@ use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine::Machine;
 use crate::ops::origins::{Origins, is_origin};
+use crate::ops::tls::{TlsIdentity, TlsSettings};
 use command::scope::Scope;
 use setting::{Setting, Settings};
 use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_bounds, rows};
@@ -129,6 +130,7 @@ pub struct Config {
     pub limits: Limits,
     /// The cluster to join, if any.
     pub(crate) cluster: Option<ClusterSettings>,
+    pub(crate) tls: TlsSettings,
     listed: Vec<ListedSetting>,
     /// Bytes that the bounds should not exceed together.
     memory: usize,
@@ -302,6 +304,7 @@ impl Config {
             admin,
             admin_token,
             cluster: table::cluster::resolve(&settings)?,
+            tls: table::tls::resolve(&settings)?,
             snapshot: settings.path("snapshot")?,
             cores,
             origins: settings.parsed("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
@@ -351,6 +354,10 @@ impl Config {
                 self.host,
                 self.open_to_pages()
             ));
+        }
+        warnings.extend(self.tls.identity.as_ref().and_then(TlsIdentity::expired));
+        if self.limits.tls && self.socket.is_some() && !self.tls.admin {
+            warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());
         }
         let connections = self.machine.connections(self.cores);
         if self.limits.connections_max > connections {
@@ -516,7 +523,7 @@ fn bounds(
     share: usize,
 ) -> Result<Limits, ConfigError> {
     let scaled = |default: usize| default * share / SHARES;
-    let defaults = Limits::default();
+    let defaults = Limits { tls: settings.given("tls-cert").is_some(), ..Limits::default() };
     // Half of the memory is for what has to hold whole bodies.
     let body_bytes_max = defaults.body_bytes_max.min(memory / 2 / Limits::bodies_min(cores)).max(1);
     let connections_max = scaled(machine.connections(cores).min(CONNECTIONS_DEFAULT)).max(1);

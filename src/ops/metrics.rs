@@ -64,6 +64,14 @@ table! {
     refused: Counter,
     /// New connections moved to a core that had fewer connections.
     handed_over: Counter,
+    /// TLS handshakes completed, resumed sessions included.
+    tls_handshakes: Counter,
+    /// TLS handshakes that resumed an earlier session.
+    tls_resumptions: Counter,
+    /// TLS handshakes that failed or timed out, including plain HTTP requests to the TLS port.
+    tls_handshake_failures: Counter,
+    /// Unix time at which the TLS certificate expires; 0 without TLS.
+    tls_certificate_expiry_seconds: Gauge,
     /// Connections closed, by reason.
     endings: Counters<Ending>,
     /// Requests answered, by endpoint and status class.

@@ -11,4 +11,5 @@ pub mod metrics;
 pub mod origins;
 pub mod relay_url;
 pub(crate) mod shutdown;
+pub(crate) mod tls;
 pub mod vitals;

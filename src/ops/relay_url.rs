@@ -49,6 +49,14 @@ impl RelayUrl {
         Self(if unix_path(address).is_some() { address.to_owned() } else { format!("http://{address}") })
     }
 
+    /// Changes `http://` to `https://` if `tls` is set.
+    pub(crate) fn with_tls(self, tls: bool) -> Self {
+        match self.0.strip_prefix("http://") {
+            Some(rest) if tls => Self(format!("https://{rest}")),
+            _ => self,
+        }
+    }
+
     /// The URL of what is below it, whose path begins with a slash. Through a socket the host is this machine.
     #[must_use]
     pub fn join(&self, target: &str) -> String {

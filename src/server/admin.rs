@@ -70,6 +70,7 @@ pub(super) fn start(
     let engine = EngineConfig { port, cores: 1, limits: limits(admin), is_watched: false };
     let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(given)?;
     let accounts = steering.accounts.clone();
+    let bound = bound.with_tls(steering.reloading.tls().filter(|_| config.tls.admin));
     let watched = Arc::new(WatchedRelay {
         pid: std::process::id(),
         cores: config.cores,

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
+use super::tls::ServerTls;
 use super::{gateway_config, manager};
 use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
@@ -31,12 +32,24 @@ pub struct Reloading {
     live: Arc<LiveSettings>,
     cores: EngineHandle,
     metrics: Metrics,
+    tls: Option<ServerTls>,
 }
 
 impl Reloading {
-    pub(super) fn new(config: Config, live: Arc<LiveSettings>, cores: EngineHandle, metrics: Metrics) -> Self {
+    pub(super) fn new(
+        config: Config,
+        live: Arc<LiveSettings>,
+        cores: EngineHandle,
+        metrics: Metrics,
+        tls: Option<ServerTls>,
+    ) -> Self {
         let config = Mutex::new(Arc::new(config));
-        Self { config, reads: Mutex::default(), history: Mutex::default(), live, cores, metrics }
+        Self { config, reads: Mutex::default(), history: Mutex::default(), live, cores, metrics, tls }
+    }
+
+    /// Returns the TLS configuration whose certificate reloads replace.
+    pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        self.tls.as_ref().map(ServerTls::config)
     }
 
     /// The settings that hold now. Never waits for a reload.
@@ -106,6 +119,9 @@ impl Reloading {
         if !changed.is_empty() {
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
             self.cores.reload();
+            if let (Some(tls), Some(identity)) = (&self.tls, &config.tls.identity) {
+                tls.replace(identity);
+            }
             self.metrics.relimit(&config.limits);
             log::refilter(&config.log);
             config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));

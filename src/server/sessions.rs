@@ -28,6 +28,7 @@ pub(super) type StartedSessions = (Vec<Option<Sessions>>, Option<JoinHandle<()>>
 pub(super) struct SessionCores {
     store: OpenStore,
     cores: Vec<Sessions>,
+    tls: bool,
 }
 
 impl SessionCores {
@@ -42,7 +43,7 @@ impl SessionCores {
         let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
         let mut cores: Vec<Sessions> = shared.owners.every_core().map(core).collect();
         recover_with_state(|take| store.each_pending(take), recovered, store.state()?, &mut cores, SystemTime::now())?;
-        Ok(Some(Self { store, cores }))
+        Ok(Some(Self { store, tls: config.limits.tls, cores }))
     }
 
     /// Starts the store's thread, whose answers are mail.
@@ -53,7 +54,9 @@ impl SessionCores {
         metrics: Arc<CoreMetrics>,
     ) -> Result<StartedSessions, StoreError> {
         let answer = move |core, answer| poster.send_fanout(core, OneOf::Second(SessionMail::Store(answer)));
-        let thread = self.store.start(&address.to_string(), metrics, answer)?;
+        // The dead letter commands read the address from the lock file.
+        let scheme = if self.tls && matches!(address, ListenAddress::Inet(_)) { "https://" } else { "" };
+        let thread = self.store.start(&format!("{scheme}{address}"), metrics, answer)?;
         Ok((self.cores.into_iter().map(Some).collect(), Some(thread)))
     }
 }

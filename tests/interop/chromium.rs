@@ -38,6 +38,11 @@ impl Chromium {
         command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]);
         command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
         command.args(["--disable-dev-shm-usage", "--no-proxy-server", "--remote-debugging-port=0"]);
+        if relay.uses_tls() {
+            let hash = Certificate::shared()
+                .with_key("pkey -pubout -outform der | openssl dgst -sha256 -binary | openssl base64");
+            command.arg(format!("--ignore-certificate-errors-spki-list={hash}"));
+        }
         command.arg(format!("--user-data-dir={}", profile.display())).arg(url);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().expect("the browser starts");

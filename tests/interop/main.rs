@@ -27,5 +27,6 @@ mod proxies;
 mod python;
 mod reference;
 mod schemas;
+mod tls;
 mod tool;
 mod watch;

@@ -51,6 +51,7 @@ mod slow_consumers;
 mod sockets;
 mod sse;
 mod stopped;
+mod tls;
 mod turns;
 mod websocket;
 mod websocket_messages;

@@ -5,14 +5,16 @@
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use mio::net::TcpStream;
+use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 
 use super::http::{query, request};
 use super::relay::Relay;
+use super::transport::Transport;
 use super::websocket::{frame_bytes, opcode, upgrade_request};
 
 /// How long a flock may be without any progress before its test fails.
@@ -65,7 +67,7 @@ pub struct Flock {
 
 #[derive(Debug)]
 struct Member {
-    stream: TcpStream,
+    stream: Transport,
     kind: Kind,
     in_head: bool,
     unread: Vec<u8>,
@@ -133,12 +135,14 @@ impl Flock {
 
     #[track_caller]
     fn add(&mut self, address: SocketAddr, kind: Kind, request: &[u8]) {
-        let mut stream = std::net::TcpStream::connect(address).expect("the relay accepts connections");
+        let mut stream = Transport::over(TcpStream::connect(address).expect("the relay accepts connections"));
         stream.write_all(request).expect("the relay takes the request");
         stream.set_nonblocking(true).unwrap();
-        let mut stream = TcpStream::from_std(stream);
         let token = Token(self.members.len());
-        self.poll.registry().register(&mut stream, token, Interest::READABLE).expect("registered");
+        self.poll
+            .registry()
+            .register(&mut SourceFd(&stream.as_raw_fd()), token, Interest::READABLE)
+            .expect("registered");
         self.members.push(Member { stream, kind, in_head: true, unread: Vec::new(), ended: false });
     }
 

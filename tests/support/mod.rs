@@ -3,15 +3,18 @@
 //! The clients share no code with the relay: what it sends is checked here byte by byte, so that its encoders and
 //! decoders cannot err together. Every read has a deadline; a missing answer fails its test instead of hanging it.
 
+mod certificate;
 mod event;
 mod flock;
 pub mod http;
 mod relay;
 mod sse;
+mod transport;
 mod wait;
 mod websocket;
 mod wire;
 
+pub use certificate::Certificate;
 pub use event::{EventBuilder, agent_event, command, event, unplaced};
 pub use flock::{Flock, Piece};
 pub use http::{Http, Response, query, request};

@@ -11,7 +11,9 @@ use std::thread;
 
 use serde_json::Value;
 
+use super::certificate::Certificate;
 use super::http::{Http, Response, request};
+use super::transport::TLS_RELAYS;
 use super::wait::{DEADLINE, wait_until};
 
 /// Settings of one relay. Nothing of the environment's own `AEP_*` reaches it.
@@ -36,6 +38,11 @@ impl Options {
     pub fn token(&mut self, token: &str) -> &mut Self {
         self.token = Some(token.to_owned());
         self.env("AEP_TOKEN", token)
+    }
+
+    /// Turns TLS on. The clients then use it too.
+    pub fn tls(&mut self, certificate: &Certificate) -> &mut Self {
+        self.env("AEP_TLS_CERT", certificate.cert.display()).env("AEP_TLS_KEY", certificate.key.display())
     }
 
     /// What a shell does before it becomes the relay.
@@ -105,10 +112,13 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay on a free port of the loopback and waits for its boot line.
+    /// Starts a relay on a free port of the loopback and waits for its boot line. `TEST_TLS=1` turns TLS on.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::default();
+        if std::env::var_os("TEST_TLS").is_some() {
+            options.tls(Certificate::shared());
+        }
         configure(&mut options);
         let mut command = options.command();
         let mut child = command.spawn().expect("the relay's binary starts");
@@ -131,6 +141,7 @@ impl Relay {
         let boot_line = booted.recv_timeout(DEADLINE).unwrap_or_default();
         let address = boot_line
             .strip_prefix("aep-relay on http://")
+            .or_else(|| boot_line.strip_prefix("aep-relay on https://"))
             .and_then(|rest| rest.split(' ').next())
             .and_then(|address| address.parse().ok());
         let Some(address) = address else {
@@ -138,7 +149,18 @@ impl Relay {
             let _ = child.wait();
             panic!("no boot line: {boot_line:?}; stderr: {}", text(&stderr));
         };
-        Self { child, boot_line, address, token: options.token, stdout, stderr, unread }
+        let relay = Self { child, boot_line, address, token: options.token, stdout, stderr, unread };
+        let mut tls_relays = TLS_RELAYS.lock().unwrap();
+        if relay.uses_tls() {
+            tls_relays.insert(address, relay.pid())
+        } else {
+            tls_relays.remove(&address)
+        };
+        relay
+    }
+
+    pub fn uses_tls(&self) -> bool {
+        self.boot_line.starts_with("aep-relay on https://")
     }
 
     /// A relay with nothing set.
@@ -320,6 +342,7 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
+        TLS_RELAYS.lock().unwrap().retain(|_, pid| *pid != self.pid());
         let _ = self.child.kill();
         let _ = self.child.wait();
         if thread::panicking() {

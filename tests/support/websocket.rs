@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::http::{Http, Response, request};
 use super::relay::Relay;
+use super::transport::Transport;
 
 /// A client key, and what RFC 6455 §1.3 says a server answers to it.
 pub const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -308,10 +309,8 @@ pub fn frame_bytes(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
 
 /// A connection by `tungstenite`, a client we did not write. Only without a token.
 #[track_caller]
-pub fn tungstenite_client(relay: &Relay) -> tungstenite::WebSocket<TcpStream> {
+pub fn tungstenite_client(relay: &Relay) -> tungstenite::WebSocket<Transport> {
     let stream = TcpStream::connect(relay.address()).expect("the relay accepts connections");
-    stream.set_read_timeout(Some(super::wait::DEADLINE)).unwrap();
-    stream.set_nodelay(true).unwrap();
     let url = format!("ws://{}/socket", relay.address());
-    tungstenite::client(url, stream).expect("the upgrade is accepted").0
+    tungstenite::client(url, Transport::over(stream)).expect("the upgrade is accepted").0
 }

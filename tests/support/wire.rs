@@ -1,16 +1,17 @@
 //! A TCP connection with a read buffer and a deadline on every read.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 
 use socket2::{Domain, Socket, Type};
 
+use super::transport::Transport;
 use super::wait::DEADLINE;
 
 /// One connection to the relay.
 #[derive(Debug)]
 pub struct Wire {
-    stream: TcpStream,
+    stream: Transport,
     buffer: Vec<u8>,
 }
 
@@ -32,14 +33,11 @@ impl Wire {
     }
 
     fn over(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        stream.set_write_timeout(Some(DEADLINE)).unwrap();
-        stream.set_nodelay(true).unwrap();
-        Self { stream, buffer: Vec::new() }
+        Self { stream: Transport::over(stream), buffer: Vec::new() }
     }
 
     /// The socket itself, for options, shutdown or a reader of one's own.
-    pub fn stream(&self) -> &TcpStream {
+    pub fn stream(&self) -> &Transport {
         &self.stream
     }
 
@@ -70,7 +68,7 @@ impl Wire {
 
     /// Ends our side; the other stays open.
     pub fn finish(&mut self) {
-        self.stream.shutdown(Shutdown::Write).expect("our side can be ended");
+        self.stream.finish().expect("our side can be ended");
     }
 
     /// Reads more bytes; false at the clean end.

@@ -60,7 +60,7 @@ mod tests {
         assert!(html.len() + css.len() + js.len() <= 40 << 10);
         for text in [html, css, js] {
             // The line for a terminal has the relay's own.
-            assert!(!text.replace("http://${", "").contains("://"), "an address of somebody else");
+            assert!(!text.replace("://${", "").contains("://"), "an address of somebody else");
         }
     }
 }

@@ -248,7 +248,8 @@ let tail = null;
 function curl(query) {
   const guarded = about.settings.some((s) => s.name === "token" && s.value === "set");
   const [through, host] = about.address.startsWith("unix:") ? [` --unix-socket ${quoted(about.address.slice(5))}`, "localhost"] : ["", about.address];
-  return `curl -N${through}${guarded ? ' -H "Authorization: Bearer $AEP_TOKEN"' : ""} ${quoted(`http://${host}/stream${query && `?${query}`}`)}`;
+  const origin = about.tls && !through ? `https://${host}` : `http://${host}`;
+  return `curl -N${through}${guarded ? ' -H "Authorization: Bearer $AEP_TOKEN"' : ""} ${quoted(`${origin}/stream${query && `?${query}`}`)}`;
 }
 async function follow() {
   tail?.abort();

@@ -72,6 +72,11 @@ impl fmt::Display for RelayRefusal {
 impl LinkFault {
     /// Describes a failure to connect to `url` or to read its response.
     pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
+        if reason.to_string().contains("invalid peer certificate") {
+            return Self::Away(format!(
+                "cannot verify {url}: {reason}; check the host name, or name the CA with --tls-ca"
+            ));
+        }
         Self::Away(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
     }
 }

@@ -3,8 +3,8 @@
 use std::io::Read;
 use std::time::Duration;
 
+use rustls::pki_types::CertificateDer;
 use ureq::http::{Request, Response};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, AsSendBody, Body, BodyReader};
 
 use super::fault::{LinkFault, RelayRefusal};
@@ -27,14 +27,25 @@ pub(in crate::commands) struct RelayLink {
     url: RelayUrl,
     /// The field that bears the token, if there is one.
     authorization: Option<String>,
+    /// The trusted CAs; empty without TLS.
+    roots: Vec<CertificateDer<'static>>,
 }
 
 impl RelayLink {
-    /// To that relay, with that token.
-    pub(in crate::commands) fn new(url: &RelayUrl, token: Option<&Token>) -> Self {
-        let tls = if url.is_secure() { trusted() } else { TlsConfig::default() };
+    /// Creates a link that sends `token`, and trusts `ca` or else the system's CAs.
+    pub(in crate::commands) fn new(
+        url: &RelayUrl,
+        token: Option<&Token>,
+        ca: Option<&[CertificateDer<'static>]>,
+    ) -> Self {
+        let roots = match ca {
+            _ if !url.is_secure() => Vec::new(),
+            Some(ca) => ca.to_vec(),
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let tls = agent::tls_trusting(&roots);
         let agent = agent::agent(agent::config().tls_config(tls).build(), url.socket());
-        Self { agent, url: url.clone(), authorization: token.map(Token::authorization) }
+        Self { agent, url: url.clone(), authorization: token.map(Token::authorization), roots }
     }
 
     /// What the relay answers to `GET`.
@@ -69,7 +80,7 @@ impl RelayLink {
 
     /// Opens a WebSocket with the given `hello` frame.
     pub(super) fn socket_with(&self, hello: &str) -> Result<RelaySocket, LinkFault> {
-        RelaySocket::connect(&self.url, self.authorization.as_deref(), hello)
+        RelaySocket::connect(&self.url, &self.roots, self.authorization.as_deref(), hello)
     }
 
     fn ask(
@@ -113,16 +124,6 @@ impl RelayLink {
         };
         LinkFault::unreachable(&self.url, &why)
     }
-}
-
-/// Whom the machine trusts is trusted.
-#[expect(deprecated, reason = "the provider that is recommended instead takes minutes and a C++ toolchain to build")]
-fn trusted() -> TlsConfig {
-    // It can be installed once in a process; that it is already is as good.
-    let _installed = rustls::crypto::ring::default_provider().install_default();
-    let found = rustls_native_certs::load_native_certs().certs;
-    let roots: Vec<_> = found.iter().map(|found| Certificate::from_der(found).to_owned()).collect();
-    TlsConfig::builder().root_certs(RootCerts::new_with_certs(&roots)).build()
 }
 
 /// A text as a query has it, whatever is in it.

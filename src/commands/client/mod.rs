@@ -36,7 +36,7 @@ use show::Printing;
 /// Does what is asked, and answers the exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
-    let link = RelayLink::new(&command.url, config.token.as_ref());
+    let link = RelayLink::new(&command.url, config.token.as_ref(), config.tls.ca.as_deref());
     let printing = Printing::to_stdout(command.json, command.colorless);
     match &command.action {
         ClientAction::Tail(wish) => tail::run(&link, wish, printing, out),
@@ -49,7 +49,7 @@ pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write)
 
 /// Connects the simulated agents to a running relay. They run in the background until the relay stops.
 pub(super) fn start_demo_agents(url: &RelayUrl, token: &Token) -> Result<(), Box<dyn Error>> {
-    demo::start(&RelayLink::new(url, Some(token)))
+    demo::start(&RelayLink::new(url, Some(token), None))
 }
 
 /// Prints a line on standard error.

@@ -4,15 +4,18 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, RootCertStore};
 use tungstenite::client::IntoClientRequest;
 use tungstenite::error::Error;
 use tungstenite::handshake::HandshakeError;
 use tungstenite::http::{HeaderValue, Uri};
 use tungstenite::protocol::WebSocketConfig;
 use tungstenite::stream::MaybeTlsStream;
-use tungstenite::{Message, Utf8Bytes, WebSocket, client_tls_with_config};
+use tungstenite::{Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
 use super::fault::{LinkFault, RelayRefusal};
 use super::stream::MESSAGE_BYTES_MAX;
@@ -33,7 +36,12 @@ pub(super) struct RelaySocket {
 
 impl RelaySocket {
     /// Connects to that relay, and says hello.
-    pub(super) fn connect(url: &RelayUrl, authorization: Option<&str>, hello: &str) -> Result<Self, LinkFault> {
+    pub(super) fn connect(
+        url: &RelayUrl,
+        roots: &[CertificateDer<'_>],
+        authorization: Option<&str>,
+        hello: &str,
+    ) -> Result<Self, LinkFault> {
         let away = |error: &dyn Display| LinkFault::unreachable(url, error);
         let request = url.join("/socket").replacen("http", "ws", 1);
         let mut request = request.into_client_request().map_err(|error| away(&error))?;
@@ -49,7 +57,12 @@ impl RelaySocket {
         let connection = stream.try_clone().map_err(|error| away(&error))?;
         connection.set_read_timeout(Some(PATIENCE)).map_err(|error| away(&error))?;
         let bounds = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(None);
-        let (socket, _) = client_tls_with_config(request, stream, Some(bounds), None).map_err(|error| match error {
+        let mut trusted = RootCertStore::empty();
+        trusted.add_parsable_certificates(roots.iter().cloned());
+        #[expect(deprecated, reason = "selects ring, the only provider that is built")]
+        let tls = ClientConfig::builder().with_root_certificates(trusted).with_no_client_auth();
+        let tls = Some(Connector::Rustls(Arc::new(tls)));
+        let (socket, _) = client_tls_with_config(request, stream, Some(bounds), tls).map_err(|error| match error {
             HandshakeError::Failure(Error::Http(answer)) => {
                 let text = answer.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default();
                 LinkFault::Refused(RelayRefusal::read(answer.status().as_u16(), &text))

@@ -22,8 +22,10 @@ pub(super) struct RunningRelay {
 impl RunningRelay {
     /// The relay on that address, which is asked with the token.
     pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
-        let url = RelayUrl::of_listener(address);
-        let agent = agent::agent(agent::config().build(), url.socket());
+        let secure = address.strip_prefix("https://");
+        let url = RelayUrl::of_listener(secure.unwrap_or(address)).with_tls(secure.is_some());
+        let tls = secure.map(agent::tls_for_lock_holder).unwrap_or_default();
+        let agent = agent::agent(agent::config().tls_config(tls).build(), url.socket());
         Self { agent, url, authorization: token.map(Token::authorization).unwrap_or_default() }
     }
 

@@ -18,7 +18,7 @@ use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 /// Does what is asked, and answers the exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
-    let link = RelayLink::new(&command.url, config.admin_token.as_ref());
+    let link = RelayLink::new(&command.url, config.admin_token.as_ref(), config.tls.ca.as_deref());
     let printing = Printing::to_stdout(command.json, true);
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
         let answer = link.post(target, body, "application/json")?;

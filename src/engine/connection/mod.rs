@@ -190,7 +190,8 @@ impl Connection {
         let Half::Http(half) = &self.half else { return None };
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.len());
         let unfinished = self.course.is_open() && (half.is_receiving() || half.has_partial_head());
-        unfinished.then(|| leftover + half.body_bytes())
+        let record = self.socket.tls().map_or(0, |tls| tls.partial().len());
+        unfinished.then(|| record + leftover + half.body_bytes())
     }
 
     /// Memory held by what has come in and is not complete, or not done with, bytes.
@@ -247,6 +248,6 @@ mod tests {
     /// Ten thousand idle consumers are the ordinary case: see what a field costs before adding it.
     #[test]
     fn an_idle_consumer_is_small() {
-        assert!(size_of::<Connection>() <= 344, "{} bytes", size_of::<Connection>());
+        assert!(size_of::<Connection>() <= 352, "{} bytes", size_of::<Connection>());
     }
 }

@@ -122,16 +122,15 @@ impl Flush {
         if conn.course.phase() == Phase::Over {
             return;
         }
-        let (bytes_before, backlog_before) = (conn.queue.bytes(), conn.queue.backlog_bytes());
+        let backlog_before = conn.queue.backlog_bytes();
         let calls_before = self.calls;
-        let mut left = FAIR_BYTES_MAX;
+        let mut sent = 0;
         let mut result = Ok(());
-        while !conn.queue.is_empty() && conn.flags.writable && left > 0 && self.has_budget() {
-            match means.output.write(&mut conn.socket, &conn.queue) {
+        while !conn.queue.is_empty() && conn.flags.writable && sent < FAIR_BYTES_MAX && self.has_budget() {
+            match means.output.write(&mut conn.socket, &mut conn.queue) {
                 Ok((taken, offered)) => {
                     conn.flags.writable = taken == offered;
-                    conn.queue.advance(means.output.blocks(), taken);
-                    left = left.saturating_sub(taken);
+                    sent += taken;
                     self.bytes = self.bytes.saturating_sub(taken);
                     self.calls -= 1;
                 }
@@ -141,7 +140,6 @@ impl Flush {
                 }
             }
         }
-        let sent = bytes_before - conn.queue.bytes();
         means.count_backlog(conn, backlog_before);
         means.metrics.writes.add((calls_before - self.calls) as u64);
         means.metrics.bytes_out.add(sent as u64);
@@ -157,8 +155,25 @@ impl Flush {
     }
 }
 
-/// So many bytes have left: who waited for that goes on.
+/// Accounts for records that a TLS session produced itself, such as handshake replies, and schedules their write.
+pub(in crate::engine) fn count_ciphertext(of: &mut ConnectionMut<'_>) {
+    let unsent = of.conn.socket.unsent_bytes();
+    if unsent > 0 {
+        let before = of.conn.queue.backlog_bytes();
+        of.enqueue(|queue, _| queue.set_encrypted(unsent));
+        of.means.count_backlog(of.conn, before);
+    }
+}
+
+/// Continues whatever waited for a write, after the socket has taken `sent` bytes.
 fn after_write(of: &mut ConnectionMut<'_>, sent: usize) {
+    if let Some(tls) = of.conn.socket.tls_mut()
+        && matches!(of.conn.course.phase(), Phase::Finishing(_))
+        && of.conn.queue.is_empty()
+    {
+        tls.close();
+        count_ciphertext(of);
+    }
     let conn = &mut *of.conn;
     if sent > 0 {
         conn.progress_at = of.means.clock.now();

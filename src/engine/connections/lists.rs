@@ -19,6 +19,8 @@ use crate::engine::service::ConnId;
 pub(in crate::engine) struct Lists {
     /// Input may be there and can be used.
     input: VecDeque<ConnId>,
+    /// Input for a TLS handshake may be there. These have a budget of their own.
+    handshakes: VecDeque<ConnId>,
     /// Input is there; the process receives too much already. Who has waited longest comes first.
     starved: VecDeque<ConnId>,
     /// Answers are queued: these go first.
@@ -40,7 +42,7 @@ pub(in crate::engine) struct Lists {
 impl Lists {
     /// Whether a connection has something to do that no event will announce.
     pub(in crate::engine) fn has_work(&self) -> bool {
-        !self.input.is_empty() || !self.answers.is_empty() || !self.consumers.is_empty() || !self.closing.is_empty()
+        self.inputs() != (0, 0) || !self.answers.is_empty() || !self.consumers.is_empty() || !self.closing.is_empty()
     }
 
     // ── input ──
@@ -53,13 +55,19 @@ impl Lists {
             && conn.takes_input()
             && conn.membership.join(OnList::Input)
         {
-            self.input.push_back(id);
+            let list = if conn.socket.is_handshaking() { &mut self.handshakes } else { &mut self.input };
+            list.push_back(id);
         }
     }
 
-    /// How many have input.
-    pub(in crate::engine) fn inputs(&self) -> usize {
-        self.input.len()
+    /// Returns the next connection that has input for its TLS handshake.
+    pub(in crate::engine) fn next_handshake(&mut self) -> Option<ConnId> {
+        self.handshakes.pop_front()
+    }
+
+    /// Returns how many established connections have input, and how many handshakes.
+    pub(in crate::engine) fn inputs(&self) -> (usize, usize) {
+        (self.input.len(), self.handshakes.len())
     }
 
     /// The next that has input. It leaves the list when it is served.

@@ -9,7 +9,7 @@
 
 pub(super) mod answers;
 mod ends;
-mod flush;
+pub(super) mod flush;
 mod lists;
 pub(super) mod means;
 pub(super) mod outbox;
@@ -67,6 +67,13 @@ impl Connections {
     /// Gives a connection up, which closes its socket. What its queue refers to and what it counts for is given back.
     pub(in crate::engine) fn remove(&mut self, id: ConnId, means: &mut Means) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
+        if let Some(tls) = conn.socket.tls_mut() {
+            // `close_notify` tells the peer that nothing was cut off.
+            if conn.queue.bytes() == conn.queue.encrypted() {
+                tls.close();
+            }
+            let _best_effort = conn.socket.write_unsent();
+        }
         let backlog = conn.queue.backlog_bytes();
         conn.queue.clear(means.output.blocks());
         means.count_backlog(&conn, backlog);

@@ -5,8 +5,11 @@
 //!   where parts under [`COPY_BYTES_MAX`] are copied together first: at that size an iovec costs more than the copy.
 //! - Both buffers belong to the core and are empty between calls.
 
+mod tls;
+
 use std::io::{self, IoSlice};
 
+use self::tls::TlsWriter;
 use crate::engine::blocks::Blocks;
 use crate::engine::service::Run;
 use crate::engine::socket::Socket;
@@ -29,6 +32,7 @@ pub(in crate::engine) struct Output {
     scratch: Vec<u8>,
     /// Where small parts are copied together.
     gathered: Vec<u8>,
+    tls: TlsWriter,
 }
 
 impl Output {
@@ -57,8 +61,18 @@ impl Output {
         (taken, all)
     }
 
-    /// Writes of a queue what one call takes. Returns how many bytes were taken, and how many offered.
-    pub(super) fn write(&mut self, socket: &mut Socket, queue: &WriteQueue) -> io::Result<(usize, usize)> {
+    /// Makes one write call and advances the queue. Returns how many bytes were taken, and how many offered.
+    #[inline]
+    pub(super) fn write(&mut self, socket: &mut Socket, queue: &mut WriteQueue) -> io::Result<(usize, usize)> {
+        if socket.tls().is_some() {
+            return self.tls.write(socket, queue, &mut self.blocks);
+        }
+        let (taken, offered) = self.write_plain(socket, queue)?;
+        queue.advance(&mut self.blocks, taken);
+        Ok((taken, offered))
+    }
+
+    fn write_plain(&mut self, socket: &mut Socket, queue: &WriteQueue) -> io::Result<(usize, usize)> {
         let mut parts = queue.parts(&self.blocks);
         let Some(first) = parts.next() else { return Ok((0, 0)) };
         let Some(second) = parts.next() else { return Ok((socket.write(first)?, first.len())) };

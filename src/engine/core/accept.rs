@@ -180,10 +180,11 @@ impl Acceptance {
         let connections = &hosted.context().connections;
         let mut eldest = std::iter::from_fn(|| self.guests.pop_front());
         let Some(id) = eldest.find(|id| connections.get(*id).is_some()) else { return };
-        if let Some(mut conn) = hosted.find(id) {
+        // A TLS handshake would be costly, and could not finish any more.
+        if let Some(mut conn) = hosted.find(id).filter(|conn| !conn.socket.is_handshaking()) {
             conn.flags.readable = true;
+            intake.read_one(hosted, id);
         }
-        intake.read_one(hosted, id);
         if hosted.context().connections.get(id).is_some_and(|conn| conn.course.is_open()) {
             hosted.turn_away(id);
         }
@@ -205,8 +206,10 @@ fn take_on<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpS
     };
     means.metrics.accepted.increment();
     means.metrics.connections.raise(ConnectionKind::Http);
+    let is_tls = hosted.context().connections.get(id).is_some_and(|conn| conn.socket.is_handshaking());
+    let time = if is_tls { means.limits.head_time } else { means.limits.keep_alive_time };
     // In a drain it may have missed the closing of idle connections.
-    let time = if means.draining { CLOSE_TIME } else { means.limits.keep_alive_time };
+    let time = if means.draining { CLOSE_TIME } else { time };
     let until = means.clock.now().after(time);
     if let Some(mut conn) = hosted.find(id) {
         conn.flags.counted = true;
@@ -219,16 +222,19 @@ fn turn_away_at_once<S: Service>(hosted: &mut Hosted<S>, intake: &mut Intake, st
     let (terms, response) = (hosted.service().terms(None), hosted.service().refusal(HttpFault::Busy, None));
     let means = &mut hosted.context_mut().means;
     means.metrics.refused.increment();
-    let mut socket = Socket::new(stream);
+    let Ok(mut socket) = Socket::accepted(stream, means.process.tls.get()) else { return };
     debug!(peer = socket.peer().map(display), "connection rejected: out of file descriptors");
-    if write_refusal(&mut socket, means, &terms, &response) {
+    // A TLS client could not read a refusal without a handshake, and the descriptor is needed now.
+    if !socket.is_handshaking() && write_refusal(&mut socket, means, &terms, &response) {
         intake.discard(&mut socket);
     }
 }
 
 fn register<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpStream) -> Option<ConnId> {
     let context = hosted.context_mut();
-    let id = context.connections.insert(Connection::new(Socket::new(stream), context.means.clock.now()));
+    let socket = Socket::accepted(stream, context.means.process.tls.get());
+    let socket = socket.inspect_err(|error| debug!(%error, "cannot start a TLS session")).ok()?;
+    let id = context.connections.insert(Connection::new(socket, context.means.clock.now()));
     let mut conn = context.connections.find(id, &mut context.means)?;
     if let Err(error) = conn.socket.register(registry, token::of(id)) {
         debug!(%error, "cannot register the connection with the event loop");

@@ -203,7 +203,7 @@ impl Drain {
         }
         let work_left = has_work_left(hosted);
         match self.stage {
-            DrainStage::Sweep(until) if context.connections.lists().inputs() == 0 || until.is_due(now) => {
+            DrainStage::Sweep(until) if context.connections.lists().inputs() == (0, 0) || until.is_due(now) => {
                 DrainStep::To(DrainStage::Answer)
             }
             DrainStage::Answer => {

@@ -137,6 +137,7 @@ fn on_http_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     match half.waiting() {
         WaitingFor::Answer => {}
         WaitingFor::Request | WaitingFor::Head if !conn.flags.counted => hosted.turn_away(id),
+        WaitingFor::Request if conn.socket.is_handshaking() => hosted.refuse(id, HttpFault::Timeout),
         WaitingFor::Head => hosted.refuse(id, HttpFault::Timeout),
         WaitingFor::Body => {
             if !hosted.judge_reception(id)

@@ -104,6 +104,11 @@ impl<S: Service> Hosted<S> {
     /// Answers a request that cannot be served, for the last time on its connection.
     pub(super) fn refuse(&mut self, id: ConnId, fault: HttpFault) {
         let Some(mut conn) = self.context.connections.find(id, &mut self.context.means) else { return };
+        if conn.socket.is_handshaking() {
+            // No response can be sent before the TLS handshake is complete.
+            conn.end(ending_of(fault));
+            return self.context.means.metrics.tls_handshake_failures.increment();
+        }
         let Half::Http(half) = &mut conn.half else { return };
         half.fail();
         if !half.has_terms() {

@@ -9,8 +9,13 @@
 //!
 //! [`Connection::takes_input`]: crate::engine::connection::Connection::takes_input
 
+mod tls;
+
+use std::time::Duration;
+
 use tracing::debug;
 
+use self::tls::TlsReader;
 use crate::engine::connection::Half;
 use crate::engine::connection::course::Phase;
 use crate::engine::connection::leftover::Leftover;
@@ -23,17 +28,20 @@ use crate::engine::socket::{Received, Socket};
 
 /// What all connections may bring in one turn.
 const TURN_BYTES_MAX: usize = 4 << 20;
+/// Time that one turn spends on TLS handshakes. Their cost depends on the key type, so a count would not bound it.
+const HANDSHAKE_TIME: Duration = Duration::from_millis(1);
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Intake {
     buffer: Vec<u8>,
+    tls: TlsReader,
 }
 
 impl Intake {
     /// With a buffer for one read.
     pub(super) fn new() -> Self {
-        Self { buffer: vec![0; CONNECTION_BYTES_MAX] }
+        Self { buffer: vec![0; CONNECTION_BYTES_MAX], tls: TlsReader::default() }
     }
 
     /// Serves connections that have input, within the budget of a turn.
@@ -41,12 +49,21 @@ impl Intake {
         let context = hosted.context_mut();
         context.connections.wake_waiting(&mut context.means);
         let mut left = TURN_BYTES_MAX;
-        for _ in 0..context.connections.lists().inputs() {
+        let (established, _) = context.connections.lists().inputs();
+        for _ in 0..established {
             if left == 0 {
                 break;
             }
             let Some(id) = hosted.context_mut().connections.lists_mut().next_input() else { break };
             left = left.saturating_sub(self.read_one(hosted, id));
+        }
+        let mut began = None;
+        while let Some(id) = hosted.context_mut().connections.lists_mut().next_handshake() {
+            let began = *began.get_or_insert_with(|| hosted.context().means.clock.since(Duration::ZERO));
+            self.read_one(hosted, id);
+            if hosted.context().means.clock.since(began) >= HANDSHAKE_TIME {
+                break;
+            }
         }
     }
 
@@ -79,7 +96,12 @@ impl Intake {
                 note_received(hosted, id, 0);
                 continue;
             }
-            match read_once(hosted, id, self.buffer.get_mut(..room).unwrap_or_default()) {
+            let bytes = if conn.socket.tls().is_some() {
+                self.tls.read_once(hosted, id, room)
+            } else {
+                read_once(hosted, id, self.buffer.get_mut(..room).unwrap_or_default())
+            };
+            match bytes {
                 Some(bytes) => read += bytes,
                 None => break,
             }
@@ -102,13 +124,21 @@ impl Intake {
 
 /// Reads, and uses up what was read. Returns how many bytes; `None` when no more will come.
 fn read_once<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
+    let bytes = receive(hosted, id, buffer)?;
+    if bytes > 0 {
+        on_bytes(hosted, id, buffer.get_mut(..bytes).unwrap_or_default());
+        note_received(hosted, id, bytes);
+    }
+    Some(bytes)
+}
+
+/// Reads the socket once and handles its end or failure. Returns how many bytes; `None` when no more will come.
+fn receive<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
     let mut conn = hosted.find(id)?;
     match conn.socket.read(buffer) {
         Ok(Received::Bytes(bytes)) => {
             // A short read has emptied the socket, unless the peer's end is still to be read; then no edge comes.
             conn.flags.readable = bytes == buffer.len() || conn.flags.peer_ended;
-            on_bytes(hosted, id, buffer.get_mut(..bytes).unwrap_or_default());
-            note_received(hosted, id, bytes);
             Some(bytes)
         }
         Ok(Received::WouldBlock) => {
@@ -116,8 +146,6 @@ fn read_once<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) 
             Some(0)
         }
         Ok(Received::End) => {
-            conn.flags.readable = false;
-            conn.flags.peer_ended = true;
             on_end(hosted, id);
             None
         }
@@ -168,6 +196,8 @@ fn use_leftover<S: Service>(hosted: &mut Hosted<S>, id: ConnId, mut leftover: Bo
 fn on_end<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     let now = hosted.now();
     let Some(mut conn) = hosted.find(id) else { return };
+    conn.flags.readable = false;
+    conn.flags.peer_ended = true;
     match (&conn.half, conn.course.phase()) {
         (_, Phase::Lingering(_)) => conn.end(Ending::Complete),
         (_, Phase::Finishing(_) | Phase::Over) => {}

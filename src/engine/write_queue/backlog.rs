@@ -16,6 +16,8 @@ const SPAN_BYTES: usize = 256 << 10;
 pub(super) struct Backlog {
     bytes: usize,
     spans: VecDeque<BacklogSpan>,
+    /// Bytes of ciphertext that wait in the connection's TLS session. Counted here so that idle queues stay small.
+    encrypted: usize,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +39,19 @@ impl Backlog {
     /// Lengths of all pieces.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) const fn encrypted(&self) -> usize {
+        self.encrypted
+    }
+
+    pub(super) const fn set_encrypted(&mut self, bytes: usize) {
+        self.encrypted = bytes;
+    }
+
+    /// Returns whether there is neither a piece nor ciphertext.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.bytes == 0 && self.encrypted == 0
     }
 
     /// Adds a piece, which is copied.

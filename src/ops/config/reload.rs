@@ -72,12 +72,25 @@ impl Config {
         if new.cluster != self.cluster && needs_restart.is_empty() {
             needs_restart.push("cluster-password-file");
         }
+        if new.limits.tls != self.limits.tls {
+            needs_restart.push("whether TLS is on");
+        }
         if !needs_restart.is_empty() {
             return Err(ReloadError::NeedsRestart(needs_restart));
         }
         let mut changed: Vec<_> = other.iter().map(|setting| setting.name).collect();
         if new.token != self.token && !changed.contains(&"token") {
             changed.push("token");
+        }
+        if let (Some(old), Some(new)) = (&self.tls.identity, &new.tls.identity)
+            && old.key.cert != new.key.cert
+        {
+            if let Some(expired) = new.expired() {
+                return Err(ReloadError::Wrong(ConfigError::new(expired)));
+            }
+            if !changed.contains(&"tls-cert") {
+                changed.push("tls-cert");
+            }
         }
         Ok((new, changed))
     }

@@ -13,6 +13,7 @@ mod devices;
 #[cfg(feature = "client")]
 mod example;
 mod sessions;
+pub(super) mod tls;
 
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ enum SettingKind {
 
 /// Every setting that has a flag.
 pub(super) fn rows() -> impl Iterator<Item = &'static SettingRow> {
-    TABLE.iter().chain(SESSION_ROWS).chain(DEVICE_ROWS).chain(cluster::CLUSTER_ROWS)
+    TABLE.iter().chain(tls::TLS_ROWS).chain(SESSION_ROWS).chain(DEVICE_ROWS).chain(cluster::CLUSTER_ROWS)
 }
 
 /// The general settings and those of the activity relay.
@@ -226,7 +227,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "head-time",
         chapter: "Requests",
-        help: "Timeout for receiving the request headers, from their first byte. Slower requests get 408",
+        help: "Timeout for receiving the request headers, from their first byte. Slower requests get 408. Also the timeout of a TLS handshake",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.head_time, range: TIMES },

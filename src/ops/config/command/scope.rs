@@ -24,8 +24,8 @@ impl Scope {
     pub(in crate::ops::config) fn includes(self, setting: &str) -> bool {
         let settings: &[&str] = match self {
             Self::Server => return true,
-            Self::Client => &["config", "token", "token-file"],
-            Self::Operator => &["config", "admin-token", "admin-token-file"],
+            Self::Client => &["config", "token", "token-file", "tls-ca"],
+            Self::Operator => &["config", "admin-token", "admin-token-file", "tls-ca"],
             Self::DeadLetters => &["config", "sessions", "data-dir", "token", "token-file"],
             Self::Accounts => &["config", "devices", "data-dir", "database-url", "database-url-file"],
             Self::Backup => &["config", "data-dir", "database-url", "database-url-file"],

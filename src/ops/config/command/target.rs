@@ -43,7 +43,12 @@ pub(in crate::ops::config) fn apply(
         }
     };
     if let Some(address) = address {
-        *url = RelayUrl::of_listener(&address.for_connecting().to_string());
+        let tls = if scope == Scope::Operator {
+            settings.switch("admin-tls", false)?
+        } else {
+            settings.given("tls-cert").is_some()
+        };
+        *url = RelayUrl::of_listener(&address.for_connecting().to_string()).with_tls(tls);
     }
     Ok(command)
 }

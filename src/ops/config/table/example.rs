@@ -92,7 +92,7 @@ mod tests {
             let (flag, value) = line[1..].split_once(" = ").unwrap();
             assert_eq!(flag, row.flag);
             // Such a file does not exist here.
-            if !flag.ends_with("-file") {
+            if !flag.ends_with("-file") && !flag.starts_with("tls-") {
                 let flag = format!("--{flag}={}", value.trim_matches('"'));
                 let written = CommandLine::parse(["aep-relay", &flag]).unwrap();
                 Config::resolve(&written, &|_| None, machine).unwrap_or_else(|error| panic!("{error}"));

@@ -1,0 +1,87 @@
+//! Reads a TLS connection: advances its handshake and passes decrypted bytes on.
+//!
+//! Every complete record is decrypted and used at once. So no plaintext waits in a session, where no readiness event
+//! would announce it, and the length of the ciphertext read shows whether the socket is drained.
+
+use tracing::debug;
+
+use super::{note_received, on_bytes, on_end, receive};
+use crate::engine::connection::reception::CONNECTION_BYTES_MAX;
+use crate::engine::connections::flush::count_ciphertext;
+use crate::engine::core::hosted::Hosted;
+use crate::engine::service::{ConnId, Ending, HttpFault, Service};
+use crate::engine::socket::tls::RECORD_BYTES_MAX;
+
+/// The smallest read. A record is useless until it is complete, however little of the receive budget is left.
+const READ_BYTES_MIN: usize = 1 << 10;
+
+/// A core's buffers for TLS input. They are allocated on first use.
+#[derive(Debug, Default)]
+pub(super) struct TlsReader {
+    ciphertext: Vec<u8>,
+    plaintext: Vec<u8>,
+}
+
+impl TlsReader {
+    /// Reads up to `room` bytes and processes them. Returns their number, or `None` if no more will come.
+    pub(super) fn read_once<S: Service>(&mut self, hosted: &mut Hosted<S>, id: ConnId, room: usize) -> Option<usize> {
+        let tls = hosted.context().connections.get(id)?.socket.tls()?;
+        if tls.has_peer_closed() {
+            on_end(hosted, id);
+            return None;
+        }
+        let (held, was_handshaking) = (tls.partial().len(), tls.is_handshaking());
+        if self.ciphertext.is_empty() {
+            self.ciphertext = vec![0; RECORD_BYTES_MAX + CONNECTION_BYTES_MAX];
+        }
+        self.ciphertext[..held].copy_from_slice(tls.partial());
+        let room = room.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
+        let read = receive(hosted, id, &mut self.ciphertext[held..held + room])?;
+        if read == 0 {
+            return Some(0);
+        }
+        let input = &mut self.ciphertext[..held + read];
+        let mut conn = hosted.find(id)?;
+        let tls = conn.socket.tls_mut()?;
+        if tls.is_plain_http(input) {
+            conn.socket.abandon_tls();
+            hosted.context().means.metrics.tls_handshake_failures.increment();
+            hosted.refuse(id, HttpFault::Malformed("this port requires TLS; use https:// or wss://"));
+            return Some(read);
+        }
+        self.plaintext.clear();
+        if let Err(error) = tls.decrypt(input, &mut self.plaintext) {
+            debug!(peer = conn.socket.peer().map(display), %error, "TLS error");
+            conn.end(Ending::ProtocolError);
+            hosted.context().means.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
+            return None;
+        }
+        let (is_established, is_resumed) = (was_handshaking && !tls.is_handshaking(), tls.is_resumed());
+        if tls.has_peer_closed() {
+            // The next read reports the end. No readiness event will announce it.
+            conn.flags.readable = true;
+        }
+        count_ciphertext(&mut conn);
+        if is_established {
+            on_established(hosted, id, is_resumed);
+        }
+        if !self.plaintext.is_empty() {
+            on_bytes(hosted, id, &mut self.plaintext);
+        }
+        note_received(hosted, id, read);
+        Some(read)
+    }
+}
+
+/// Counts a completed handshake and replaces its timeout with the keep-alive timeout.
+fn on_established<S: Service>(hosted: &mut Hosted<S>, id: ConnId, is_resumed: bool) {
+    let means = &hosted.context().means;
+    means.metrics.tls_handshakes.increment();
+    means.metrics.tls_resumptions.add(u64::from(is_resumed));
+    let until = means.clock.now().after(means.limits.keep_alive_time);
+    if !means.draining
+        && let Some(mut conn) = hosted.find(id).filter(|conn| conn.flags.counted && conn.course.is_open())
+    {
+        conn.set_deadline(until);
+    }
+}

@@ -1,0 +1,77 @@
+//! The TLS settings, and the reading of the files that they name.
+
+use super::{SettingKind, SettingRow};
+use crate::ops::config::setting::{ConfigError, Setting, Settings};
+use crate::ops::tls::{TlsIdentity, TlsSettings, parse_certificates, parse_key};
+
+const FILE_BYTES_MAX: u64 = 4 << 20;
+const CHAIN_ACCEPTED: &str = "a PEM file with the server's X.509 v3 certificate, followed by any intermediates";
+const KEY_ACCEPTED: &str = "an unencrypted PEM key: ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+
+pub(super) const TLS_ROWS: &[SettingRow] = &[
+    SettingRow {
+        flag: "tls-cert",
+        chapter: "TLS",
+        help: "PEM file with the server's certificate chain. With --tls-key, the port serves only HTTPS and WSS",
+        default: Some("default: no TLS"),
+        reloadable: true,
+        kind: SettingKind::Own("PATH"),
+    },
+    SettingRow {
+        flag: "tls-key",
+        chapter: "TLS",
+        help: "PEM file with the certificate's private key",
+        default: Some("default: none"),
+        reloadable: true,
+        kind: SettingKind::Own("PATH"),
+    },
+    SettingRow {
+        flag: "admin-tls",
+        chapter: "TLS",
+        help: "Serve the admin port over TLS too, with the same certificate",
+        default: Some("default off"),
+        reloadable: false,
+        kind: SettingKind::Own("ON|OFF"),
+    },
+    SettingRow {
+        flag: "tls-ca",
+        chapter: "TLS",
+        help: "PEM file with the CA certificates that commands such as tail and top trust",
+        default: Some("default: the system's CAs"),
+        reloadable: true,
+        kind: SettingKind::Own("PATH"),
+    },
+];
+
+/// Reads and checks the certificates and the key.
+pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<TlsSettings, ConfigError> {
+    let admin = settings.switch("admin-tls", false)?;
+    let needs = |what: &str, other: &str| ConfigError::new(format!("{what} also needs {other}"));
+    let identity = match (settings.given("tls-cert"), settings.given("tls-key")) {
+        (Some(cert), Some(key)) => {
+            let chain = read(settings, &cert, CHAIN_ACCEPTED, parse_certificates)?;
+            let identity = TlsIdentity::new(chain, read(settings, &key, KEY_ACCEPTED, parse_key)?);
+            Some(identity.map_err(|problem| ConfigError::unusable(&cert, &problem, CHAIN_ACCEPTED))?)
+        }
+        (Some(cert), None) => return Err(needs(&cert.name, "AEP_TLS_KEY; both may name the same file")),
+        (None, Some(key)) => return Err(needs(&key.name, "AEP_TLS_CERT; both may name the same file")),
+        (None, None) if admin => return Err(needs("AEP_ADMIN_TLS", "AEP_TLS_CERT and AEP_TLS_KEY")),
+        (None, None) => None,
+    };
+    let ca = settings.given("tls-ca").map(|ca| read(settings, &ca, "a PEM file of certificates", parse_certificates));
+    Ok(TlsSettings { identity, admin, ca: ca.transpose()? })
+}
+
+fn read<T>(
+    settings: &Settings<'_>,
+    setting: &Setting,
+    accepted: &str,
+    parse: fn(&str) -> Result<T, &'static str>,
+) -> Result<T, ConfigError> {
+    // Other errors quote the value, which here could be a private key.
+    if setting.value.contains("-----BEGIN") {
+        return Err(ConfigError::secret(&setting.name, "contains PEM text", "the path of a PEM file"));
+    }
+    let text = settings.read_file(setting, FILE_BYTES_MAX, accepted)?;
+    parse(&text).map_err(|problem| ConfigError::unusable(setting, &problem, accepted))
+}

@@ -1,0 +1,76 @@
+//! curl, Chromium and the Python SDK against the relay's own TLS.
+
+use std::process::Command;
+
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::python::interpreter;
+use crate::support::*;
+use crate::tool::{self, Program};
+
+/// Starts a relay and returns it with its URL; `None` if the test is skipped.
+fn start() -> Option<(Relay, String)> {
+    if Certificate::unavailable() {
+        return None;
+    }
+    let relay = Relay::start(|options| {
+        options.tls(Certificate::shared());
+    });
+    let url = format!("https://{}", relay.address());
+    Some((relay, url))
+}
+
+#[test]
+fn curl_publishes_and_replays_with_both_versions() {
+    let Some(curl) = tool::find(&["curl"]) else { return tool::skip("curl") };
+    let Some((relay, url)) = start() else { return };
+    for (seq, options) in (1..).zip([["--tls-max", "1.2"], ["--tlsv1.3", "--http2"], ["--tlsv1.3", "--http1.0"]]) {
+        let run = |path: &str, arguments: &[&str]| {
+            let mut command = tool::command(&curl, &relay);
+            command.args(["-q", "-sSf", "--cacert"]).arg(Certificate::ca()).args(options).args(arguments);
+            Program::start(command.arg(format!("{url}{path}"))).rest().concat()
+        };
+        let event = event("s", seq).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000))).build();
+        assert_eq!(run("/events", &["-H", "Content-Type: application/json", "-d", &event]), r#"{"accepted":1}"#);
+        assert!(run("/stream?from=all&live=0", &[]).contains(&event));
+    }
+}
+
+#[test]
+fn the_python_sdk_emits_and_consumes() {
+    let (Some(python), Some((relay, url))) = (interpreter(), start()) else { return };
+    let script = |name: &str| -> Command {
+        let mut command = tool::command(&python, &relay);
+        command.arg("-B").arg(format!("{}/tests/interop/{name}", env!("CARGO_MANIFEST_DIR")));
+        command.env("RELAY_URL", &url).env("SSL_CERT_FILE", Certificate::ca()).env("EVENTS", "5");
+        command
+    };
+    let consumers = ["blocking", "asyncio"].map(|flavour| Program::start(script("consume.py").env("FLAVOUR", flavour)));
+    wait_until("both consumers are subscribed", || relay.count("subscribers") == 2);
+    let emitted = Program::start(&mut script("emit.py")).rest();
+    assert_eq!(emitted.len(), 5);
+    for mut consumer in consumers {
+        emitted.iter().for_each(|event| assert!(consumer.line().contains(event), "{event}"));
+    }
+}
+
+#[test]
+fn chromium_receives_over_https_and_wss() {
+    let (Some(chromium), Some((relay, url))) = (Chromium::find(), start()) else { return };
+    let mut page = Page::open(&chromium, &relay, &format!("{url}/healthz"));
+    page.wait("the page has loaded", "location.protocol === 'https:' && document.readyState === 'complete'");
+    page.evaluate(
+        r#"window.seen = [];
+        new EventSource("/stream").addEventListener("run.started", (message) => seen.push(message.data));
+        const socket = new WebSocket(`wss://${location.host}/socket`);
+        socket.onmessage = (message) => seen.push(message.data);
+        socket.onopen = () => {
+          socket.send('{"type":"hello","versions":["0.1"],"role":"consumer"}');
+          socket.send('{"type":"subscribe","id":"s"}');
+        };
+        true"#,
+    );
+    wait_until("both connections are subscribed", || relay.count("subscribers") == 2);
+    relay.publish(&[event("encrypted", 1).kind("run.started").build()]);
+    page.wait("both have the event", "seen.filter((text) => text.includes('encrypted')).length === 2");
+}

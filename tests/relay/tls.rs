@@ -1,0 +1,318 @@
+//! What is particular to TLS. `TEST_TLS=1` runs the other suites over TLS.
+
+use std::fs;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, StreamOwned};
+
+use crate::support::*;
+
+type Client = StreamOwned<ClientConnection, TcpStream>;
+
+const HEALTH: &[u8] = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+
+/// Starts a relay with TLS and these settings; `None` if the test is skipped.
+fn start(settings: &[(&str, &str)]) -> Option<Relay> {
+    (!Certificate::unavailable()).then(|| start_with(Certificate::shared(), settings))
+}
+
+fn start_with(certificate: &Certificate, settings: &[(&str, &str)]) -> Relay {
+    Relay::start(|options| {
+        settings.iter().fold(options.tls(certificate), |options, (name, value)| options.env(name, value));
+    })
+}
+
+fn socket(address: SocketAddr) -> TcpStream {
+    let socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    socket.set_nodelay(true).unwrap();
+    socket
+}
+
+fn client(address: SocketAddr, config: Arc<ClientConfig>) -> Client {
+    StreamOwned::new(ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap(), socket(address))
+}
+
+fn established(relay: &Relay) -> Client {
+    let mut client = client(relay.address(), Certificate::client(&TLS13));
+    client.conn.complete_io(&mut client.sock).unwrap();
+    client
+}
+
+/// Takes the records that the client wants to send.
+fn records(client: &mut Client) -> Vec<u8> {
+    let mut records = Vec::new();
+    while client.conn.write_tls(&mut records).unwrap() > 0 {}
+    records
+}
+
+/// Reads to the end. Over TLS that fails without `close_notify`.
+#[track_caller]
+fn rest(stream: impl Read) -> String {
+    std::io::read_to_string(stream).unwrap()
+}
+
+#[track_caller]
+fn expect_health(client: &mut Client) {
+    client.write_all(HEALTH).unwrap();
+    assert!(rest(client).starts_with("HTTP/1.1 200 "));
+}
+
+#[track_caller]
+fn read_until(client: &mut Client, text: &str) {
+    let mut read = Vec::new();
+    while !read.ends_with(text.as_bytes()) {
+        let mut byte = [0];
+        client.read_exact(&mut byte).unwrap();
+        read.extend(byte);
+    }
+}
+
+#[test]
+fn both_versions_negotiate_alpn_resume_and_end_with_close_notify() {
+    let Some(relay) = start(&[]) else { return };
+    assert!(relay.boot_line().starts_with("aep-relay on https://127.0.0.1:"));
+    for version in [&TLS12, &TLS13] {
+        let config = Certificate::client(version);
+        for kind in [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed] {
+            let mut client = client(relay.address(), config.clone());
+            expect_health(&mut client);
+            assert_eq!(client.conn.handshake_kind(), Some(kind));
+            assert_eq!(client.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
+        }
+    }
+    assert_eq!(relay.metric("tls_resumptions", ""), 4);
+    assert_eq!(relay.metric("tls_handshakes", ""), 6 + 2, "each scrape adds one");
+}
+
+#[test]
+fn plain_http_is_refused_with_the_reason_and_publishes_nothing() {
+    let Some(relay) = start(&[]) else { return };
+    let mut plain = socket(relay.address());
+    let post = request("POST", "/events", &[("Content-Type", "application/json")], event("s", 1).build().as_bytes());
+    plain.write_all(&post).unwrap();
+    let response = rest(&plain);
+    assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("use https://"), "{response}");
+    plain.write_all(&post).unwrap();
+    drop(plain);
+    wait_until("the connection is closed", || relay.metric("endings", "protocol") == 1);
+    assert_eq!([relay.metric("events_in", ""), relay.metric("tls_handshake_failures", "")], [0, 1]);
+}
+
+#[test]
+fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
+    let Some(relay) = start(&[("AEP_HEAD_TIME", "1")]) else { return };
+    let mut finished = established(&relay);
+    let stalled = [0, 1, 2].map(|halves| {
+        let mut client = client(relay.address(), Certificate::client(&TLS13));
+        let hello = records(&mut client);
+        client.sock.write_all(&hello[..hello.len() * halves / 2]).unwrap();
+        client.sock
+    });
+    for mut socket in stalled {
+        socket.read_to_end(&mut Vec::new()).expect("the relay closes the connection");
+    }
+    expect_health(&mut finished);
+    assert_eq!(relay.metric("tls_handshake_failures", ""), 3);
+}
+
+#[test]
+fn records_and_handshake_messages_may_be_split_anywhere() {
+    let Some(relay) = start(&[]) else { return };
+    for version in [&TLS12, &TLS13] {
+        let mut config = Arc::unwrap_or_clone(Certificate::client(version));
+        config.max_fragment_size = Some(32);
+        let mut client = client(relay.address(), Arc::new(config));
+        client.conn.writer().write_all(HEALTH).unwrap();
+        loop {
+            for piece in records(&mut client).chunks(3) {
+                client.sock.write_all(piece).unwrap();
+                // Lets the relay read most pieces separately.
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
+            if !client.conn.is_handshaking() {
+                break;
+            }
+            assert_ne!(client.conn.read_tls(&mut client.sock).unwrap(), 0);
+            client.conn.process_new_packets().unwrap();
+        }
+        assert!(rest(client).starts_with("HTTP/1.1 200 "));
+    }
+}
+
+#[test]
+fn events_flow_while_a_key_update_has_arrived_in_part_and_after_it() {
+    let Some(relay) = start(&[]) else { return };
+    let mut client = established(&relay);
+    client.write_all(&request("GET", "/stream", &[], b"")).unwrap();
+    read_until(&mut client, ": open");
+    client.conn.refresh_traffic_keys().unwrap();
+    for (seq, piece) in (1..).zip(records(&mut client).chunks(10)) {
+        client.sock.write_all(piece).unwrap();
+        let event = event("s", seq).build();
+        relay.publish(&[&event]);
+        read_until(&mut client, &event);
+    }
+}
+
+#[test]
+fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
+    let Some(relay) = start(&[]) else { return };
+    let mut client = established(&relay);
+    client.conn.writer().write_all(&request("GET", "/healthz", &[], b"")).unwrap();
+    client.conn.send_close_notify();
+    assert!(rest(client).starts_with("HTTP/1.1 200 "));
+}
+
+#[test]
+fn damaged_input_ends_only_its_own_connection() {
+    let Some(relay) = start(&[]) else { return };
+    let mut damaged = established(&relay);
+    damaged.conn.writer().write_all(HEALTH).unwrap();
+    let mut record = records(&mut damaged);
+    record[10] ^= 1;
+    damaged.sock.write_all(&record).unwrap();
+    assert!(damaged.read(&mut [0]).unwrap_err().to_string().contains("BadRecordMac"));
+
+    let expect_end = |mut socket: TcpStream| {
+        let end = socket.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{end:?}");
+    };
+    let mut config = Arc::unwrap_or_clone(Certificate::client(&TLS13));
+    config.max_fragment_size = Some(64);
+    let hello = records(&mut client(relay.address(), Arc::new(config)));
+    for at in 0..hello.len() {
+        let (mut socket, mut input) = (socket(relay.address()), hello.repeat(2));
+        input[at] ^= 0x81;
+        socket.write_all(&input).unwrap();
+        let _already_reset = socket.shutdown(Shutdown::Write);
+        expect_end(socket);
+    }
+    // Two full records of a hello that announces 60,000 bytes.
+    let mut oversized = socket(relay.address());
+    let _refused_early = oversized.write_all(&[&[22, 3, 1, 64, 0, 1, 0, 234, 96][..], &[0; 16380]].concat().repeat(2));
+    expect_end(oversized);
+    assert_eq!(relay.metric("endings", "timeout"), 0);
+    assert!(relay.metric("backlog_bytes", "") < 512, "only the scrape's own session tickets may be waiting");
+}
+
+#[test]
+fn a_client_over_the_connection_limit_gets_its_refusal_over_tls() {
+    let Some(relay) = start(&[("AEP_MAX_CONNECTIONS", "1")]) else { return };
+    let _only = Sse::open(&relay, "/stream");
+    assert_eq!(relay.get("/stream").status, 503);
+    assert_eq!(rest(socket(relay.address())), "", "nothing is sent before a handshake");
+}
+
+#[test]
+fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
+    if Certificate::unavailable() {
+        return;
+    }
+    let [files, expired, renewed] = [2, 0, 20].map(|days| Certificate::issue(Certificate::P256, days));
+    let (relay, first) = (start_with(&files, &[]), files.der());
+    let mut consumer = Sse::open(&relay, "/stream");
+    let returning = Certificate::client(&TLS13);
+    expect_health(&mut client(relay.address(), returning.clone()));
+    for (cert, key, logged, served, days) in [
+        (&renewed, &expired, "does not match the key", &first, 2),
+        (&expired, &expired, "expired at", &first, 2),
+        (&renewed, &renewed, "reloaded: tls-cert", &renewed.der(), 20),
+    ] {
+        fs::copy(&cert.cert, &files.cert).unwrap();
+        fs::copy(&key.key, &files.key).unwrap();
+        relay.signal("HUP");
+        wait_until(logged, || relay.stderr().contains(logged));
+        assert_eq!(&established(&relay).conn.peer_certificates().unwrap()[0], served);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        assert_eq!((relay.metric("tls_certificate_expiry_seconds", "") - now).div_ceil(86_400), days);
+    }
+    let events = [event("s", 1).build()];
+    relay.publish(&events);
+    consumer.expect(&events);
+    let mut client = client(relay.address(), returning);
+    expect_health(&mut client);
+    assert_eq!(client.conn.handshake_kind(), Some(HandshakeKind::Resumed));
+}
+
+#[test]
+fn usual_key_types_and_file_layouts_are_accepted() {
+    if Certificate::unavailable() {
+        return;
+    }
+    for (key_type, form) in [
+        ("rsa:2048", "pkey -traditional"),
+        ("ec -pkeyopt ec_paramgen_curve:secp384r1", "pkey -traditional"),
+        ("ed25519", "pkey -text"),
+    ] {
+        let issued = Certificate::issue(key_type, 2);
+        let [cert, ca] = [&issued.cert, &Certificate::ca()].map(|path| fs::read_to_string(path).unwrap());
+        let bundle = format!("\u{feff}{}\n{cert}\n# issuer\n{}", issued.with_key(form), ca.trim_end());
+        fs::write(&issued.cert, bundle.replace('\n', "\r\n")).unwrap();
+        let relay = start_with(&Certificate { key: issued.cert.clone(), ..issued }, &[]);
+        assert_eq!(established(&relay).conn.peer_certificates().unwrap().len(), 2, "{key_type}");
+    }
+}
+
+#[test]
+fn unusable_files_are_refused_with_the_cause_and_without_the_key() {
+    if Certificate::unavailable() {
+        return;
+    }
+    let (good, bad) = (Certificate::shared(), Certificate::issue(Certificate::P256, 2));
+    fs::write(&bad.key, good.with_key("pkey -aes128 -passout pass:secret")).unwrap();
+    fs::write(&bad.cert, &fs::read(&good.cert).unwrap()[..200]).unwrap();
+    let [cert, key, cut, encrypted] = [&good.cert, &good.key, &bad.cert, &bad.key].map(|path| path.to_str().unwrap());
+    let key_text = fs::read_to_string(key).unwrap();
+    for (cert, key, cause) in [
+        (cert, "", "also needs AEP_TLS_KEY"),
+        ("", key, "also needs AEP_TLS_CERT"),
+        (key, cert, "no certificate"),
+        (cert, cert, "no private key"),
+        (cut, key, "truncated"),
+        (cert, encrypted, "passphrase"),
+        (cert, "/nonexistent", "No such file"),
+        (cert, &key_text, "the path of a PEM file"),
+    ] {
+        let mut command = Options::default().env("AEP_TLS_CERT", cert).env("AEP_TLS_KEY", key).command();
+        let output = command.arg("check-config").output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(error.contains(cause) && !error.contains(key_text.lines().nth(1).unwrap()), "{error}");
+        assert_eq!(output.status.code(), Some(2));
+    }
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn commands_and_the_admin_listener_work_with_a_private_ca() {
+    if Certificate::unavailable() {
+        return;
+    }
+    let (ca, data) = (Certificate::ca(), Certificate::ca().with_file_name("data"));
+    let (ca, data) = (ca.to_str().unwrap(), data.to_str().unwrap());
+    let settings = [("AEP_ADMIN", "0"), ("AEP_ADMIN_TLS", "on"), ("AEP_SESSIONS", "on"), ("AEP_DATA_DIR", data)];
+    let relay = start_with(Certificate::shared(), &[&settings[..], &[("AEP_TOKEN", "sesame")]].concat());
+    wait_until("the admin listener is announced", || relay.stdout().ends_with('\n'));
+    let admin: SocketAddr = relay.stdout().trim().strip_prefix("admin on https://").unwrap().parse().unwrap();
+    let run = |arguments: &[&str]| Options::default().token("sesame").command().args(arguments).output().unwrap();
+    let (url, admin_url) = (format!("https://{}", relay.address()), format!("https://{admin}"));
+    for arguments in [["check", "--url", &url], ["roster", "--url", &url], ["connections", "--admin-url", &admin_url]] {
+        let untrusted = run(&arguments);
+        assert!(!untrusted.status.success() && format!("{untrusted:?}").contains("--tls-ca"), "{untrusted:?}");
+        let trusted = run(&[&arguments[..], &["--tls-ca", ca]].concat());
+        assert!(trusted.status.success(), "{trusted:?}");
+    }
+    let dead_letters = run(&["dlq", "list", "--data-dir", data]);
+    assert!(dead_letters.status.success(), "{dead_letters:?}");
+
+    let mut viewer = client(admin, Certificate::client(&TLS13));
+    viewer.write_all(b"GET /tail HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    read_until(&mut viewer, ": open");
+    let fields = [("Authorization", "Bearer sesame"), ("Content-Type", "application/json")];
+    assert_eq!(relay.request("POST", "/events", &fields, event("watched", 1).build().as_bytes()).status, 202);
+    read_until(&mut viewer, "watched");
+}
