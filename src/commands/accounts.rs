@@ -103,9 +103,9 @@ fn perform(
             ManagementResult::Issued(CredentialRow { id, .. }, secret) => {
                 // A closed pipe is an error here, because the secret is lost.
                 let printed = writeln!(out, "{id}\n{secret}").and_then(|()| out.flush());
-                return Ok(
-                    printed.map_err(|error| format!("{id} was issued and cannot be printed: {error}; revoke it"))?
-                );
+                return Ok(printed.map_err(|error| {
+                    format!("{id} was issued, but printing its secret failed: {error}; revoke it")
+                })?);
             }
             ManagementResult::Revoked(count) => (None, format!("revoked {count}\n")),
             ManagementResult::Accounts(rows) => (

@@ -70,7 +70,7 @@ fn check_file(config: &Config, path: &Path, is_expected: fn(&fs::FileType) -> bo
         return Err(io::Error::other("it is a directory"));
     }
     if fs::metadata(&path).is_ok_and(|found| !is_expected(&found.file_type())) {
-        return Err(io::Error::other("it is another type of file"));
+        return Err(io::Error::other("the path exists but has the wrong file type"));
     }
     path.parent().filter(|parent| !is_created_at_startup(parent)).map_or(Ok(()), check_writable)
 }

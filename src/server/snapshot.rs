@@ -36,12 +36,12 @@ pub(super) fn load(path: &Path, relays: &mut [Relay]) {
         Ok(SnapshotCounts { sessions, events }) => {
             info!(sessions, events, "snapshot restored");
             if let Err(error) = fs::rename(path, beside(path, "read")) {
-                warn!(%error, "cannot rename the snapshot; after a crash it would be restored again");
+                warn!(%error, "cannot rename the snapshot; after a crash, its old events would be loaded again");
             }
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
-            warn!(%error, path = %path.display(), "AEP_SNAPSHOT is not used: the relay starts empty and replaces the file at shutdown")
+            warn!(%error, path = %path.display(), "cannot load AEP_SNAPSHOT: the relay starts empty and replaces the file at shutdown")
         }
     }
 }

@@ -94,7 +94,7 @@ fn a_secret_that_nobody_gets_is_said_to_be_lost() {
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let output = accounts.run_into(full, &["token", "issue", "ada"]);
     let line = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(1) && line.contains("was issued and cannot be printed"), "{line}");
+    assert!(output.status.code() == Some(1) && line.contains("was issued, but printing its secret failed"), "{line}");
 }
 
 #[test]

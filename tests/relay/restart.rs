@@ -112,7 +112,7 @@ fn what_cannot_be_used_is_left_alone() {
         fs::write(snapshot.path(), broken).unwrap();
         let mut relay = snapshot.relay(|_| {});
         assert_eq!(relay.count("sessions"), 0);
-        wait_until("it says so", || relay.stderr().contains("AEP_SNAPSHOT is not used"));
+        wait_until("it says so", || relay.stderr().contains("cannot load AEP_SNAPSHOT"));
         relay.kill();
         assert_eq!(fs::read(snapshot.path()).unwrap(), broken);
     }
@@ -126,7 +126,7 @@ fn a_pipe_as_snapshot_is_refused_without_blocking() {
     assert!(Command::new("mkfifo").arg(snapshot.path()).status().unwrap().success());
     let output = Options::default().env("AEP_SNAPSHOT", snapshot.path().display()).command().output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("another type of file"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the wrong file type"), "{output:?}");
 }
 
 #[test]

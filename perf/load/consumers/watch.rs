@@ -87,14 +87,14 @@ impl Watch {
     }
 
     fn try_read(&mut self, reader: &mut Reader, event: &[u8], labels: &Labels<'_>) -> Result<Received, &'static str> {
-        let delivered = Delivered::read(event, labels).ok_or("it is not in the session stream format")?;
+        let delivered = Delivered::read(event, labels).ok_or("the event is not in the session stream format")?;
         let is_logged = !labels.id.is_empty();
         if is_logged {
-            let sequence = delivered.sequence.ok_or("it has no sequence number")?;
+            let sequence = delivered.sequence.ok_or("the event has no sequence number")?;
             let follows = self.last.is_none_or(|last| sequence == last + 1);
             self.last = Some(sequence);
             if !follows {
-                return Err("its session's log has a gap before it");
+                return Err("earlier events of the session are missing");
             }
         }
         match labels.name {
@@ -105,14 +105,14 @@ impl Watch {
                 let Received::Whole(mark) = received else { return Ok(received) };
                 let name = Name { strand: mark.session, seq: mark.seq };
                 if !self.course.is_delivered(name.strand, &delivered) {
-                    return Err("its delivery options differ from those requested");
+                    return Err("the event's delivery options differ from those requested");
                 }
                 if is_logged {
                     self.begin(name);
                     return Ok(received);
                 }
                 if self.announced.take() != Some(name) {
-                    return Err("it was repeated without a redelivery notice");
+                    return Err("the event was repeated without a redelivery notice");
                 }
             }
             _ => {}
@@ -263,7 +263,7 @@ mod tests {
     fn attempts_come_in_their_order_and_a_dead_letter_behind_the_last() {
         let mut stream = Stream::new(1.0);
         assert_eq!(stream.event(1, false), whole(1));
-        assert_eq!(stream.event(1, true), Received::Damaged("it was repeated without a redelivery notice"));
+        assert_eq!(stream.event(1, true), Received::Damaged("the event was repeated without a redelivery notice"));
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
         assert_eq!(stream.dead_lettered(1, 2), Received::Damaged("dead letter before the last attempt"));
         assert_eq!((stream.redelivered(1, 3), stream.event(1, true)), (Received::Foreign, Received::Foreign));
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(stream.event(1, false), whole(1));
         assert_eq!(stream.redelivered(1, 3), Received::Damaged("redelivery notice with the wrong attempt number"));
         stream.sequence += 1;
-        assert_eq!(stream.event(2, false), Received::Damaged("its session's log has a gap before it"));
+        assert_eq!(stream.event(2, false), Received::Damaged("earlier events of the session are missing"));
         assert_eq!(stream.event(3, false), whole(3));
     }
 }

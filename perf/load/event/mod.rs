@@ -226,13 +226,17 @@ impl Reader {
     fn read_anew(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
         let Some(mark) = self.mark(event).filter(|mark| mark.run == self.run) else {
             let is_ours = self.name.find(event).is_some();
-            return if is_ours { Received::Damaged("its test marker was changed") } else { Received::Foreign };
+            return if is_ours {
+                Received::Damaged("the marker that aep-load put in the event was changed")
+            } else {
+                Received::Foreign
+            };
         };
         if sum(event) != Some(u64::from(crc32fast::hash(summed(event)))) {
             return Received::Damaged("its checksum is wrong");
         }
         if labels.is_some_and(|labels| !self.is_labelled(event, mark, labels)) {
-            return Received::Damaged("its SSE id or event line belongs to another event");
+            return Received::Damaged("the SSE id: or event: line does not match the event");
         }
         Received::Whole(mark)
     }

@@ -216,7 +216,7 @@ impl Press {
                 if next == Next::Answer {
                     return Err(Failure::Stuck("the server stopped answering publishers".into()));
                 }
-                self.shared.trouble("deliveries stopped while publishers waited for them");
+                self.shared.trouble("the server stopped delivering the published events");
                 return Ok(());
             }
             let wake = match next {

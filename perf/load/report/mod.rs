@@ -104,7 +104,9 @@ impl Report {
         let ratio = |[with, without]: [f64; 2]| with / without;
         let spread = Spread::of(parts.map(ratio));
         if spread.is_none() {
-            self.notes.push("the runs were too short to give a range for the ratio; use --duration 1s or more".into());
+            self.notes.push(
+                "the runs were too short to estimate how much the result varies; use --duration 1s or more".into(),
+            );
         }
         self.spreading(name, ratio(with_without), spread);
     }

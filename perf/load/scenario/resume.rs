@@ -23,7 +23,7 @@ pub(super) fn run(
 ) -> Result<Report, Failure> {
     let usage = |what: String| Err(Failure::Usage(what));
     if preload == 0 && cut_every == 0 {
-        return usage("--cut-every 0 only replays preloaded events, so it requires --preload".into());
+        return usage("no events to replay: --cut-every 0 requires --preload N to publish N events first".into());
     }
     let rig = Rig::new(common, load.sessions_for(Some(consumers))?)?;
     let replays = rig.target.kind == Kind::Bare && cut_every == 0;

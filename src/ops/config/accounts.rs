@@ -79,14 +79,14 @@ pub(super) fn commands() -> [Command; 4] {
         |name, about, example| command(name, about, example).subcommand_required(true).disable_help_subcommand(true);
     let name = || Arg::new("name").value_name("NAME").required(true).help("Name of the account");
     let id =
-        || Arg::new("id").value_name("ID").required(true).help("The id that issue and list print (not the secret)");
+        || Arg::new("id").value_name("ID").required(true).help("The id shown by `issue` or `list` (not the secret)");
     let scopes = Arg::new("scopes")
         .long("scopes")
         .value_name("SCOPES")
         .required(true)
         .value_delimiter(',')
         .value_parser(["rpc", "read", "write"])
-        .help("Comma-separated permissions. Sending calls and events requires all three");
+        .help("Comma-separated permissions. Sending calls and events requires read, rpc and write");
     let new_name = name().help("A unique name of 1 to 256 bytes, without control characters");
     [
         noun("account", "Add, list and delete device relay accounts", "account add ann").subcommands([

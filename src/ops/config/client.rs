@@ -161,7 +161,7 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
     let conflict = match name {
         "check" if has("url") && has("url-flag") => "the URL is given twice; use either --url or the argument",
         "tail" if from().any(is_position) && !from().all(is_position) => {
-            "--from takes either positions or one of all and latest, not both"
+            "use either --from SESSION:EPOCH:SEQ or --from all (or latest), not both"
         }
         "send" if (has("option") || has("text")) && !is_answer() => "--option and --text apply only to `respond`",
         _ => return Ok(()),

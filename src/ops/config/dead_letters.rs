@@ -83,7 +83,7 @@ pub(super) fn command() -> Command {
     };
     let list = verb("list", "List dead letters, oldest first", "list --limit 20").args([
         tenant(),
-        flag("limit", "List at most this many").value_name("COUNT").value_parser(value_parser!(u64)),
+        flag("limit", "Maximum number of dead letters to list").value_name("COUNT").value_parser(value_parser!(u64)),
         flag("json", "Print each complete record as a line of JSON").action(ArgAction::SetTrue),
     ]);
     let to_all = flag("to-all", "Deliver to matching tracked subscriptions in all sessions of the tenant");

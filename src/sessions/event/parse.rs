@@ -357,7 +357,7 @@ impl<'a> Envelope<'a> {
     /// A well-formed envelope may still be none that is taken.
     fn admit(&self, types: TypeRule) -> Result<(), SessionFault> {
         if self.has_credential {
-            return Err(SessionFault::new(ErrorCode::Unauthorized, "an event must not hold authorization"));
+            return Err(SessionFault::new(ErrorCode::Unauthorized, "remove the authorization field from the event"));
         }
         if self.text(EventMember::Version) != "0.1" {
             let fault = SessionFault::new(ErrorCode::UnsupportedVersion, "unsupported aep_version");

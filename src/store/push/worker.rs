@@ -118,7 +118,7 @@ impl PushWorker {
                 return self.count(PushOutcome::Refused, phones);
             }
             Err(PushFault::Unanswered(reason)) => {
-                self.log(format!("{reason}; an unanswered request is repeated once"));
+                self.log(format!("{reason}; a push that gets no response is retried once"));
                 if std::mem::replace(&mut push.was_unanswered, true) {
                     return self.count(PushOutcome::GivenUp, push.batch.to.len());
                 }

@@ -131,7 +131,7 @@ impl SimulatedAgent {
             return self.acknowledge(command, Err("the option must be allow or deny"));
         };
         let Some(question) = self.question.take_if(|id| *id == command.about) else {
-            return self.acknowledge(command, Err("the subject is not an open question"));
+            return self.acknowledge(command, Err("subject must be the id of an unanswered question"));
         };
         self.acknowledge(command, Ok(()))?;
         let answer = format!(r#"{{"answer":{{"option":"{option}"}},"via":"control"}}"#);

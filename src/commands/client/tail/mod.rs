@@ -202,7 +202,7 @@ fn connect(
     let Some(plan) = CatchUp::plan(sessions, is_behind) else { return Ok((feed, None)) };
     if resumed.len() < sessions.count() {
         let count = sessions.count() - resumed.len();
-        notice(&format!("{count} of the sessions are resumed from a full replay, which does not report gaps"));
+        notice(&format!("cannot check {count} of the sessions for missing events; resuming them from a full replay"));
     }
     Ok((feed, Some((asked.replay(link)?, plan))))
 }

@@ -70,7 +70,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     count(
         "device-max-fragments",
-        "Maximum WebSocket fragments per frame. More close the connection (1009)",
+        "Maximum number of fragments in one WebSocket message. A device that sends more is disconnected",
         |limits| &mut limits.devices.fragments_max,
     ),
     count("device-rate", "Frames per second that one device may send. Excess frames are dropped", |limits| {
@@ -84,7 +84,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     }),
     seconds(
         "device-register-interval",
-        "Minimum time between registrations of one device. Earlier attempts are delayed",
+        "Minimum time between registrations of one device. A registration that comes sooner is delayed",
         |limits| &mut limits.devices.register_interval,
     ),
     seconds(
@@ -127,17 +127,18 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-lease-time",
-        "How long a phone receives a session's updates without renewing its lease",
+        "How long a phone receives a session's updates unless it renews its subscription (lease)",
         |limits| &mut limits.devices.lease_time,
     ),
     seconds(
         "device-flush-interval",
-        "Pause between updates to one phone, per --device-event-bytes sent (rounded up)",
+        "Minimum time between two updates to one phone. The wait is longer after a large update: twice as long after \
+         one of twice --device-event-bytes",
         |limits| &mut limits.devices.flush_interval,
     ),
     bytes(
         "device-event-bytes",
-        "Size above which an update is large. Only one large update is queued per phone",
+        "Size threshold for large updates. Each phone's queue holds at most one update above this size",
         |limits| &mut limits.devices.event_bytes,
     ),
     count("device-max-updates", "Maximum updates queued per phone. Above it, the oldest is dropped", |limits| {

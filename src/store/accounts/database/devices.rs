@@ -56,7 +56,8 @@ pub(super) fn save(
         Some(_) => db.row(statements::SAVE_DEVICE, values![name, device.0, user.0])?,
         None => db.row(statements::ADD_DEVICE, values![device.0, user.0, kind.word(), name])?,
     };
-    let mut saved = saved.ok_or_else(|| SqlError::Failed("another process changed the device meanwhile".to_owned()))?;
+    let mut saved =
+        saved.ok_or_else(|| SqlError::Failed("another process changed the device at the same time".to_owned()))?;
     Ok(AccountAnswer::Saved(device_row(&mut saved)?, known.is_none()))
 }
 
