@@ -258,11 +258,24 @@ impl Database {
         if added == 0 { self.done("DELETE FROM event_tail WHERE id = ?1", params![tail_id]) } else { Ok(()) }
     }
 
+    /// Deletes the events in a range that are not pending, and their tails. A trigger would slow down every ack.
     fn drop_events(&self, session: u64, sequences: &Range<u64>) -> Result<()> {
+        let range = params![signed(session), signed(sequences.start), signed(sequences.end)];
+        let one = "DELETE FROM event WHERE session = ?1 AND sequence = ?2 AND tail_id IS NULL AND NOT EXISTS
+                   (SELECT 1 FROM pending WHERE session = ?1 AND sequence = ?2)";
+        if sequences.start + 1 == sequences.end && self.run(one, &range[..2])? == 1 {
+            return Ok(());
+        }
+        self.done(
+            "DELETE FROM event_tail WHERE id IN
+             (SELECT tail_id FROM event WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 AND NOT EXISTS
+              (SELECT 1 FROM pending WHERE pending.session = ?1 AND pending.sequence = event.sequence))",
+            range,
+        )?;
         self.done(
             "DELETE FROM event WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 AND NOT EXISTS
              (SELECT 1 FROM pending WHERE pending.session = ?1 AND pending.sequence = event.sequence)",
-            params![signed(session), signed(sequences.start), signed(sequences.end)],
+            range,
         )
     }
 
@@ -330,6 +343,9 @@ impl Database {
     pub(super) fn tidy(&mut self) -> Result<bool> {
         if let Some(session) = self.ended.last() {
             // One whose end was rolled back keeps them.
+            let tails = "DELETE FROM event_tail WHERE ?1 NOT IN (SELECT incarnation FROM session) AND
+                         id IN (SELECT tail_id FROM event WHERE session = ?1 ORDER BY sequence LIMIT ?2)";
+            self.done(tails, &[session, &SWEPT_EVENTS])?;
             let some = "DELETE FROM event WHERE session = ?1 AND ?1 NOT IN (SELECT incarnation FROM session) AND
                         sequence IN (SELECT sequence FROM event WHERE session = ?1 ORDER BY sequence LIMIT ?2)";
             if self.run(some, &[session, &SWEPT_EVENTS])? == 0 {

@@ -107,8 +107,6 @@ const MIGRATIONS: &[&str] = &[
     DROP TABLE old_event;
     CREATE INDEX event_by_id ON event (session, event_id, sequence, arrived_at_ms) WHERE replayable;
     CREATE TABLE event_tail (id INTEGER PRIMARY KEY, tail TEXT NOT NULL) STRICT;
-    CREATE TRIGGER delete_event_tail AFTER DELETE ON event WHEN old.tail_id IS NOT NULL
-        BEGIN DELETE FROM event_tail WHERE id = old.tail_id; END;
     CREATE VIEW whole_event AS
         SELECT session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable,
                iif(tail_id IS NULL, posted, posted || (SELECT tail FROM event_tail WHERE id = tail_id)) AS posted

@@ -394,8 +394,12 @@ fn a_session_that_ended_leaves_nothing_and_its_room_is_given_back() {
     fs::create_dir(scratch.path()).unwrap();
     let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();
     let of = |session: u64, events: u64| {
-        let rows = (1..=events)
-            .flat_map(move |n| [Edit::SaveEvent(event(session, n, &[b'x'; 8000])), Edit::Track(pending(session, n))]);
+        let rows = (1..=events).flat_map(move |n| {
+            [
+                Edit::SaveEvent(event(session, n, &[b'x'; 8000][..if n == 1 { 2000 } else { 8000 }])),
+                Edit::Track(pending(session, n)),
+            ]
+        });
         [Edit::SaveSession(self::session(session)), Edit::SaveSubscription(subscription(session, 1))]
             .into_iter()
             .chain(rows)
@@ -407,7 +411,7 @@ fn a_session_that_ended_leaves_nothing_and_its_room_is_given_back() {
     database.edit([Edit::EndSession(u64::MAX)].iter()).unwrap();
     let slices = iter::from_fn(|| database.tidy().unwrap().then_some(())).count();
     assert!((3..50).contains(&slices), "{slices}");
-    for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20)] {
+    for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
         assert_eq!(scratch.count(table), rows, "{table}");
     }
     drop(database);
