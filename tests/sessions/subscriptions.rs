@@ -324,3 +324,39 @@ fn at_least_once_replays_retained_events_and_reports_a_gap() {
     assert_eq!((&replayed["gap"], &replayed["earliest_cursor"]), (&json!(true), &cursors[6]));
     assert_eq!(server.stat("pending"), 3);
 }
+
+#[test]
+fn a_batch_reaches_many_sessions_with_each_ones_own_sequences_and_cursors() {
+    on_cores(|cores| {
+        let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
+        let topics = ["a", "b", "c"];
+        let subscribe = |n: usize| {
+            let (name, mut stream) = (n.to_string(), Stream::open(&server, &n.to_string()));
+            let cursor = stream.event("session.ready")["delivery"]["cursor"].as_str().unwrap().replace(".1", "");
+            let ids = [n, n + 1].map(|n| server.subscribe(&name, &mut stream, json!({"topic": topics[n % 3]})));
+            (stream, cursor, ids)
+        };
+        let sessions: Vec<_> = (0..24).map(subscribe).collect();
+        let numbered = |n: usize| with(event("task.submitted", json!("x".repeat(300))), "topic", topics[n % 3]);
+        let mut sent: Vec<Value> = (0..100).map(numbered).collect();
+        sent[5]["delivery"] = json!({"sequence": 0, "note": 1});
+        sent[80]["expires_at"] = json!("2999-01-01T00:00:00Z");
+        server.submit(&sent);
+        Stream::first(&server, "publisher").expect(&sent);
+        let listed = server.subscriptions();
+        for (n, (mut stream, cursor, ids)) in sessions.into_iter().enumerate() {
+            let mut last = [0; 2];
+            for (sequence, mut event) in
+                (4..).zip(sent.iter().filter(|one| one["topic"] != topics[(n + 2) % 3]).cloned())
+            {
+                event["delivery"]["mode"] = json!("best_effort");
+                event["delivery"]["sequence"] = json!(sequence);
+                event["delivery"]["cursor"] = json!(format!("{cursor}.{sequence}"));
+                assert_eq!(stream.event("task.submitted"), event);
+                last[usize::from(event["topic"] != topics[n % 3])] = sequence;
+            }
+            assert_eq!(ids.map(|id| listed.iter().find(|one| one["id"] == id).unwrap()["last_sequence"].clone()), last);
+        }
+        Stream::resume(&server, "0", sent[0]["id"].as_str().unwrap()).expect(&sent[1..2]);
+    });
+}

@@ -22,7 +22,7 @@ use crate::wire::json::{Kind, Value, unescape};
 const VALUES_MAX: usize = 256;
 
 /// What filters look at of an event. Nothing where the event has no such member.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subject<'a> {
     /// Its `type`.
     pub kind: &'a str,

@@ -54,6 +54,7 @@ use ledger::LedgerEntry;
 use lives::SessionEnding;
 use pages::LogReader;
 use replays::{LogReplay, ReplayProgress};
+use routing::fanout::BatchFanout;
 
 pub use ledger::rows::SEQUENCES_RESERVED;
 
@@ -75,6 +76,10 @@ pub struct SessionOwner {
     stalled: HashMap<SessionRef, Vec<LogReader>>,
     /// Subscriptions that get what their logs already had.
     replays: Vec<LogReplay>,
+    /// The batch that the mail at the head of the queue is delivering.
+    fanout: Option<BatchFanout>,
+    /// The session and tenant of the part of a POST that continues in the next turn.
+    posting: Option<(SessionRef, Option<Arc<str>>)>,
     /// When what ends is gone on with, while dead letters cannot be written.
     held_until: Option<Deadline>,
     /// Other owners that have not told yet that they have what the relay itself had to say here.
@@ -94,6 +99,8 @@ impl SessionOwner {
             endings: VecDeque::new(),
             stalled: HashMap::new(),
             replays: Vec::new(),
+            fanout: None,
+            posting: None,
             held_until: None,
             unheard: 0,
             is_within: false,
@@ -109,6 +116,10 @@ impl SessionOwner {
     /// Acts on mail for an owner. What is too much for one turn is returned, to come first in the next one.
     pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
         self.desk.spent = 0;
+        self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.desk, at));
+        if self.fanout.is_some() {
+            return Some(mail);
+        }
         let mut rest = None;
         match mail {
             SessionMail::Post(part) => rest = self.post(at, sent, from, part).map(SessionMail::Post),
@@ -129,7 +140,7 @@ impl SessionOwner {
             _ => debug_assert!(false, "mail for another role"),
         }
         self.tell(at, sent);
-        self.is_within = rest.is_some();
+        self.is_within = rest.is_some() && self.fanout.is_none();
         rest
     }
 

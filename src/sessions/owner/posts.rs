@@ -2,6 +2,7 @@
 //!
 //! Invariant: an event is either taken whole, with all that it asks for, or rejected and without any effect.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::lives::{self, SessionEnding};
 use super::matching::Origin;
+use super::routing::fanout::{BatchFanout, is_plain};
 use super::routing::{self, NotStored};
 use super::{SessionOwner, settling, subscriptions};
 use crate::protocol::moment::Moment;
@@ -46,12 +48,12 @@ impl SessionOwner {
         self.tell(at, sent);
         match found {
             Ok(Some(session)) => {
+                self.posting = self.desk.book.get(session).map(|open| (session, open.tenant.clone()));
                 self.take_part(at, sent, post, session, &mut part);
-                if !part.events.is_empty() {
+                if !part.events.is_empty() || self.fanout.is_some() {
                     part.is_further = true;
                     return Some(part);
                 }
-                self.finish(sent, post, session, &mut part);
             }
             Ok(None) => part.outcome.rejected.extend(part.events.drain(..).map(|(index, _)| (index, closed()))),
             Err(refusal) => {
@@ -59,6 +61,8 @@ impl SessionOwner {
                 return None;
             }
         }
+        // Also if the session has ended since the last turn: the events accepted until then must be routed.
+        self.finish(sent, post, &mut part);
         sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Ok(part.outcome) }));
         None
     }
@@ -70,9 +74,14 @@ impl SessionOwner {
             (session.last_client, session.last_traffic) = (at.now, at.now);
         }
         let tenant = session.tenant.clone();
-        while self.desk.spent < DELIVERIES_PER_PART
-            && let Some((index, event)) = part.events.pop_front()
-        {
+        let (origin, mut may_batch) = (Origin { session: Some(of), tenant: tenant.clone(), is_logged: true }, true);
+        while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
+            if let Some(count) = start_batch(self, at, &part.events, &origin, &mut may_batch) {
+                part.outcome.accepted += count as u32;
+                part.taken.extend(part.events.drain(..count));
+                continue;
+            }
+            let Some((index, event)) = part.events.pop_front() else { break };
             let (before, ending) = (self.desk.ledger.posted(), self.endings.len());
             match self.take_event(at, sent, of, &tenant, &event) {
                 Err(fault) => part.outcome.rejected.push((index, fault)),
@@ -102,8 +111,8 @@ impl SessionOwner {
     }
 
     /// All events of a part are dealt with: they go to the other owners, and their POST waits for the store.
-    fn finish(&mut self, sent: &mut Outbound, post: PostRef, of: SessionRef, part: &mut PostPart) {
-        let tenant = self.desk.book.get(of).and_then(|session| session.tenant.clone());
+    fn finish(&mut self, sent: &mut Outbound, post: PostRef, part: &mut PostPart) {
+        let Some((of, tenant)) = self.posting.take() else { return };
         let mut stores = part.endings + routing::route(&self.desk, sent, post, &tenant, &part.taken);
         if part.waits {
             let stored = std::mem::take(&mut part.stored);
@@ -188,9 +197,13 @@ impl SessionOwner {
         mut routed: Box<RoutedEvents>,
     ) -> Option<Box<RoutedEvents>> {
         let origin = Origin { session: None, tenant: routed.tenant.clone(), is_logged: true };
-        while self.desk.spent < DELIVERIES_PER_PART
-            && let Some((index, event)) = routed.events.pop_front()
-        {
+        let mut may_batch = true;
+        while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
+            if let Some(count) = start_batch(self, at, &routed.events, &origin, &mut may_batch) {
+                routed.events.drain(..count);
+                continue;
+            }
+            let Some((index, event)) = routed.events.pop_front() else { break };
             let before = self.desk.ledger.posted();
             if routing::deliver(&mut self.desk, at, &event, &origin) == Err(NotStored) {
                 routed.failed.push(index);
@@ -199,7 +212,7 @@ impl SessionOwner {
                 routed.stored.push((index, event));
             }
         }
-        if !routed.events.is_empty() {
+        if !routed.events.is_empty() || self.fanout.is_some() {
             return Some(routed);
         }
         let RoutedEvents { post, stored, failed, .. } = *routed;
@@ -210,6 +223,23 @@ impl SessionOwner {
         }
         None
     }
+}
+
+/// Starts delivering the first of `events` as a batch, and returns how many. A failed plan clears `may_batch`, so that
+/// the following events are not matched twice.
+fn start_batch(
+    owner: &mut SessionOwner,
+    at: Moment,
+    events: &VecDeque<(u32, Arc<SessionEvent>)>,
+    origin: &Origin,
+    may_batch: &mut bool,
+) -> Option<usize> {
+    events.front().filter(|(_, event)| *may_batch && is_plain(event, origin))?;
+    let batch = BatchFanout::plan(&mut owner.desk, events, origin);
+    *may_batch = batch.is_some();
+    let count = batch.as_ref()?.events();
+    owner.fanout = batch?.advance(&mut owner.desk, at);
+    Some(count)
 }
 
 /// Who waits for events is told that they are stored, but for those that are not.

@@ -8,6 +8,8 @@
 //!
 //! Invariant: a posted event that has to be stored somewhere and cannot be is not delivered to anybody here.
 
+pub(super) mod fanout;
+
 use std::sync::Arc;
 use std::time::Duration;
 

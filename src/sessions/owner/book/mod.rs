@@ -7,6 +7,7 @@
 //!   an earlier one is taken out again, and nothing stale remains.
 //! - `sizes` has each session under the bytes of its log.
 
+pub(crate) mod batch;
 pub(crate) mod dormant;
 pub(crate) mod flow;
 pub(crate) mod listing;
@@ -288,23 +289,7 @@ impl SessionBook {
         expires_at: Option<Deadline>,
     ) -> Option<u64> {
         let note = LogNote { id: self.hasher.hash_one(event.id()) as u32, mode, expires_at };
-        let mut has_room = true;
-        let session = loop {
-            let session = self.sessions.get_mut(at)?;
-            if !has_room || session.log.push(&mut self.pool, note, event.json()).is_ok() {
-                break session;
-            }
-            has_room = self.make_room();
-        };
-        if !has_room {
-            session.log.pass_over(&mut self.pool);
-        }
-        // One, unless the bound was lowered: then up to a thousand leave with each event that comes.
-        let over = session.log.held().saturating_sub(self.shared.limits.buffer_events_max);
-        for _ in 0..over.min(TRIMMED_MAX) {
-            session.log.pop(&mut self.pool);
-        }
-        let sequence = session.log.next() - 1;
+        let sequence = push_to_log(self, at, note, event)?;
         self.metrics.session_entries.increment();
         self.resize(at);
         Some(sequence)
@@ -376,4 +361,26 @@ impl SessionBook {
         let hash = self.hasher.hash_one(id) as u32;
         self.sessions.get(session).into_iter().flat_map(move |session| session.log.with_hash(hash))
     }
+}
+
+/// Appends an event to a session's log and returns its sequence. The caller must then update `sizes`.
+fn push_to_log(book: &mut SessionBook, at: SessionRef, note: LogNote, event: &SessionEvent) -> Option<u64> {
+    let mut has_room = true;
+    let session = loop {
+        let session = book.sessions.get_mut(at)?;
+        if !has_room || session.log.push(&mut book.pool, note, event.json()).is_ok() {
+            break session;
+        }
+        book.resize(at);
+        has_room = book.make_room();
+    };
+    if !has_room {
+        session.log.pass_over(&mut book.pool);
+    }
+    // One, unless the bound was lowered: then up to a thousand leave with each event that comes.
+    let over = session.log.held().saturating_sub(book.shared.limits.buffer_events_max);
+    for _ in 0..over.min(TRIMMED_MAX) {
+        session.log.pop(&mut book.pool);
+    }
+    Some(session.log.next() - 1)
 }

@@ -1,0 +1,78 @@
+//! Appends several best-effort events to one session in a single step.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use super::message::write_message;
+use super::session_log::LogNote;
+use super::{SessionBook, flow, push_to_log};
+use crate::base::time::Now;
+use crate::sessions::event::{DeliveryStamp, SessionEvent};
+use crate::sessions::mail::SessionRef;
+use crate::sessions::mode::DeliveryMode;
+use crate::wire::json::write_number;
+
+/// What a message has between its sequence and its cursor.
+const BEFORE_CURSOR: &str = ",\"cursor\":\"";
+
+/// An event that is hashed and formatted once for all sessions. Only its sequence and cursor differ between them.
+#[derive(Debug)]
+pub(crate) struct PreparedEvent {
+    event: Arc<SessionEvent>,
+    note: LogNote,
+    /// The message up to its sequence.
+    head: Vec<u8>,
+    /// The message after its cursor.
+    tail: Vec<u8>,
+}
+
+impl PreparedEvent {
+    /// Prepares an event that does not expire.
+    pub(crate) fn new(book: &SessionBook, event: Arc<SessionEvent>) -> Self {
+        let mode = DeliveryMode::BestEffort;
+        // Two messages that differ only in their sequence show where it goes.
+        let [mut head, other] = [0, 1].map(|sequence| {
+            let mut text = Vec::with_capacity(event.json().len() + 256);
+            write_message(&mut text, &event, true, &DeliveryStamp { mode, place: Some((sequence, "")) });
+            text
+        });
+        let split = head.iter().zip(&other).rposition(|(one, other)| one != other).unwrap_or(0);
+        let tail = head.split_off(split + 1 + BEFORE_CURSOR.len());
+        head.truncate(split);
+        let note = LogNote { id: book.hasher.hash_one(event.id()) as u32, mode, expires_at: None };
+        Self { event, note, head, tail }
+    }
+}
+
+/// Logs `events` in a session and sends them to its live streams. Returns the approximate number of bytes.
+pub(crate) fn append(book: &mut SessionBook, to: SessionRef, events: &[&PreparedEvent], now: Now) -> usize {
+    let bytes = events.iter().map(|one| one.head.len() + one.tail.len()).sum();
+    if book.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
+        flow::pause_if_behind(book, to, bytes);
+    }
+    for one in events {
+        push_to_log(book, to, one.note, &one.event);
+    }
+    book.metrics.session_entries.add(events.len() as u64);
+    book.resize(to);
+    let Some(session) = book.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else { return bytes };
+    (session.last_shown, session.last_traffic) = (session.log.next() - 1, now);
+    let first = session.log.next() - events.len() as u64;
+    // A cursor is a prefix followed by the sequence.
+    let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();
+    middle.pop();
+    let is_first = session.viewers.write(|text| {
+        for (sequence, one) in (first..).zip(events) {
+            text.extend_from_slice(&one.head);
+            let start = text.len();
+            write_number(text, sequence);
+            let digits = start..text.len();
+            text.extend_from_slice(middle.as_bytes());
+            text.extend_from_within(digits);
+            text.extend_from_slice(&one.tail);
+        }
+    });
+    book.fresh_bytes += bytes;
+    book.fresh.extend(is_first.then_some(to));
+    bytes
+}

@@ -1,0 +1,115 @@
+//! The fast path for a batch of untracked events that goes to many sessions.
+//!
+//! Routing event by event visits every session once per event, and each visit misses the CPU cache. Here, events that
+//! look alike to filters are matched once, and each session receives all its events in one visit.
+//!
+//! Invariant: the owner takes no other mail until a batch is done, so the order of events is unchanged.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::protocol::moment::Moment;
+use crate::sessions::event::{EventMember, SessionEvent};
+use crate::sessions::filter::Subject;
+use crate::sessions::mail::SessionRef;
+use crate::sessions::owner::book::batch::{self, PreparedEvent};
+use crate::sessions::owner::desk::Desk;
+use crate::sessions::owner::ledger::rows;
+use crate::sessions::owner::matching::{Matched, Origin, subject};
+use crate::store::Edit;
+
+/// Bytes delivered per event-loop iteration: few enough to be in the CPU cache when they are sent.
+const BYTES_PER_TURN: usize = 128 << 10;
+/// A batch takes no event that needs matching once this many matches have been computed.
+const MATCHES_MAX: usize = 8192;
+
+/// A subset of a batch's events, one bit each.
+type EventBits = u64;
+
+/// Accepted events that are being delivered.
+#[derive(Debug)]
+pub(crate) struct BatchFanout {
+    events: Vec<PreparedEvent>,
+    /// Each session, the number of its subscription (none for the publishing session) and its events, by session.
+    targets: Vec<(SessionRef, Option<u32>, EventBits)>,
+    /// How many targets have been served.
+    done: usize,
+}
+
+impl BatchFanout {
+    /// Plans the delivery of the first events that need no storage. Returns `None` if batching gains nothing.
+    pub(crate) fn plan(desk: &mut Desk, events: &VecDeque<(u32, Arc<SessionEvent>)>, origin: &Origin) -> Option<Self> {
+        let is_stored = |of| desk.book.get(of).is_none_or(|one| one.has_ended() || one.replayable_since.is_some());
+        if events.len() < 2 || origin.session.is_some_and(is_stored) {
+            return None;
+        }
+        let mut groups: Vec<(Subject<'_>, Vec<Matched>, EventBits)> = Vec::new();
+        let (mut count, mut matches) = (0, 0);
+        for (_, event) in events.iter().take(EventBits::BITS as usize).take_while(|(_, one)| is_plain(one, origin)) {
+            let subject = subject(event);
+            if let Some((_, _, bits)) = groups.iter_mut().find(|(other, ..)| *other == subject) {
+                *bits |= 1 << count;
+            } else if matches < MATCHES_MAX {
+                let matched = desk.subscribers.matching(&desk.book, event, origin);
+                matches += matched.len();
+                if matches < 2 || matched.iter().any(|one| one.mode.is_tracked() || is_stored(one.by.session)) {
+                    break;
+                }
+                groups.push((subject, matched, 1 << count));
+            } else {
+                break;
+            }
+            count += 1;
+        }
+        if count < 2 {
+            return None;
+        }
+        let mut targets = Vec::with_capacity(matches + groups.len());
+        for (_, matched, bits) in groups {
+            targets.extend(origin.session.map(|own| (own, None, bits)));
+            targets.extend(matched.iter().map(|one| (one.by.session, Some(one.by.number), bits)));
+        }
+        targets.sort_by_key(|(session, ..)| *session);
+        let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&desk.book, Arc::clone(event)));
+        Some(Self { events: events.collect(), targets, done: 0 })
+    }
+
+    /// Returns how many events the batch has.
+    pub(crate) fn events(&self) -> usize {
+        self.events.len()
+    }
+
+    /// Serves the next sessions. Returns the batch if some are left.
+    pub(crate) fn advance(mut self, desk: &mut Desk, at: Moment) -> Option<Self> {
+        let (mut bytes, mut events) = (0, Vec::new());
+        for targets in self.targets[self.done..].chunk_by(|one, next| one.0 == next.0) {
+            if bytes >= BYTES_PER_TURN {
+                break;
+            }
+            self.done += targets.len();
+            let to = targets[0].0;
+            let Some(session) = desk.book.get_mut(to).filter(|session| !session.has_ended()) else { continue };
+            let all = targets.iter().fold(0, |all, (_, _, bits)| all | bits);
+            for (_, number, bits) in targets {
+                let Some(known) = number.and_then(|number| session.subscriptions.get_mut(&number)) else { continue };
+                let up_to_its_last = (all << bits.leading_zeros()).count_ones();
+                known.last_sequence = known.last_sequence.max(session.log.next() + u64::from(up_to_its_last) - 1);
+            }
+            if let Some(row) = rows::reserve(session) {
+                desk.ledger.keep(Edit::SaveSession(row));
+            }
+            events.clear();
+            events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
+            bytes += batch::append(&mut desk.book, to, &events, at.now);
+            desk.spent += events.len();
+            desk.book.review(to);
+        }
+        (self.done < self.targets.len()).then_some(self)
+    }
+}
+
+/// Returns whether an event only needs delivering: it asks nothing of the relay, does not expire and is not rejected.
+pub(crate) fn is_plain(event: &SessionEvent, origin: &Origin) -> bool {
+    let is_of_tenant = event.member(EventMember::TenantId).is_none_or(|named| Some(named) == origin.tenant.as_deref());
+    event.is_trackable() && event.kind() != "event.dead_lettered" && event.expires_at().is_none() && is_of_tenant
+}
