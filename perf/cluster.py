@@ -89,7 +89,8 @@ class Bench:
         result = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT, timeout=120, check=False)
         if result.returncode:
             sys.exit(f"{program} failed:\n{result.stdout}{result.stderr}")
-        figures: Figures = json.loads(result.stdout)
+        report = json.loads(result.stdout)
+        figures: Figures = report.get("figures", report)
         return figures
 
     def load(self, scenario: str, targets: list[Server], *options: str) -> Figures:

@@ -56,6 +56,12 @@ impl NatsStream {
 
     async fn try_open(settings: &ClusterSettings) -> Result<Self, OpenFailure> {
         let client = connect(settings).await?;
+        let least = 4 * client.max_payload();
+        if settings.stream_bytes < least {
+            return Err(OpenFailure::Permanent(format!(
+                "AEP_CLUSTER_BYTES must be at least {least}, four times the NATS server's max_payload"
+            )));
+        }
         let mut jetstream = jetstream::new(client.clone());
         jetstream.set_timeout(REQUEST_TIMEOUT);
         let config = stream::Config {

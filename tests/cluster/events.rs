@@ -86,6 +86,18 @@ fn evicted_sessions_are_resumed_from_the_stream() {
 }
 
 #[test]
+fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
+    let Some(nats) = Nats::start() else { return };
+    let (home, sent) = (nats.relay(), events("s", 0..11));
+    home.publish(&sent[..10]);
+    home.publish(&large_events("filler", 0..160, 50_000));
+    home.publish(&[&sent[0], &sent[10]]);
+    let late = relay(&nats.url(), &[("AEP_MAX_BODY", "64KiB"), ("AEP_BUFFER_BYTES", "4MiB"), ("AEP_CORES", "1")]);
+    assert_eq!(replay(&late, &after(&["s"], 2)), sent[3..]);
+    assert!(late.metric("events_in", "") < 160, "the refill was partial");
+}
+
+#[test]
 fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
     let Some(nats) = Nats::start() else { return };
     let (home, small) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "50")]));

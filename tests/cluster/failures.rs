@@ -25,8 +25,10 @@ fn startup_errors_name_their_cause() {
     expect_failure(&plain.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "1")], 1, "check AEP_CLUSTER_URL");
     expect_failure(&format!("nats://me:hunter2@{}", plain.address()), &[], 2, "AEP_CLUSTER_PASSWORD");
     expect_failure(&plain.url(), &[("AEP_SNAPSHOT", "snapshot")], 2, "unset AEP_SNAPSHOT");
-    let small = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 64MB }").unwrap();
+    let small =
+        Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 64MB }\nmax_payload: 2MB").unwrap();
     expect_failure(&small.url(), &[], 1, "too little storage");
+    expect_failure(&small.url(), &[("AEP_CLUSTER_BYTES", "4MiB")], 1, "must be at least 8388608");
     let _first = relay(&small.url(), &[("AEP_CLUSTER_BYTES", "8MiB")]);
     expect_failure(&small.url(), &[], 1, "has max_bytes (AEP_CLUSTER_BYTES) 8388608, but this relay needs 268435456");
 }

@@ -94,13 +94,25 @@ pub(crate) fn buffer<'a>(directory: &'a Directory, session: &str) -> Option<&'a 
     directory.buffer(directory.session(session)?).filter(|buffer| !buffer.is_empty())
 }
 
-/// Returns whether memory certainly has every event after the requested position.
+/// Returns whether memory has every event after the requested position, as far as its marks and positions show.
 fn holds(directory: &Directory, asked: &Asked) -> bool {
-    let marks =
-        buffer(directory, &asked.session).map(SessionBuffer::marks).or_else(|| directory.tombstone(&asked.session));
+    let buffer = buffer(directory, &asked.session);
+    if buffer.is_some_and(|buffer| asked.position < buffer.highest() && has_hole(buffer)) {
+        return false;
+    }
+    let marks = buffer.map(SessionBuffer::marks).or_else(|| directory.tombstone(&asked.session));
     marks.is_some_and(|marks| match (asked.position, marks.lowest_admitted()) {
         (_, None) => false,
         (Some(position), Some(_)) => !marks.is_exhausted(position),
         (None, Some(lowest)) => marks.evictions() == 0 && lowest == Position { epoch: 0, seq: 0 },
+    })
+}
+
+/// Returns whether a buffer has too few events for its range of positions. After a partial refill, a redelivered old
+/// event makes the marks cover positions that this relay has never seen.
+fn has_hole(buffer: &SessionBuffer) -> bool {
+    buffer.earliest().zip(buffer.highest()).is_some_and(|(low, high)| {
+        let first = if low.epoch == high.epoch { low.seq } else { 1 };
+        high.seq.saturating_sub(first) >= buffer.len() as u64
     })
 }

@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::is_ready;
-use crate::nats::{Link, Nats, configure};
+use crate::nats::{Link, Nats, configure, relay};
 use crate::support::Relay;
 use clients::Workload;
 
@@ -96,6 +96,8 @@ fn seeded_faults_lose_and_reorder_nothing_and_repeat_no_command() {
         }
     }
     fleet.await_recovery(&mut workload);
+    // This relay buffers almost nothing, so its replays show what the stream holds.
+    fleet.relays.push(relay(&servers[0].url(), &[("AEP_BUFFER", "1")]));
     eprintln!("{}", workload.verify(&fleet.relays));
 }
 
