@@ -438,6 +438,28 @@ fn check_takes_a_url_flag_and_names_the_step_that_failed_or_was_slow() {
 }
 
 #[test]
+fn text_given_to_send_reaches_the_agent_but_does_not_pass_a_capture_ceiling() {
+    let relay = Relay::start(|options| {
+        options.token("sesame");
+    });
+    let mut agent = Ws::hello(&relay, "emitter", "coder");
+    agent.text(event("s", 0).build());
+    agent.sync();
+    let mut observer = Sse::open(&relay, "/stream?capture=metadata");
+    for (line, is_visible) in [
+        ("send s respond --subject=q --text=walnut", false),
+        (r#"send s respond --subject=q --data={"answer":{"values":{"name":"walnut"}}}"#, false),
+        (r#"send s x.acme.control.say --data={"words":"walnut"}"#, false),
+        ("send s respond --subject=q --option=walnut", true),
+    ] {
+        let arguments: Vec<&str> = line.split(' ').collect();
+        let _command = Running::start(client(relay.address(), Some("sesame"), &arguments));
+        assert!(agent.json()["data"].to_string().contains("walnut"), "{line}");
+        assert_eq!(observer.event().contains("walnut"), is_visible, "{line}");
+    }
+}
+
+#[test]
 fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
     for (arguments, status, error) in [
         ("send s stop", 2, "expected cancel, pause"),

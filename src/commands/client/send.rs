@@ -22,7 +22,12 @@ pub(super) fn run(
     let Steering { session, kind, attributes, wait, .. } = steering;
     let (id, mut command) = compose::begin(kind, "aep-relay");
     command.string("session", session);
-    let command = compose::finish(command, attributes, None, payload(steering)?.as_deref())?;
+    let data = payload(steering)?;
+    if may_contain_text(compose::object_argument("--data", data.as_deref().unwrap_or("{}"))?) {
+        // Nothing redacts what the user typed. Marking it `full` lets capture ceilings hide it from subscribers.
+        command.string("capture", "full");
+    }
+    let command = compose::finish(command, attributes, None, data.as_deref())?;
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
     filter.raw("type", br#"["control.accepted","control.rejected"]"#);
@@ -77,6 +82,15 @@ fn payload(Steering { kind, attributes, data, .. }: &Steering) -> Result<Option<
         _ => {}
     }
     Ok(data.clone())
+}
+
+/// Returns whether a payload holds anything besides a cancel scope or the id of a chosen option.
+fn may_contain_text(data: Value<'_>) -> bool {
+    data.members().any(|member| match (member.name, member.value.kind) {
+        ("scope", Kind::String) => !matches!(member.value.raw_string(), Some("run" | "session")),
+        ("answer", Kind::Object) => member.value.members().any(|part| part.name != "option"),
+        _ => true,
+    })
 }
 
 /// Fails if an optional member is present with the wrong JSON type.
