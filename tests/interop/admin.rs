@@ -72,3 +72,27 @@ fn an_operator_sees_who_is_behind_and_sends_them_away() {
         "document.querySelector('#alarm').hidden && document.querySelector('#link').textContent === 'live'",
     );
 }
+
+#[test]
+fn disconnect_buttons_do_not_move_under_the_pointer() {
+    let Some(program) = Chromium::find() else { return };
+    let (relay, admin) = start(0);
+    let _streams = [(); 2].map(|()| Sse::open(&relay, "/stream"));
+    let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
+    page.wait("the token is asked for", "document.activeElement.id === 'token'");
+    page.enter("operator");
+    page.wait_for("#cores td", "0");
+    page.wait("both are listed", "document.querySelectorAll('#connections button').length === 2");
+    let point = page.evaluate(
+        "window.clicked = document.querySelector('#connections button'); clicked.scrollIntoView({ block: 'center' });
+         { const box = clicked.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }",
+    );
+    page.click_at(&point);
+    page.wait("the client has left the list", "clicked.disabled || !clicked.isConnected");
+    let same_row = format!("document.elementFromPoint(...{point}).closest('tr') === clicked.closest('tr')");
+    assert_eq!(page.evaluate(&same_row), true);
+
+    page.click_at(&serde_json::json!([1, 1]));
+    page.wait("the row goes once the pointer has left", "!clicked.isConnected");
+    assert_eq!(relay.count("subscribers"), 1);
+}

@@ -64,10 +64,11 @@ const bytes = (n) => units(n, 1024, [" B", " KiB", " MiB", " GiB", " TiB"]);
 const time = (s) => (s < 60 ? `${Math.round(s)} s` : s < 3600 ? `${Math.floor(s / 60)} min` : s < 86400 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`);
 const words = (name) => name.replaceAll("-", " ").replace(/ bytes$|^max /, "");
 
-// Rows that are there already stay, so that a click or a selection does too.
+// Updates a table, reusing its rows. While the pointer is in a column of Disconnect buttons, no table adds, removes or
+// moves a row, because that could put another client's button under the pointer.
 function fill(id, items, key, cells) {
   const body = $(id).tBodies[0], old = new Map([...body.rows].map((row) => [row.dataset.key, row]));
-  body.replaceChildren(...items.map((item) => {
+  const rows = items.map((item) => {
     const row = old.get(String(key(item))) ?? el("tr");
     row.dataset.key = key(item);
     const now = cells(item, row);
@@ -76,7 +77,12 @@ function fill(id, items, key, cells) {
       if (cell instanceof Node) { if (!td.firstChild) td.append(cell); } else setText(td, asText(cell) ?? "");
     });
     return row;
-  }));
+  });
+  for (const button of body.querySelectorAll("button")) button.disabled = !rows.includes(button.closest("tr"));
+  if (document.querySelector(":is(#slow, #connections) td:last-child:hover")) return;
+  // Reinserting a row takes the keyboard focus from its button, so rows that are in place are left alone.
+  for (const row of [...body.rows]) if (!rows.includes(row)) row.remove();
+  rows.forEach((row, at) => { if (body.rows[at] !== row) body.insertBefore(row, body.rows[at] ?? null); });
 }
 
 // ── drawing ──
