@@ -179,6 +179,18 @@ fn top_tells_every_second_until_it_is_interrupted() {
 }
 
 #[test]
+fn top_exits_quietly_when_its_reader_does() {
+    let watched = Watched::start();
+    let mut top = command(&watched.url, "operator", &["top"]);
+    let mut top = top.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let first = BufReader::new(top.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    assert!(first.contains("serving"), "{first}");
+    wait_until("top exits", || top.try_wait().unwrap().is_some());
+    let output = top.wait_with_output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+}
+
+#[test]
 fn a_wrong_token_no_listener_and_wrong_arguments_are_told_in_a_line() {
     let watched = Watched::start();
     let nobody = format!("http://{}", TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
