@@ -8,7 +8,7 @@
 //! `relay/exchange/cluster.rs`.
 //!
 //! - `record` defines the format, and `nats` connects and manages the stream.
-//! - `writer` appends records, and `feed` reads them and detects gaps.
+//! - `writer` appends records, `feed` reads them and detects gaps, and `repeats` drops the copies that retries leave.
 //! - `node` is the event loop. It keeps `members`, `claims` and `commands` up to date.
 //! - `history` loads sessions that have left memory.
 
@@ -20,6 +20,7 @@ mod members;
 mod nats;
 mod node;
 mod record;
+mod repeats;
 mod writer;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};

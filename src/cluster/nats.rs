@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use async_nats::jetstream::context::{CreateStreamErrorKind, GetStreamErrorKind};
 use async_nats::jetstream::{self, ErrorCode, stream};
-use async_nats::{Client, ConnectErrorKind, ConnectOptions, HeaderMap};
+use async_nats::{Client, ConnectErrorKind, ConnectOptions};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use tokio::time::{sleep, timeout};
@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reader waits for a record. Heartbeats arrive every second, so a longer silence means a broken consumer.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The part of `max_payload` reserved for NATS headers, a record's first line and a note.
+/// The part of `max_payload` reserved for a record's first line and a note.
 const OVERHEAD_BYTES: usize = 1024;
 
 /// Why an attempt to open the stream failed.
@@ -71,7 +71,6 @@ impl NatsStream {
             max_age: settings.age,
             storage: if settings.in_memory { stream::StorageType::Memory } else { stream::StorageType::File },
             num_replicas: settings.replicas.unwrap_or(if client.server_info().cluster.is_some() { 3 } else { 1 }),
-            duplicate_window: Duration::from_secs(60),
             deny_delete: true,
             ..stream::Config::default()
         };
@@ -136,14 +135,12 @@ impl NatsStream {
         self.client.max_payload().saturating_sub(OVERHEAD_BYTES / 4)
     }
 
-    /// Stores a record and returns its sequence number. JetStream stores attempts with the same `id` only once.
-    pub(super) async fn append(&self, subject: String, id: &str, payload: Bytes) -> Result<u64, String> {
+    /// Stores a record and returns its sequence number. After an error, the record may still be stored.
+    pub(super) async fn append(&self, subject: String, payload: Bytes) -> Result<u64, String> {
         if !self.is_connected() {
             return Err("not connected to NATS".to_owned());
         }
-        let mut headers = HeaderMap::new();
-        headers.insert(async_nats::header::NATS_MESSAGE_ID, id);
-        let sent = self.jetstream.publish_with_headers(subject, headers, payload).await.map_err(text)?;
+        let sent = self.jetstream.publish(subject, payload).await.map_err(text)?;
         Ok(sent.await.map_err(text)?.sequence)
     }
 

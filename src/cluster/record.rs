@@ -1,7 +1,8 @@
 //! The format of records in the stream. `docs/cluster.md` has an example.
 //!
-//! The first line is `aep-cluster VERSION INSTANCE NUMBER`. Each further line is an event, byte for byte, or `!` and a
-//! [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment: a command, or a claim's roster members.
+//! The first line is `aep-cluster VERSION INSTANCE NUMBER FLOOR`. Each further line is an event, byte for byte, or `!`
+//! and a [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment: a command, or a claim's roster
+//! members.
 
 use std::io::Write;
 
@@ -108,6 +109,8 @@ pub(super) struct ParsedRecord<'a> {
     pub instance: u64,
     /// Unique among that relay's records.
     pub number: u64,
+    /// All of that relay's records with a lower number are earlier in the stream.
+    pub floor: u64,
     body: &'a [u8],
 }
 
@@ -118,9 +121,10 @@ impl<'a> ParsedRecord<'a> {
         let mut words = head.unwrap_or_default().split(' ');
         let version = words.next().and_then(|word| word.parse().ok());
         let instance = words.next().and_then(|word| u64::from_str_radix(word, 16).ok());
-        match (version, instance, words.next().and_then(|word| word.parse().ok())) {
-            (Some(VERSION), Some(instance), Some(number)) => Ok(Self { instance, number, body }),
-            (Some(version), Some(_), Some(_)) if version > VERSION => Err(RecordError::NewerVersion(version)),
+        let mut numbers = words.map_while(|word| word.parse::<u64>().ok());
+        match (version, instance, numbers.next().zip(numbers.next())) {
+            (Some(VERSION), Some(instance), Some((number, floor))) => Ok(Self { instance, number, floor, body }),
+            (Some(version), Some(_), _) if version > VERSION => Err(RecordError::NewerVersion(version)),
             _ => Err(RecordError::Garbage),
         }
     }
@@ -150,8 +154,8 @@ pub(super) fn index_of(arrival: u64) -> u64 {
     arrival >> LINE_BITS
 }
 
-pub(super) fn write_head(out: &mut Vec<u8>, instance: u64, number: u64) {
-    let _infallible = writeln!(out, "aep-cluster {VERSION} {instance:016x} {number}");
+pub(super) fn write_head(out: &mut Vec<u8>, instance: u64, number: u64, floor: u64) {
+    let _infallible = writeln!(out, "aep-cluster {VERSION} {instance:016x} {number} {floor}");
 }
 
 fn split_at_byte(bytes: &[u8], separator: u8) -> (&[u8], &[u8]) {

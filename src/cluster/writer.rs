@@ -3,7 +3,7 @@
 //! Each topic has at most one record in flight, which is retried until it comes back. That keeps the order through
 //! retries, and lines that arrive meanwhile share the next record. Callers wait with tickets, which complete in order.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -49,9 +49,9 @@ pub(super) struct StreamWriter<T> {
     /// Unsent lines. A topic is listed while it is in `ready` or has a record in flight.
     queues: HashMap<RecordTopic, VecDeque<QueuedLine>>,
     ready: VecDeque<RecordTopic>,
-    in_flight: HashMap<u64, RecordInFlight>,
+    in_flight: BTreeMap<u64, RecordInFlight>,
     in_flight_bytes: usize,
-    /// The last number used for a record or message id.
+    /// The number of the newest record.
     number: u64,
     /// All lines with a lower ordinal have come back.
     completed: u64,
@@ -68,7 +68,7 @@ impl<T> StreamWriter<T> {
             context,
             queues: HashMap::new(),
             ready: VecDeque::new(),
-            in_flight: HashMap::new(),
+            in_flight: BTreeMap::new(),
             in_flight_bytes: 0,
             number: 0,
             completed: 0,
@@ -126,7 +126,8 @@ impl<T> StreamWriter<T> {
             let (mut payload, mut ordinals) = (Vec::new(), Vec::new());
             self.number += 1;
             let number = self.number;
-            record::write_head(&mut payload, self.context.instance, number);
+            let floor = self.in_flight.keys().next().copied().unwrap_or(number);
+            record::write_head(&mut payload, self.context.instance, number, floor);
             while let Some(line) =
                 queue.pop_front_if(|line| ordinals.is_empty() || payload.len() + line.bytes() <= bytes_max)
             {
@@ -146,13 +147,12 @@ impl<T> StreamWriter<T> {
     }
 
     fn send(&mut self, number: u64, topic: RecordTopic, ordinals: Vec<u64>, payload: Bytes) {
-        let id = format!("{:x}.{}", self.context.instance, self.number);
         let stored_at = Arc::new(AtomicU64::new(0));
         let (context, bytes) = (Arc::clone(&self.context), payload.clone());
         let (stored, last_error) = (Arc::clone(&stored_at), Arc::clone(&self.last_error));
         let task = tokio::spawn(async move {
             loop {
-                match context.stream.append(topic.subject(&context.settings.name), &id, bytes.clone()).await {
+                match context.stream.append(topic.subject(&context.settings.name), bytes.clone()).await {
                     Ok(sequence) => return stored.store(sequence.max(1), Ordering::Relaxed),
                     Err(error) => drop(last_error.lock().map(|mut last| *last = Some(error))),
                 }
@@ -180,12 +180,12 @@ impl<T> StreamWriter<T> {
         }
     }
 
-    /// Sends again, under a new message id, the records that NATS acknowledged up to `sequence` but never delivered.
+    /// Sends again the records that NATS acknowledged up to `sequence` but never delivered.
     pub(super) fn resend_lost(&mut self, sequence: u64) {
-        let lost =
-            self.in_flight.extract_if(|_, record| (1..=sequence).contains(&record.stored_at.load(Ordering::Relaxed)));
+        let lost = self
+            .in_flight
+            .extract_if(.., |_, record| (1..=sequence).contains(&record.stored_at.load(Ordering::Relaxed)));
         for (number, record) in lost.collect::<Vec<_>>() {
-            self.number += 1;
             self.send(number, record.topic, record.ordinals, record.payload);
         }
     }

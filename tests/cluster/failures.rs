@@ -108,7 +108,8 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
     let Some(nats) = Nats::start() else { return };
     let relay = relay(&nats.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
     let (sent, unrouted) = (events("s", 0..2), command("control.cancel", "s").build());
-    let mixed = format!("aep-cluster 1 ff 1\n{{\n!{{\"what\":1}}\n!{}\n{unrouted}\n{}\n", "[".repeat(100_000), sent[0]);
+    let mixed =
+        format!("aep-cluster 1 ff 1 1\n{{\n!{{\"what\":1}}\n!{}\n{unrouted}\n{}\n", "[".repeat(100_000), sent[0]);
     for garbage in ["", "hello", "aep-cluster 7", &mixed] {
         nats.request("aep.aep.log.x", garbage);
     }
@@ -116,6 +117,17 @@ fn garbage_is_counted_and_skipped_but_a_newer_format_stops_the_relay() {
     assert_eq!((replay(&relay, "all"), relay.metric("cluster_rejected", "")), (sent, 7));
     nats.request("aep.aep.log.c", "aep-cluster 2 ff 2\n");
     wait_until("the relay gives up", || !is_ready(&relay) && relay.stderr().contains("must be upgraded"));
+}
+
+#[test]
+fn record_stored_again_by_a_retry_is_applied_once() {
+    let Some(nats) = Nats::start() else { return };
+    let (relay, sent) = (nats.relay(), events("s", 0..5));
+    let mut consumer = Sse::subscribe(&relay, &[]);
+    for (number, floor) in [(2, 1), (1, 1), (2, 1), (3, 3), (1, 1), (3, 3), (4, 4)] {
+        nats.request("aep.aep.log.x", &format!("aep-cluster 1 ff {number} {floor}\n{}\n", sent[number]));
+    }
+    consumer.expect(&[&sent[2], &sent[1], &sent[3], &sent[4]]);
 }
 
 #[test]

@@ -26,6 +26,9 @@ impl ClusterNode {
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
+        if !self.view.repeats.is_first(&record, stored.sequence) {
+            return;
+        }
         self.view.members.on_record(record.instance);
         for (arrival, line) in record.lines(self.view.base + stored.sequence) {
             let applied = match line {

@@ -22,6 +22,7 @@ use super::feed::{self, FeedEvent};
 use super::history::{self, HistoryJob};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
+use super::repeats::RepeatFilter;
 use super::writer::StreamWriter;
 use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
@@ -72,6 +73,7 @@ struct StreamView {
     /// Added to a sequence number, this gives the feed index, which keeps rising even if the stream is replaced.
     base: u64,
     members: MemberTable,
+    repeats: RepeatFilter,
     claims: ClaimTable,
     /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
     has_read_join: bool,

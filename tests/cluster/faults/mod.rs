@@ -74,7 +74,8 @@ fn seeded_faults_lose_and_reorder_nothing_and_repeat_no_command() {
         let longest_ms = if round >= 6 && random(4) == 0 { 18_000 } else { 3000 };
         let (victim, time, directions) =
             (random(3) as usize, Duration::from_millis(200 + random(longest_ms)), random(3));
-        eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}");
+        let gaps: u64 = fleet.relays.iter().map(|relay| relay.metric("cluster_gaps", "")).sum();
+        eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}; stream gaps so far: {gaps}");
         match fault {
             KillRelay => fleet.relays[victim].kill(),
             KillNats => servers[victim].kill(),
