@@ -32,6 +32,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr))]
 
 pub mod admin;
+mod auth;
 pub mod base;
 #[cfg(feature = "cluster")]
 mod cluster;

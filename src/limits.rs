@@ -67,6 +67,8 @@ pub struct Limits {
     pub strict_validation: bool,
     /// Whether connections use TLS, which adds to the memory that each may hold.
     pub tls: bool,
+    /// Whether each command is logged with its principal. Set when scoped tokens are configured.
+    pub logs_commands: bool,
     /// Events kept per session; the lowest position leaves first.
     pub buffer_events_max: usize,
     /// Sessions kept; the least recently written one is evicted.
@@ -276,6 +278,7 @@ impl Default for Limits {
             batch_events_max: 10_000,
             strict_validation: false,
             tls: false,
+            logs_commands: false,
             buffer_events_max: 10_000,
             sessions_max,
             replay_bytes_max: 1 << 30,

@@ -5,6 +5,7 @@
 //! engine drains its connections, and then the snapshot is written and the databases are closed.
 
 mod admin;
+mod auth;
 mod cluster;
 mod devices;
 mod ending;
@@ -75,6 +76,7 @@ pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Res
 
 /// Runs the startup checks that need neither a port nor a lock, so it works beside a running relay. Returns warnings.
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
+    auth::check(config)?;
     let mut warnings = config.warnings();
     warnings.extend(preflight::check_storage(config)?);
     warnings.extend(devices::check(config)?);
@@ -83,6 +85,10 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
 }
 
 fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
+    if let Err(error) = auth::check(&config) {
+        log::say(format_args!("aep-relay: {error}"));
+        return ExitCode::from(2);
+    }
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
@@ -133,23 +139,19 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
         tracing::warn!("{warning}");
     }
     let metrics = metrics_of(&config);
-    let cores = config.cores;
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = DeviceCores::open(&config, &metrics)?;
     let [given, given_to_admin] = manager::sockets()?;
     let admin = manager::admin_settings(&config, &given_to_admin)?;
-    let is_watched = config.admin.is_some();
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
     let bound = bind(&config, given, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let (ending, questions) = Ending::of(bound.handle(), &config, &metrics);
     let reloading = Arc::new(Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls));
+    auth::apply(&reloading.auth, &config, metrics.thread(RELOAD))?;
     let admin = admin.as_ref().map(|admin| {
-        let steering = admin::Helm {
-            ending: Arc::clone(&ending),
-            reloading: Arc::clone(&reloading),
-            accounts: devices.as_ref().map(DeviceCores::accounts),
-        };
+        let accounts = devices.as_ref().map(DeviceCores::accounts);
+        let steering = admin::Helm { ending: Arc::clone(&ending), reloading: Arc::clone(&reloading), accounts };
         admin::start(admin, given_to_admin, &config, bound.address(), &metrics, steering)
     });
     let admin = admin.transpose()?;
@@ -170,10 +172,11 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
         let sessions = sessions.get_mut(core).and_then(Option::take);
         let devices = devices.get_mut(core).and_then(Option::take);
         let relay = relays.next().expect("a relay for each core");
-        Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices)).watched(questions.next())
+        let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
+        gateway.watched(questions.next()).with_auth(&reloading.auth)
     })?;
-    if is_watched || manager::watches() {
-        watchdog::start(engine.handle(), metrics, cores, Arc::clone(&ending.vitals))?;
+    if admin.is_some() || manager::watches() {
+        watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&ending.vitals))?;
     }
     cluster.await_refill();
     ending.vitals.enter(LifePhase::Serving);
@@ -185,7 +188,7 @@ fn start(config: Config) -> Result<Running, Box<dyn Error>> {
 /// Binds the configured address, or adopts the sockets that the service manager passed.
 fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<Bound<AllMail>, Box<dyn Error>> {
     let is_given = !given.is_empty();
-    if let Some(address) = manager::public_address(&given).filter(|_| config.token.is_none()) {
+    if let Some(address) = manager::public_address(&given).filter(|_| config.full_access().is_none()) {
         tracing::warn!(
             "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
         );
@@ -230,7 +233,7 @@ fn metrics_of(config: &Config) -> Metrics {
 /// What the gateways go by, of all settings.
 fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
     GatewayConfig {
-        access: Access::new(config.token.clone()),
+        access: Access::new(config.full_access().cloned()),
         origins: config.origins.clone(),
         hosts: config.hosts.clone(),
         exposition: config.metrics.then(|| metrics.clone()),
@@ -243,7 +246,7 @@ type Left = Option<(PathBuf, Receiver<Directory>)>;
 
 /// The activity relay of each core, with what the last process has left.
 fn relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
-    let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.token.is_some()));
+    let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.full_access().is_some()));
     let (heir, left) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));
@@ -263,7 +266,7 @@ fn relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
 fn boot_line(config: &Config, address: &ListenAddress) -> String {
     let cores = if config.cores == 1 { "1 core".to_owned() } else { format!("{} cores", config.cores) };
     let control =
-        if config.token.is_some() { "control enabled" } else { "watch-only: set AEP_TOKEN to enable control" };
+        if config.full_access().is_some() { "control enabled" } else { "watch-only: set AEP_TOKEN to enable control" };
     let address = match address {
         // As it was written.
         ListenAddress::Inet(address) if address.ip() == config.host.ip() => {
@@ -281,6 +284,7 @@ fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenA
     let features = [
         ("token", config.token.is_some()),
         ("tls", limits.tls),
+        ("auth", config.auth.is_some()),
         ("metrics", config.metrics),
         ("admin", config.admin.is_some()),
         ("snapshot", config.snapshot.is_some()),

@@ -13,6 +13,7 @@ mod dead_letters;
 mod demo;
 #[cfg(feature = "client")]
 mod generate;
+mod jwt;
 #[cfg(feature = "client")]
 mod operator;
 mod table;
@@ -31,6 +32,7 @@ pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCo
         CliCommand::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
         CliCommand::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
         CliCommand::CheckConfig(_) => check_config::run(config, out),
+        CliCommand::Jwt(command) => jwt::run(command, config, out).map(|()| 0),
         CliCommand::Backup(target) => backup::run(target, config, out).map(|()| 0),
         #[cfg(feature = "client")]
         CliCommand::Demo => return demo::run(config.clone()),

@@ -43,12 +43,13 @@ use crate::protocol::body::{BodyKind, BodyRefusal};
 use crate::protocol::by_conn::ByConn;
 use crate::protocol::inflow::{Inflow, Pace};
 use crate::protocol::moment::Moment;
+use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
 use crate::protocol::{Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
-use crate::store::accounts::ids::UserId;
+use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::question::{AccountAnswer, AccountQuestion, AccountsTold};
 use crate::store::accounts::rows::Bearer;
 use crate::store::accounts::secret::SecretHash;
@@ -79,8 +80,8 @@ pub struct Devices {
     sockets: Sockets,
     owner: AccountOwner,
     questions: Questions,
-    /// Requests whose body is being read, with the hash of the secret that they bear.
-    bodies: ByConn<(SecretHash, UncheckedRequest)>,
+    /// Requests whose body is being read, with the query that identifies their caller.
+    bodies: ByConn<(AccountQuestion, UncheckedRequest)>,
     /// Requests that wait for their answer.
     requests: BTreeSet<ConnId>,
     /// Frames that take several turns to be read.
@@ -294,16 +295,16 @@ impl Devices {
 
     // ── requests ──
 
-    fn ask(&mut self, out: &dyn Outbox, conn: ConnId, secret: SecretHash, pending: PendingQuestion) {
+    fn ask(&mut self, out: &dyn Outbox, conn: ConnId, login: AccountQuestion, pending: PendingQuestion) {
         self.requests.insert(conn);
-        self.questions.ask(out.now(), pending, AccountQuestion::Bearer(secret));
+        self.questions.ask(out.now(), pending, login);
     }
 
     fn upgrade(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
-        secret: SecretHash,
+        login: AccountQuestion,
         request: &Request<'_>,
     ) -> Result<Verdict, Response> {
         let accept = accept_websocket(request)?;
@@ -313,7 +314,7 @@ impl Devices {
             self.sockets.open(out, conn, Bearer::UNKNOWN);
             return Ok(Verdict::Later);
         }
-        self.ask(out, conn, secret, PendingQuestion::Upgrade(conn));
+        self.ask(out, conn, login, PendingQuestion::Upgrade(conn));
         Ok(Verdict::Later)
     }
 }
@@ -329,6 +330,37 @@ fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
         DeviceMail::Tell(..) | DeviceMail::TellAll(..) | DeviceMail::Accounts(_) | DeviceMail::Listed(..) => {
             out.mail_fanout(to, mail)
         }
+    }
+}
+
+/// Handles a request. `login` is the database query that identifies its caller.
+fn serve(
+    devices: &mut Devices,
+    out: &mut dyn Post<DeviceMail>,
+    conn: ConnId,
+    endpoint: DeviceEndpoint,
+    request: &Request<'_>,
+    login: AccountQuestion,
+) -> Verdict {
+    if endpoint == DeviceEndpoint::Socket {
+        return devices.upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
+    }
+    let unchecked = UncheckedRequest::new(endpoint, request);
+    if !endpoint.has_body() {
+        devices.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, unchecked));
+        return Verdict::Later;
+    }
+    let bytes_max = DEVICE_BODY_BYTES_MAX;
+    match BodyKind::of(request.head, bytes_max) {
+        Ok(BodyKind::Single) => {
+            devices.bodies.insert(conn, (login, unchecked));
+            Verdict::ReadBody { tag: 0, bytes_max }
+        }
+        Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
+            let rule = "send an uncompressed body with Content-Type: application/json";
+            Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
+        }
+        Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
     }
 }
 
@@ -354,26 +386,22 @@ impl Protocol for Devices {
             return Verdict::Respond(api::unauthorized());
         };
         let secret = SecretHash::of(token);
-        if endpoint == DeviceEndpoint::Socket {
-            return self.upgrade(out.outbox(), conn, secret, request).unwrap_or_else(Verdict::Respond);
-        }
-        let unchecked = UncheckedRequest::new(endpoint, request);
-        if !endpoint.has_body() {
-            self.ask(out.out(), conn, secret, PendingQuestion::RequestBearer(conn, unchecked));
-            return Verdict::Later;
-        }
-        let bytes_max = DEVICE_BODY_BYTES_MAX;
-        match BodyKind::of(request.head, bytes_max) {
-            Ok(BodyKind::Single) => {
-                self.bodies.insert(conn, (secret, unchecked));
-                Verdict::ReadBody { tag: 0, bytes_max }
-            }
-            Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
-                let rule = "send an uncompressed body with Content-Type: application/json";
-                Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
-            }
-            Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
-        }
+        serve(self, out, conn, endpoint, request, AccountQuestion::Bearer(secret))
+    }
+
+    fn on_scoped_request(
+        &mut self,
+        out: &mut dyn Post<DeviceMail>,
+        conn: ConnId,
+        endpoint: DeviceEndpoint,
+        request: &Request<'_>,
+        principal: &Arc<Principal>,
+    ) -> Verdict {
+        let Some(account) = &principal.account else { return Verdict::Respond(api::unauthorized()) };
+        let credential = CredentialId(uuid::Uuid::from_bytes(account.token_id));
+        let login =
+            AccountQuestion::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
+        serve(self, out, conn, endpoint, request, login)
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -392,8 +420,8 @@ impl Protocol for Devices {
     }
 
     fn on_body(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, _tag: u32, body: Vec<u8>) {
-        if let Some((secret, request)) = self.bodies.remove(conn) {
-            self.ask(out.out(), conn, secret, PendingQuestion::RequestBearer(conn, request.with_body(body)));
+        if let Some((login, request)) = self.bodies.remove(conn) {
+            self.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, request.with_body(body)));
         }
     }
 

@@ -230,6 +230,8 @@ pub enum Verdict {
     Later,
     /// Answer 101 and speak WebSocket from now on; bytes that came behind the head are its first input.
     Upgrade(WebSocketUpgrade),
+    /// Leave the request unread, and present it again after a later call of [`Outbox::resume`].
+    Defer,
 }
 
 /// What comes while the process drains.
@@ -535,6 +537,11 @@ pub trait Outbox {
     fn cores(&self) -> usize;
     /// What there is to see of this core's connections; none where nothing can be seen, as in a simulation.
     fn survey(&self) -> Option<&dyn Survey> {
+        None
+    }
+
+    /// Returns the peer's address, or `None` for a Unix socket or a closed connection.
+    fn peer(&self, _conn: ConnId) -> Option<SocketAddr> {
         None
     }
 

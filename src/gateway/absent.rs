@@ -2,14 +2,16 @@
 //! connection, and it sends no mail.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
     ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, Post, Response, Verdict, Who, Work,
 };
 use crate::limits::Limits;
+use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
-use crate::protocol::{Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
@@ -94,6 +96,28 @@ impl<P: Protocol> Protocol for Option<P> {
             Some(protocol) => protocol.on_request(out, conn, endpoint, request),
             None => Verdict::Respond(self.refusal(Refused::Method)),
         }
+    }
+
+    fn on_scoped_request(
+        &mut self,
+        out: &mut dyn Post<P::Mail>,
+        conn: ConnId,
+        endpoint: P::Endpoint,
+        request: &Request<'_>,
+        principal: &Arc<Principal>,
+    ) -> Verdict {
+        match self {
+            Some(protocol) => protocol.on_scoped_request(out, conn, endpoint, request, principal),
+            None => Verdict::Respond(self.refusal(Refused::Method)),
+        }
+    }
+
+    fn access_refusal(&self, refused: AccessRefusal) -> Response {
+        self.as_ref().map_or_else(|| Absent.access_refusal(refused), |protocol| protocol.access_refusal(refused))
+    }
+
+    fn on_token_lapse(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, lapse: TokenLapse) {
+        self.iter_mut().for_each(|protocol| protocol.on_token_lapse(out, conn, lapse));
     }
 
     fn refusal(&self, refused: Refused) -> Response {

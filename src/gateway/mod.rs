@@ -6,14 +6,16 @@
 //! The gateway itself serves `/healthz`, `/metrics`, the watch page and CORS preflights. It also responds to errors
 //! found before the path is known. Later errors use the format of the protocol that owns the path.
 //!
-//! The gateway's only per-connection state is the protocol that the connection belongs to.
+//! For each connection, the gateway stores its protocol and, in `guard.rs`, its scoped token.
 
 mod absent;
 mod cors;
+pub(crate) mod guard;
 mod live;
 mod page;
 mod protocols;
 mod routes;
+mod scoped;
 pub mod watch;
 
 use std::borrow::Cow;
@@ -44,6 +46,8 @@ pub use live::LiveSettings;
 pub use protocols::{OneOf, Protocols};
 
 use cors::Cors;
+use guard::ClientGuard;
+use guard::tokens::AuthLink;
 use protocols::{EndpointOf, MailOf};
 use watch::{Inquiry, Watchable};
 
@@ -71,6 +75,9 @@ pub struct Gateway<A, B, C> {
     protocols: Protocols<A, B, C>,
     /// Of who watches the process, if anybody may.
     questions: Option<Receiver<Inquiry>>,
+    /// `None` on the admin listener, which accepts no scoped tokens.
+    auth: Option<Arc<AuthLink>>,
+    guard: Option<Box<ClientGuard>>,
 }
 
 /// Who answers a request: the gateway, or a protocol.
@@ -88,7 +95,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     pub fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
         let (config, _) = live.current();
         let cors = Cors::new(config.origins.clone());
-        Self { live, config, cors, protocols, questions: None }
+        Self { live, config, cors, protocols, questions: None, auth: None, guard: None }
+    }
+
+    /// Makes the gateway accept scoped tokens and apply the per-client limits.
+    pub(crate) fn with_auth(self, link: &Arc<AuthLink>) -> Self {
+        Self { guard: ClientGuard::if_needed(link), auth: Some(Arc::clone(link)), ..self }
     }
 
     /// The same, answering these questions.
@@ -102,7 +114,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let Some(questions) = &self.questions else { return Work::Idle };
         let Ok(Inquiry { about, reply }) = questions.try_recv() else { return Work::Idle };
         let work = if questions.is_empty() { Work::Idle } else { Work::Left };
-        reply(watch::report(&mut self.protocols, out, about));
+        reply(watch::report(&mut self.protocols, self.guard.as_deref(), out, about));
         work
     }
 
@@ -130,12 +142,15 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Returns whether the request carries the token, or none is required.
     fn is_authorized(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
-        // Browsers cannot set headers on EventSource and WebSocket, so GET may carry the token in the query. The
-        // reference relay also allows that when publishing.
-        let takes_query = || (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own;
         let access = &self.config.access;
         access.permits(head.field("authorization"), None)
-            || (takes_query() && access.permits(None, target.first_lossy("access_token").as_deref()))
+            || (self.takes_query(head, target) && access.permits(None, target.first_lossy("access_token").as_deref()))
+    }
+
+    /// Returns whether the token may be in the query. Browsers cannot set headers on EventSource and WebSocket, and
+    /// the reference relay also allows the query when publishing.
+    fn takes_query(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
+        (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own
     }
 
     /// Whether the request is for a host that is served. Without `Host` (HTTP/1.0) it is from no browser.
@@ -191,13 +206,28 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         self.protocols.refuse(path, refused).unwrap_or_else(|| refusal::refused_response(refused))
     }
 
-    fn health(&self, out: &dyn Outbox, authorized: bool) -> Response {
-        if !authorized {
-            return json_response(200, Vec::new(), &b"{\"ok\":true}"[..]);
+    fn serve(
+        &self,
+        out: &dyn Outbox,
+        endpoint: routes::OwnEndpoint,
+        head: &RequestHead<'_>,
+        target: Target<'_>,
+    ) -> Response {
+        match endpoint {
+            routes::OwnEndpoint::Health if self.is_authorized(head, target) => self.health(out, true),
+            routes::OwnEndpoint::Health => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
+            routes::OwnEndpoint::Metrics => self.exposition(head),
+            routes::OwnEndpoint::Page => page::response(head),
         }
+    }
+
+    /// Returns `/healthz` for a valid token. The pages recognize one by `uptime_s`.
+    fn health(&self, out: &dyn Outbox, with_counts: bool) -> Response {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");
-        self.protocols.health(&mut members);
+        if with_counts {
+            self.protocols.health(&mut members);
+        }
         members.number("uptime_s", out.now().0 / 1000);
         json_response(200, Vec::new(), members.finish())
     }
@@ -229,6 +259,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
+        if let Some(mut guard) = self.guard.take() {
+            let verdict = self.on_guarded_request(&mut guard, out, conn, head);
+            self.guard = Some(guard);
+            return verdict;
+        }
         let target = Target::parse(head.target);
         let (segment, route) = match self.find(target.path, head) {
             Some(Match { segment, route }) => (segment, Some(route)),
@@ -237,15 +272,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         match self.admit(head, target, route) {
             Ok(Handler::Protocol(endpoint)) => {
                 let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
-                self.protocols.on_request(out, conn, endpoint, &request)
+                self.protocols.on_request(out, conn, endpoint, &request, None)
             }
             Ok(Handler::Own(endpoint)) => {
                 self.protocols.release(conn);
-                Verdict::Respond(match endpoint {
-                    routes::OwnEndpoint::Health => self.health(out.out(), self.is_authorized(head, target)),
-                    routes::OwnEndpoint::Metrics => self.exposition(head),
-                    routes::OwnEndpoint::Page => page::response(head),
-                })
+                Verdict::Respond(self.serve(out.out(), endpoint, head, target))
             }
             Err(response) => {
                 self.protocols.release(conn);
@@ -260,6 +291,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>) {
+        if let Some(guard) = &mut self.guard
+            && let Err(denial) = guard.admit_body(out.out(), conn, tag, &body)
+        {
+            let format = |refused| self.protocols.refuse_access(conn, None, refused);
+            return out.outbox().respond(conn, denial.response(format));
+        }
         self.protocols.on_body(out, conn, tag, body);
     }
 
@@ -288,12 +325,17 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {
+        if self.guard.is_some() {
+            self.run_guard(out);
+        }
         let work = self.answer(out);
         self.protocols.on_turn(out).and(work)
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        self.protocols.next_deadline()
+        let deadline = self.protocols.next_deadline();
+        let Some(guard) = &self.guard else { return deadline };
+        deadline.into_iter().chain(guard.next_deadline()).min()
     }
 
     fn on_reload(&mut self) -> Option<Arc<Limits>> {
@@ -301,10 +343,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         self.cors = Cors::new(config.origins.clone());
         self.protocols.on_reload(&limits, config.access.control_enabled());
         self.config = config;
+        self.guard = self.guard.take().or_else(|| ClientGuard::if_needed(self.auth.as_ref()?));
         Some(limits)
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {
+        if let Some(guard) = &mut self.guard {
+            guard.on_closing(conn);
+        }
         self.protocols.on_closing(out, conn);
     }
 

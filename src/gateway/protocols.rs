@@ -4,6 +4,8 @@
 //! goes there and nowhere else. What is kept for that is one byte and a generation per connection, however many
 //! protocols there are.
 
+use std::sync::Arc;
+
 use crate::base::time::Deadline;
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, Outbox, Post, Response, Verdict,
@@ -12,8 +14,10 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::ops::metrics;
 use crate::protocol::by_conn::ByConn;
+use crate::protocol::principal::{Principal, TokenLapse};
+use crate::protocol::refusal::access_response;
 use crate::protocol::routes::{self, Match, Path};
-use crate::protocol::{Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
@@ -166,6 +170,16 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         self.belongs.get(conn).map(|which| self.refusal(*which, Refused::Fault(fault)))
     }
 
+    /// Writes a refusal in the format of the protocol that owns the path or, without a path, the connection.
+    pub(super) fn refuse_access(&self, conn: ConnId, path: Option<&str>, refused: AccessRefusal) -> Response {
+        match path.map_or_else(|| self.belongs.get(conn).copied(), |path| self.knowing(path)) {
+            Some(Which::First) => self.first.access_refusal(refused),
+            Some(Which::Second) => self.second.access_refusal(refused),
+            Some(Which::Third) => self.third.access_refusal(refused),
+            None => access_response(refused),
+        }
+    }
+
     fn refusal(&self, which: Which, refused: Refused) -> Response {
         match which {
             Which::First => self.first.refusal(refused),
@@ -201,19 +215,41 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         conn: ConnId,
         endpoint: EndpointOf<A, B, C>,
         request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         match endpoint {
             OneOf::First(endpoint) => {
                 self.belongs.insert(conn, Which::First);
-                call!(self.first.on_request(out as OneOf::First, conn, endpoint, request))
+                dispatch(
+                    &mut self.first,
+                    &mut Wrapping { post: out, wrap: OneOf::First },
+                    conn,
+                    endpoint,
+                    request,
+                    principal,
+                )
             }
             OneOf::Second(endpoint) => {
                 self.belongs.insert(conn, Which::Second);
-                call!(self.second.on_request(out as OneOf::Second, conn, endpoint, request))
+                dispatch(
+                    &mut self.second,
+                    &mut Wrapping { post: out, wrap: OneOf::Second },
+                    conn,
+                    endpoint,
+                    request,
+                    principal,
+                )
             }
             OneOf::Third(endpoint) => {
                 self.belongs.insert(conn, Which::Third);
-                call!(self.third.on_request(out as OneOf::Third, conn, endpoint, request))
+                dispatch(
+                    &mut self.third,
+                    &mut Wrapping { post: out, wrap: OneOf::Third },
+                    conn,
+                    endpoint,
+                    request,
+                    principal,
+                )
             }
         }
     }
@@ -351,9 +387,29 @@ impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Proto
         self.first.session(name)
     }
 
+    fn end_access(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, lapse: TokenLapse) {
+        if let Some(&which) = self.belongs.get(conn) {
+            call!(self[which].on_token_lapse(out, conn, lapse));
+        }
+    }
+
     fn dismiss(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
         if let Some(&which) = self.belongs.get(conn) {
             call!(self[which].dismiss(out, conn));
         }
+    }
+}
+
+fn dispatch<P: Protocol>(
+    protocol: &mut P,
+    out: &mut dyn Post<P::Mail>,
+    conn: ConnId,
+    endpoint: P::Endpoint,
+    request: &Request<'_>,
+    principal: Option<&Arc<Principal>>,
+) -> Verdict {
+    match principal {
+        Some(principal) => protocol.on_scoped_request(out, conn, endpoint, request, principal),
+        None => protocol.on_request(out, conn, endpoint, request),
     }
 }

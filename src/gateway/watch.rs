@@ -8,11 +8,13 @@
 
 use std::fmt;
 
+use super::guard::ClientGuard;
 use crate::base::time::whole_ms;
 use crate::engine::service::{
     ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, CutConnection, Outbox, Post, Survey, Who,
 };
 use crate::protocol::moment::{date_time, milliseconds};
+use crate::protocol::principal::TokenLapse;
 use crate::wire::json::ObjectWriter;
 
 /// What one answer looks at: a connection passed over is one look, one that is told of as many as that costs.
@@ -146,15 +148,22 @@ pub(super) trait Watchable<M> {
     fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
     /// Tells of the session of that name, if this core owns it.
     fn session(&self, name: &str) -> Option<Vec<u8>>;
+    /// Ends a connection whose scoped token has lapsed.
+    fn end_access(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
     /// Ends a connection as a drain would.
     fn dismiss(&mut self, out: &mut dyn Post<M>, conn: ConnId);
 }
 
 /// Answers a question.
-pub(super) fn report<M>(watched: &mut dyn Watchable<M>, out: &mut dyn Post<M>, about: About) -> Report {
+pub(super) fn report<M>(
+    watched: &mut dyn Watchable<M>,
+    guard: Option<&ClientGuard>,
+    out: &mut dyn Post<M>,
+    about: About,
+) -> Report {
     match about {
         About::Connections { which, from, limit, end } => {
-            let (report, found) = connections(watched, out.out(), &which, from, limit);
+            let (report, found) = connections(watched, guard, out.out(), &which, from, limit);
             if end {
                 found.into_iter().for_each(|conn| watched.dismiss(out, conn));
             }
@@ -201,6 +210,7 @@ fn entry_of(cut: &CutConnection, core: CoreId) -> Vec<u8> {
 
 fn connections<M>(
     watched: &dyn Watchable<M>,
+    guard: Option<&ClientGuard>,
     out: &dyn Outbox,
     which: &Selection,
     from: u32,
@@ -221,6 +231,7 @@ fn connections<M>(
         let mut members = ObjectWriter::with_capacity(384);
         members.string("id", &ConnName(out.core(), conn).to_string());
         write_facts(&mut members, survey, conn, &facts);
+        members.optional("principal", guard.and_then(|guard| guard.principal(conn)));
         let who = watched.who(conn);
         members.optional("agent", who.agent.as_deref());
         members.optional("filter", who.filter.as_deref());

@@ -8,16 +8,32 @@
 //! right nor how long the token is.
 
 use std::fmt;
+use std::sync::LazyLock;
 
+use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use crate::limits::TOKEN_BYTES_MAX;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 
+/// The longest JWT that is accepted.
+pub(crate) const JWT_BYTES_MAX: usize = 16 << 10;
+
+/// The SHA-256 of a token or key.
+pub(crate) type TokenHash = [u8; 32];
+
+pub(crate) fn hash(secret: &[u8]) -> TokenHash {
+    Sha256::digest(secret).into()
+}
+
 /// The configured token. Neither displayed nor compared with `==`.
 #[derive(Clone)]
-pub struct Token(Padded);
+pub struct Token(
+    Padded,
+    /// A JWT that is too long for `Padded`. A client command can send it, but no request matches it.
+    Option<Box<str>>,
+);
 
 impl Token {
     /// What [`Token::parse`] takes, for the line that refuses anything else.
@@ -26,7 +42,26 @@ impl Token {
     /// A token, if the bytes can be one: anything else could not be sent in a header field or would be cut there.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        bytes.iter().all(u8::is_ascii_graphic).then(|| Padded::new(bytes))?.map(Self)
+        bytes.iter().all(u8::is_ascii_graphic).then(|| Padded::new(bytes))?.map(|padded| Self(padded, None))
+    }
+
+    /// Parses a token that a client command sends, which may be a long JWT.
+    pub(crate) fn parse_outgoing(text: &str) -> Option<Self> {
+        let is_jwt =
+            text.len() <= JWT_BYTES_MAX && text.contains('.') && text.bytes().all(|byte| byte.is_ascii_graphic());
+        Self::parse(text.as_bytes()).or_else(|| is_jwt.then(|| Self(Padded::EMPTY, Some(text.into()))))
+    }
+
+    /// Returns a random token that only this process knows.
+    pub(crate) fn internal() -> &'static Self {
+        static TOKEN: LazyLock<Token> = LazyLock::new(|| {
+            Token(Padded::new(uuid::Uuid::new_v4().to_string().as_bytes()).unwrap_or(Padded::EMPTY), None)
+        });
+        &TOKEN
+    }
+
+    pub(crate) fn hash(&self) -> TokenHash {
+        hash(bearer(self.authorization().as_bytes()).unwrap_or_default())
     }
 
     /// The `Authorization` field of who presents it.
@@ -35,7 +70,7 @@ impl Token {
         // No token has a zero in it.
         let bytes = self.0.words.iter().flat_map(|word| word.to_be_bytes()).filter(|byte| *byte != 0);
         let token: String = bytes.map(char::from).collect();
-        format!("Bearer {token}")
+        format!("Bearer {}", self.1.as_deref().unwrap_or(&token))
     }
 
     fn matches(&self, presented: &[u8]) -> bool {
@@ -49,7 +84,7 @@ impl Token {
 /// In constant time, too.
 impl PartialEq for Token {
     fn eq(&self, other: &Self) -> bool {
-        (self.0.words.ct_eq(&other.0.words) & self.0.len.ct_eq(&other.0.len)).into()
+        bool::from(self.0.words.ct_eq(&other.0.words) & self.0.len.ct_eq(&other.0.len)) && self.1 == other.1
     }
 }
 

@@ -39,6 +39,7 @@ pub use admin::AdminSettings;
 #[cfg(feature = "client")]
 pub use client::{ClientAction, ClientCommand, Publication, Steering, TailFrom, TailWish};
 pub use command::CliCommand;
+pub use command::jwt::JwtCommand;
 pub use database::DatabaseUrl;
 pub use dead_letters::DeadLetterCommand;
 #[cfg(feature = "client")]
@@ -60,8 +61,9 @@ use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine::Machine;
 use crate::ops::origins::{Origins, is_origin};
+use crate::ops::scoped::{AuthSettings, ClientLimits, KeySource};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
-use command::scope::Scope;
+use command::scope::SettingScope;
 use setting::{Setting, Settings};
 use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_bounds, rows};
 use unknown::Unknown;
@@ -131,6 +133,9 @@ pub struct Config {
     /// The cluster to join, if any.
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) tls: TlsSettings,
+    /// The `[auth]` table. Even an empty one turns authentication on.
+    pub(crate) auth: Option<AuthSettings>,
+    pub(crate) clients: ClientLimits,
     listed: Vec<ListedSetting>,
     /// Bytes that the bounds should not exceed together.
     memory: usize,
@@ -273,30 +278,22 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let flag = |flag: &str| written.flag(flag).map(str::to_owned);
         let settings = Settings::new(&flag, variable).within(written.scope);
-        let file = file::read(&settings)?;
+        let (file, auth) = file::read(&settings)?;
         let settings = settings.before(running.into_iter().chain(file).collect());
-        let command = resolve_command(written, &settings)?;
         let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
         let (socket, host) = place(&settings)?;
-        let host = if socket.is_some() { Host::DEFAULT } else { host };
-        let log = settings.parsed("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
-        let push_url = settings.parsed("push-url", PUSH_URL_ACCEPTED, |text| {
-            (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
-        })?;
         let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
-        let port = settings.port("port", if written.scope == Scope::Demo { 0 } else { PORT_DEFAULT })?;
+        let port = settings.port("port", if written.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let (limits, memory, is_scaled) = resolve_limits(&settings, cores, machine)?;
+        token::check_distinct(auth.as_ref(), [&token, &admin_token])?;
         let database_url = database::resolve(&settings)?;
-        let secrets = [
-            ("token", token.is_some(), token_source),
-            ("admin-token", admin_token.is_some(), admin_source),
-            database::listed(database_url.as_ref()),
-        ];
+        let admin_secret = ("admin-token", admin_token.is_some(), admin_source);
+        let secrets = [("token", token.is_some(), token_source), admin_secret, database::listed(database_url.as_ref())];
         Ok(Self {
             listed: listed::list(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
-            command,
+            command: resolve_command(written, &settings)?,
             host,
             port,
             socket,
@@ -315,11 +312,13 @@ impl Config {
             database_url,
             device_policy: settings.path("device-policy")?,
             any_session_type: settings.either("session-types", "standard", "open")?,
-            push_url,
+            push_url: push_url(&settings)?,
             push_topic: settings.parsed("push-topic", "the iOS app's bundle id, such as com.example.app", bundle_id)?,
-            log: log.unwrap_or_else(|| "info".to_owned()),
+            log: log_filter(&settings)?,
             log_format: settings.parsed("log-format", LogFormat::ACCEPTED, LogFormat::parse)?.unwrap_or_default(),
-            limits,
+            limits: Limits { logs_commands: auth.is_some(), ..limits },
+            auth,
+            clients: table::clients::resolve(&settings)?,
             memory,
             is_scaled,
             machine,
@@ -331,6 +330,12 @@ impl Config {
     #[must_use]
     pub fn settings(&self) -> &[ListedSetting] {
         &self.listed
+    }
+
+    /// Returns the token that grants everything, or `None` if authentication is off. With `[auth]` and no `AEP_TOKEN`
+    /// it is a random one, which keeps anonymous clients out and lets the admin listener read events.
+    pub(crate) fn full_access(&self) -> Option<&Token> {
+        self.token.as_ref().or_else(|| self.auth.as_ref().map(|_| Token::internal()))
     }
 
     /// The address to bind.
@@ -348,7 +353,7 @@ impl Config {
         if self.data_dir.starts_with("~") {
             warnings.push(format!("AEP_DATA_DIR is the existing directory ./{}; to use the home directory, stop the relay and move it there", self.data_dir.display()));
         }
-        if !self.address().is_local() && self.token.is_none() {
+        if !self.address().is_local() && self.full_access().is_none() {
             warnings.push(format!(
                 "listening on {} without AEP_TOKEN: anyone who can reach this port can publish and read all events{}",
                 self.host,
@@ -358,6 +363,10 @@ impl Config {
         warnings.extend(self.tls.identity.as_ref().and_then(TlsIdentity::expired));
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
             warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());
+        }
+        let keys = self.auth.as_ref().and_then(|auth| Some(&auth.jwt.as_ref()?.keys));
+        if matches!(keys, Some(KeySource::Jwks(url)) if url.starts_with("http:")) {
+            warnings.push("jwks-url does not use HTTPS: anyone who can alter that traffic can forge tokens".to_owned());
         }
         let connections = self.machine.connections(self.cores);
         if self.limits.connections_max > connections {
@@ -424,7 +433,7 @@ impl Config {
     /// What the operator may want to know at start, and need not worry about.
     #[must_use]
     pub fn notices(&self) -> Vec<String> {
-        let open = (self.address().is_local() && self.token.is_none()).then(|| {
+        let open = (self.address().is_local() && self.full_access().is_none()).then(|| {
             format!(
                 "without AEP_TOKEN, every program on this machine can publish and read all events{}",
                 self.open_to_pages()
@@ -483,7 +492,7 @@ fn resolve_limits(
 /// Reads the Unix socket, if one is set, and the host.
 fn place(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
     let socket = settings.parsed("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
-    let host = settings.parsed("host", Host::ACCEPTED, Host::parse)?;
+    let host = settings.parsed("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
     Ok((socket, host.unwrap_or(Host::DEFAULT)))
 }
 
@@ -491,6 +500,17 @@ fn hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigErr
     let hosts = settings.parsed("hosts", Hosts::ACCEPTED, Hosts::parse)?;
     let name = settings.given("host").map_or_else(|| host.to_string(), |setting| setting.value);
     Ok(hosts.map(|hosts| hosts.and(name.trim()).and(&host.ip().to_string())))
+}
+
+fn log_filter(settings: &Settings<'_>) -> Result<String, ConfigError> {
+    let log = settings.parsed("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
+    Ok(log.unwrap_or_else(|| "info".to_owned()))
+}
+
+fn push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigError> {
+    settings.parsed("push-url", PUSH_URL_ACCEPTED, |text| {
+        (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
+    })
 }
 
 fn bundle_id(text: &str) -> Option<String> {

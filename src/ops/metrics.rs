@@ -194,6 +194,10 @@ table! {
     cluster_gaps: Counter,
     /// Sessions whose history was loaded from the cluster's stream for a resume.
     cluster_cold_reads: Counter,
+    /// Attempts to fetch the identity provider's keys.
+    jwks_fetches: Counter,
+    /// Failed attempts to fetch the identity provider's keys.
+    jwks_failures: Counter,
     /// Actions requested through the admin API, by action and outcome.
     admin_actions: Counters<AdminLabels>,
     /// 1 while /readyz reports that the relay is not ready, otherwise 0.

@@ -294,12 +294,15 @@ pub(crate) mod inflow;
 pub mod moment;
 pub(crate) mod owners;
 pub(crate) mod paging;
+pub mod principal;
 pub mod refusal;
 pub mod routes;
 pub(crate) mod run_group;
 pub mod shares;
 #[cfg(test)]
 pub(crate) mod simulation;
+
+use std::sync::Arc;
 
 #[cfg(doc)]
 use crate::engine::service::Service;
@@ -315,6 +318,7 @@ use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 use crate::wire::websocket::close::CloseCode;
 
+use principal::{Principal, TokenLapse};
 use routes::Path;
 
 /// One protocol on one core. The gateway composes several of them into one [`Service`], finds a request's path in their
@@ -338,6 +342,28 @@ pub trait Protocol {
         endpoint: Self::Endpoint,
         request: &Request<'_>,
     ) -> Verdict;
+
+    /// Handles a request that carries a scoped token. A protocol that does not enforce grants refuses it.
+    fn on_scoped_request(
+        &mut self,
+        _out: &mut dyn Post<Self::Mail>,
+        _conn: ConnId,
+        _endpoint: Self::Endpoint,
+        _request: &Request<'_>,
+        _principal: &Arc<Principal>,
+    ) -> Verdict {
+        Verdict::Respond(self.access_refusal(AccessRefusal::NotGranted("this path does not accept scoped tokens")))
+    }
+
+    /// Writes the response for an [`AccessRefusal`] in the protocol's error format.
+    fn access_refusal(&self, refused: AccessRefusal) -> Response {
+        refusal::access_response(refused)
+    }
+
+    /// Ends a stream or WebSocket whose scoped token is no longer valid, and tells the client why.
+    fn on_token_lapse(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, lapse: TokenLapse) {
+        lapse.close(out.outbox(), conn);
+    }
 
     /// The answer to a request of one of its paths that is not served, in its own form.
     fn refusal(&self, refused: Refused) -> Response;
@@ -443,4 +469,21 @@ pub enum Refused {
     Forbidden,
     /// What the engine found while it read the body, or waited for it.
     Fault(HttpFault),
+}
+
+/// Why a scoped token or a per-client limit stops a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessRefusal {
+    /// 401. The gateway adds `WWW-Authenticate` with the reason.
+    InvalidToken,
+    /// 403: the scoped token lacks the grant that the text names.
+    NotGranted(&'static str),
+    /// 429: the client exceeds the limit that the text names. The gateway adds `Retry-After`.
+    OverLimit(&'static str),
+    /// 503: the token cannot be verified now, for this reason.
+    Unverifiable(&'static str),
+}
+
+impl AccessRefusal {
+    pub(crate) const NO_INSPECT: Self = Self::NotGranted("the token lacks the inspect grant");
 }

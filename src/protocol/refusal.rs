@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use crate::engine::service::{HttpFault, Response};
 use crate::limits::HEADER_FIELDS_MAX;
-use crate::protocol::Refused;
+use crate::protocol::{AccessRefusal, Refused};
 use crate::wire::http1::answer::{Fields, json_response};
 use crate::wire::json::ObjectWriter;
 
@@ -54,6 +54,10 @@ pub enum HttpCode {
     Draining,
     /// Another HTTP version.
     VersionNotSupported,
+    /// A scoped token lacks a grant.
+    NotGranted,
+    /// The client exceeds one of its limits.
+    TooManyRequests,
 }
 
 impl WireCode for HttpCode {
@@ -74,6 +78,8 @@ impl WireCode for HttpCode {
             Self::Busy => ("busy", 503),
             Self::Draining => ("draining", 503),
             Self::VersionNotSupported => ("bad-request", 505),
+            Self::NotGranted => ("unauthorized", 403),
+            Self::TooManyRequests => ("limit-exceeded", 429),
         }
     }
 }
@@ -168,4 +174,14 @@ pub fn refused_response(refused: Refused) -> Response {
 #[must_use]
 pub fn come_back_later() -> Fields {
     vec![("retry-after", Cow::Borrowed(RETRY_AFTER))]
+}
+
+/// Returns the response to a request that a scoped token or a per-client limit stops.
+pub(crate) fn access_response(reason: AccessRefusal) -> Response {
+    match reason {
+        AccessRefusal::InvalidToken => refused_response(Refused::Unauthorized),
+        AccessRefusal::NotGranted(detail) => Refusal::new(HttpCode::NotGranted, detail).response(Vec::new()),
+        AccessRefusal::OverLimit(detail) => Refusal::new(HttpCode::TooManyRequests, detail).response(Vec::new()),
+        AccessRefusal::Unverifiable(detail) => Refusal::new(HttpCode::Busy, detail).response(come_back_later()),
+    }
 }

@@ -9,12 +9,14 @@ use crate::base::time::Now;
 use crate::engine::service::{HttpFault, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{FRAGMENTS_MAX, Limits, PEER_SILENCE_MAX, PING_INTERVAL};
 use crate::ops::metrics;
-use crate::protocol::Request;
 use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRefusal};
+use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::shares::ACTIVITY;
+use crate::protocol::{AccessRefusal, Request};
+use crate::relay::filter::grants::{ActivityGrants, NO_READ};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::json_response;
 
@@ -73,6 +75,19 @@ pub(super) const PATHS: &[Path<ActivityEndpoint>] = &[
     },
 ];
 
+/// Returns the refusal for a scoped token that has no use for the endpoint. Events are checked later, one by one.
+pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -> Option<AccessRefusal> {
+    let grants = ActivityGrants::of(principal);
+    match endpoint {
+        ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
+        ActivityEndpoint::Stream => grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ)),
+        ActivityEndpoint::Socket => {
+            grants.is_empty().then_some(AccessRefusal::NotGranted("the token has no publish, read or command grant"))
+        }
+        ActivityEndpoint::Connections => (!principal.inspect).then_some(AccessRefusal::NO_INSPECT),
+    }
+}
+
 /// `POST /events`: version, type, size; then the body, which comes with the tag of its kind.
 pub(super) fn publish(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
     if !head.field("aep-version").is_none_or(is_known_version) {
@@ -88,10 +103,18 @@ pub(super) fn publish(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
 }
 
 /// `GET /stream`: what the parameters ask for, or the answer to who may not have it.
-pub(super) fn subscription(shared: &Shared, now: Now, request: &Request<'_>) -> Result<Wanted, Response> {
+pub(super) fn subscription(
+    shared: &Shared,
+    now: Now,
+    request: &Request<'_>,
+    principal: Option<&Principal>,
+) -> Result<Wanted, Response> {
     let last_event_id = request.head.field("last-event-id");
-    let wanted = stream::wanted(request.target, last_event_id, AskBounds::of(&shared.limits))
+    let mut wanted = stream::wanted(request.target, last_event_id, AskBounds::of(&shared.limits))
         .map_err(|refusal| refusal.response(Vec::new()))?;
+    if let Some(principal) = principal {
+        ActivityGrants::of(principal).read.restrict(&mut wanted.filter, &mut wanted.ceiling);
+    }
     if shared.refuses_to_remember(wanted.footprint(shared.owners.cores()).whole, now) {
         return Err(Refusal::new(HttpCode::Busy, REMEMBERS_TOO_MUCH).response(refusal::come_back_later()));
     }

@@ -12,6 +12,8 @@ use crate::protocol::refusal::WireCode;
 pub enum Code {
     /// Token wrong or missing; on a WebSocket also: not this role, or control without a token.
     Unauthorized,
+    /// An event that the scoped token may not publish.
+    NotGranted,
     /// A command by POST.
     ControlRequiresDuplex,
     /// Batch over its limit.
@@ -49,6 +51,7 @@ impl From<Code> for RejectionCode {
             Code::InvalidJson => Self::InvalidJson,
             Code::ControlRequiresDuplex => Self::ControlRequiresDuplex,
             Code::TooManyEvents => Self::TooManyEvents,
+            Code::NotGranted => Self::Unauthorized,
             _ => Self::InvalidEvent,
         }
     }
@@ -58,6 +61,7 @@ impl WireCode for Code {
     fn row(self) -> (&'static str, u16) {
         match self {
             Self::Unauthorized => ("unauthorized", 401),
+            Self::NotGranted => ("unauthorized", 403),
             Self::ControlRequiresDuplex => ("control-requires-duplex", 403),
             Self::TooManyEvents => ("too-many-events", 413),
             Self::EventTooLarge => ("payload-too-large", 413),

@@ -44,7 +44,9 @@ use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::body::BodyKind;
+use crate::protocol::by_conn::ByConn;
 use crate::protocol::inflow::{Inflow, Pace};
+use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal;
 use crate::protocol::routes::Path;
 use crate::protocol::shares::ACTIVITY;
@@ -93,6 +95,8 @@ pub struct Relay {
     inflow: Inflow<RelayMail>,
     reader: Reader,
     parties: Parties,
+    /// The principal of each connection whose latest request had a scoped token.
+    principals: ByConn<Arc<Principal>>,
     lists: ConnectionLists,
     sent: Sent,
     /// Commands of this turn, to be sent behind the mail that had come before they were read: what their senders have
@@ -128,6 +132,7 @@ impl Relay {
             commands: Sent::new(),
             messages: VecDeque::new(),
             parked: Vec::new(),
+            principals: ByConn::default(),
             cluster: None,
             metrics,
             shared,
@@ -153,6 +158,51 @@ impl Relay {
     }
 }
 
+/// Handles a request. Without a principal, the client has full access.
+fn serve(
+    relay: &mut Relay,
+    out: &mut dyn Post<RelayMail>,
+    conn: ConnId,
+    endpoint: ActivityEndpoint,
+    request: &Request<'_>,
+    principal: Option<&Principal>,
+) -> Verdict {
+    match endpoint {
+        ActivityEndpoint::Discovery => {
+            let document = discovery::document(relay.shared.limits.buffer_events_max);
+            Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
+        }
+        ActivityEndpoint::Publish => endpoints::publish(relay.shared.limits.body_bytes_max, request.head),
+        // Answered once every owner knows the subscription.
+        ActivityEndpoint::Stream => match endpoints::subscription(&relay.shared, out.out().now(), request, principal) {
+            Ok(wanted) => {
+                relay.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
+                cluster::subscribe(relay, out.outbox(), conn, wanted);
+                Verdict::Later
+            }
+            Err(response) => Verdict::Respond(response),
+        },
+        ActivityEndpoint::Socket if relay.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
+            Verdict::Respond(cluster::unavailable())
+        }
+        ActivityEndpoint::Socket => match endpoints::upgrade(&relay.websocket_rules, request) {
+            Ok(upgrade) => {
+                let since = humantime::format_rfc3339_seconds(out.out().time_of_day()).to_string();
+                relay.parties.open(conn, since);
+                let hello_due = out.out().now().after(relay.shared.limits.hello_time);
+                out.outbox().arm(conn, hello_due);
+                Verdict::Upgrade(upgrade)
+            }
+            Err(response) => Verdict::Respond(response),
+        },
+        // Answered once every core has told its part.
+        ActivityEndpoint::Connections => {
+            relay.lists.ask(conn, Asker::Connections, None);
+            Verdict::Later
+        }
+    }
+}
+
 impl Protocol for Relay {
     type Mail = RelayMail;
     type Endpoint = ActivityEndpoint;
@@ -170,40 +220,23 @@ impl Protocol for Relay {
         endpoint: ActivityEndpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        match endpoint {
-            ActivityEndpoint::Discovery => {
-                let document = discovery::document(self.shared.limits.buffer_events_max);
-                Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
-            }
-            ActivityEndpoint::Publish => endpoints::publish(self.shared.limits.body_bytes_max, request.head),
-            // Answered once every owner knows the subscription.
-            ActivityEndpoint::Stream => match endpoints::subscription(&self.shared, out.out().now(), request) {
-                Ok(wanted) => {
-                    self.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
-                    cluster::subscribe(self, out.outbox(), conn, wanted);
-                    Verdict::Later
-                }
-                Err(response) => Verdict::Respond(response),
-            },
-            ActivityEndpoint::Socket if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
-                Verdict::Respond(cluster::unavailable())
-            }
-            ActivityEndpoint::Socket => match endpoints::upgrade(&self.websocket_rules, request) {
-                Ok(upgrade) => {
-                    let since = humantime::format_rfc3339_seconds(out.out().time_of_day()).to_string();
-                    self.parties.open(conn, since);
-                    let hello_due = out.out().now().after(self.shared.limits.hello_time);
-                    out.outbox().arm(conn, hello_due);
-                    Verdict::Upgrade(upgrade)
-                }
-                Err(response) => Verdict::Respond(response),
-            },
-            // Answered once every core has told its part.
-            ActivityEndpoint::Connections => {
-                self.lists.ask(conn, Asker::Connections);
-                Verdict::Later
-            }
+        self.principals.remove(conn);
+        serve(self, out, conn, endpoint, request, None)
+    }
+
+    fn on_scoped_request(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        endpoint: ActivityEndpoint,
+        request: &Request<'_>,
+        principal: &Arc<Principal>,
+    ) -> Verdict {
+        if let Some(refused) = endpoints::missing_grant(endpoint, principal) {
+            return Verdict::Respond(self.access_refusal(refused));
         }
+        self.principals.insert(conn, Arc::clone(principal));
+        serve(self, out, conn, endpoint, request, Some(principal))
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -238,6 +271,10 @@ impl Protocol for Relay {
         self.reader.dismiss(out.outbox(), conn);
     }
 
+    fn on_token_lapse(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, lapse: TokenLapse) {
+        reader::end_access(&mut self.reader, out.outbox(), conn, lapse);
+    }
+
     fn group(&self) -> Group {
         ACTIVITY.group
     }
@@ -266,7 +303,7 @@ impl Protocol for Relay {
     // ── what the engine tells ──
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.ingest.begin(&self.shared, conn, BodyKind::of_tag(tag), body);
+        self.ingest.begin(&self.shared, conn, BodyKind::of_tag(tag), body, self.principals.get(conn).cloned());
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -276,6 +313,9 @@ impl Protocol for Relay {
     fn on_alarm(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
         if self.parties.get(conn).is_some_and(|party| party.hello.is_none()) {
             socket::refuse_hello(out.outbox(), conn, socket::TOO_LATE);
+        } else {
+            // The WebSocket has waited for its event rate, and now waits for capacity like any publisher.
+            self.parked.push(conn);
         }
     }
 
@@ -291,6 +331,7 @@ impl Protocol for Relay {
         self.lists.forget(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.parties.on_gone(conn);
+        self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_gone(conn);
         }

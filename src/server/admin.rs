@@ -44,7 +44,7 @@ impl Steerable for Helm {
     }
 
     fn authorization(&self) -> Option<String> {
-        self.reloading.config().token.as_ref().map(Token::authorization)
+        self.reloading.config().full_access().map(Token::authorization)
     }
 
     fn settings(&self) -> Vec<Vec<u8>> {

@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use super::tls::ServerTls;
-use super::{gateway_config, manager};
+use super::{auth, gateway_config, manager};
 use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
-use crate::ops::config::{Config, ListedSetting, ReloadError};
+use crate::gateway::guard::tokens::AuthLink;
+use crate::ops::config::{Config, ConfigError, ListedSetting, ReloadError};
 use crate::ops::log;
 use crate::ops::metrics::{Metrics, ReloadOutcome};
 use crate::protocol::moment::{date_time, milliseconds};
@@ -30,6 +31,7 @@ pub struct Reloading {
     /// What came of the last ones, as JSON, the last one first.
     history: Mutex<VecDeque<Vec<u8>>>,
     live: Arc<LiveSettings>,
+    pub(super) auth: Arc<AuthLink>,
     cores: EngineHandle,
     metrics: Metrics,
     tls: Option<ServerTls>,
@@ -43,8 +45,9 @@ impl Reloading {
         metrics: Metrics,
         tls: Option<ServerTls>,
     ) -> Self {
+        let auth = auth::link(&config, cores.clone());
         let config = Mutex::new(Arc::new(config));
-        Self { config, reads: Mutex::default(), history: Mutex::default(), live, cores, metrics, tls }
+        Self { config, reads: Mutex::default(), history: Mutex::default(), live, auth, cores, metrics, tls }
     }
 
     /// Returns the TLS configuration whose certificate reloads replace.
@@ -116,6 +119,10 @@ impl Reloading {
             return Err(ReloadError::Draining);
         }
         let (config, changed) = self.config().read_anew()?;
+        if changed.contains(&"auth") {
+            let applied = auth::apply(&self.auth, &config, self.metrics.thread(RELOAD));
+            applied.map_err(|problem| ReloadError::Wrong(ConfigError::new(problem)))?;
+        }
         if !changed.is_empty() {
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
             self.cores.reload();

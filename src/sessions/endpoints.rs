@@ -10,8 +10,9 @@ use std::time::Duration;
 use crate::engine::service::{HttpFault, Response};
 use crate::ops::metrics;
 use crate::protocol::body::{BodyKind, BodyRefusal};
+use crate::protocol::principal::{Principal, TenantGrant};
 use crate::protocol::routes::{Auth, Path};
-use crate::protocol::{Refused, Request};
+use crate::protocol::{AccessRefusal, Refused, Request};
 use crate::wire::url::Target;
 
 use super::admin::lists::AdminList;
@@ -83,6 +84,30 @@ pub(super) fn session_of(target: Target<'_>) -> Result<SessionName, Response> {
     };
     let name = named("session_id")?;
     Ok(SessionName { name: name.unwrap_or_else(|| Arc::from(LOCAL)), tenant: named("tenant_id")? })
+}
+
+/// Returns the tenant that a request with a scoped token is confined to, or `None` if it may use all tenants.
+pub(super) fn granted_tenant<'a>(
+    endpoint: SessionEndpoint,
+    target: Target<'_>,
+    principal: &'a Principal,
+) -> Result<Option<&'a str>, AccessRefusal> {
+    if !principal.inspect && !matches!(endpoint, SessionEndpoint::Stream | SessionEndpoint::Publish) {
+        return Err(AccessRefusal::NO_INSPECT);
+    }
+    let TenantGrant::Listed(tenants) = &principal.tenants else { return Ok(None) };
+    let tenant = match target.first("tenant_id") {
+        Some(named) => named.ok().and_then(|named| tenants.get(&*named)).ok_or("tenant_id: not granted by the token"),
+        None if tenants.len() > 1 => Err("tenant_id: required, because the token grants several tenants"),
+        None => tenants.first().ok_or("the token has no tenant grant"),
+    };
+    tenant.map(|tenant| Some(tenant.as_str())).map_err(AccessRefusal::NotGranted)
+}
+
+/// Returns the session that the query names, within the granted tenant if there is one.
+pub(super) fn session_within(target: Target<'_>, tenant: Option<&str>) -> Result<SessionName, Response> {
+    let named = session_of(target)?;
+    Ok(SessionName { tenant: tenant.map(Arc::from).or(named.tenant), ..named })
 }
 
 /// Returns whether a redrive asks for `to=all`.

@@ -5,8 +5,8 @@
 use std::borrow::Cow;
 
 use crate::engine::service::{HttpFault, Response};
-use crate::protocol::Refused;
 use crate::protocol::refusal::come_back_later;
+use crate::protocol::{AccessRefusal, Refused};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
@@ -33,6 +33,8 @@ pub enum ErrorCode {
     SubscriptionRejected,
     /// The relay is at fault.
     InternalError,
+    /// The client exceeds one of its limits.
+    RateLimited,
 }
 
 impl ErrorCode {
@@ -49,6 +51,7 @@ impl ErrorCode {
             Self::Unauthorized => ("unauthorized", false),
             Self::SubscriptionRejected => ("subscription_rejected", false),
             Self::InternalError => ("internal_error", true),
+            Self::RateLimited => ("rate_limited", true),
         }
     }
 }
@@ -103,6 +106,7 @@ pub fn refusal(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
         401 | 403 => ErrorCode::Unauthorized,
         404 | 409 => ErrorCode::SessionError,
         410 => ErrorCode::SessionClosed,
+        429 => ErrorCode::RateLimited,
         500.. => ErrorCode::InternalError,
         _ => ErrorCode::ProtocolError,
     };
@@ -132,6 +136,16 @@ pub fn refused(refused: Refused) -> Response {
                 refusal(400, "the URL or headers are too large, or the HTTP version is not supported")
             }
         },
+    }
+}
+
+/// Returns the response to a request that a scoped token or a per-client limit stops.
+pub(crate) fn access_refused(reason: AccessRefusal) -> Response {
+    match reason {
+        AccessRefusal::InvalidToken => refused(Refused::Unauthorized),
+        AccessRefusal::NotGranted(detail) => refusal(403, detail),
+        AccessRefusal::OverLimit(detail) => refusal(429, detail),
+        AccessRefusal::Unverifiable(detail) => refusal(503, detail),
     }
 }
 

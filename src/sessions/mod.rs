@@ -34,9 +34,10 @@ use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
 use crate::protocol::inflow::{Inflow, Pace};
 use crate::protocol::moment::Moment;
+use crate::protocol::principal::Principal;
 use crate::protocol::routes::Path;
 use crate::protocol::shares::SESSIONS;
-use crate::protocol::{Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::{StoreAnswer, StoreHandle};
 use crate::wire::http1::StreamFraming;
 use crate::wire::http1::answer::json_response;
@@ -190,8 +191,8 @@ impl Sessions {
     }
 
     /// `POST /aep/events`
-    fn publish(&mut self, conn: ConnId, request: &Request<'_>) -> Result<Verdict, Response> {
-        let session = endpoints::session_of(request.target)?;
+    fn publish(&mut self, conn: ConnId, request: &Request<'_>, tenant: Option<&str>) -> Result<Verdict, Response> {
+        let session = endpoints::session_within(request.target, tenant)?;
         let bytes_max = self.shared.limits.body_bytes_max.min(BODY_BYTES_MAX);
         let kind = endpoints::body_of(request, bytes_max)?;
         self.intake.ask(conn, session);
@@ -204,8 +205,9 @@ impl Sessions {
         out: &mut dyn Post<SessionMail>,
         conn: ConnId,
         request: &Request<'_>,
+        tenant: Option<&str>,
     ) -> Result<Verdict, Response> {
-        let session = endpoints::session_of(request.target)?;
+        let session = endpoints::session_within(request.target, tenant)?;
         let heartbeat = endpoints::heartbeat_of(request.target)?;
         self.streams.ask(conn, StreamFraming::of(request.head.version));
         let last_event_id = request.head.field("last-event-id").map(Box::from);
@@ -238,6 +240,48 @@ fn respond(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>) {
     }
 }
 
+/// Handles a request. With a `tenant`, it sees and changes nothing of other tenants.
+fn serve(
+    sessions: &mut Sessions,
+    out: &mut dyn Post<SessionMail>,
+    conn: ConnId,
+    endpoint: SessionEndpoint,
+    request: &Request<'_>,
+    tenant: Option<&str>,
+) -> Verdict {
+    let verdict = match endpoint {
+        SessionEndpoint::Publish => sessions.publish(conn, request, tenant),
+        SessionEndpoint::Stream => sessions.stream(out, conn, request, tenant),
+        SessionEndpoint::Stats => Ok(match tenant {
+            None => Verdict::Respond(sessions.stats()),
+            Some(tenant) => {
+                sessions.admin.count_for(conn, tenant, None);
+                Verdict::Later
+            }
+        }),
+        SessionEndpoint::List(of) => ListAsk::read(of, request.target).map(|ask| {
+            let ask = ListAsk { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
+            match (of, tenant) {
+                (AdminList::DeadLetters, Some(tenant)) => sessions.admin.count_for(conn, tenant, Some(ask)),
+                (AdminList::DeadLetters, None) => sessions.admin.list_dead_letters(conn, ask),
+                (AdminList::Pending | AdminList::Subscriptions, _) => sessions.admin.list(conn, ask),
+            }
+            Verdict::Later
+        }),
+        SessionEndpoint::Redrive => endpoints::redrives_to_all(request.target)
+            .and_then(|to_all| sessions.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all, tenant))
+            .map(|()| Verdict::Later),
+        SessionEndpoint::Unsubscribe => {
+            sessions.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
+            Ok(Verdict::Later)
+        }
+        SessionEndpoint::Drop => {
+            sessions.admin.drop_within(conn, request.segment.unwrap_or_default(), tenant).map(|()| Verdict::Later)
+        }
+    };
+    verdict.unwrap_or_else(Verdict::Respond)
+}
+
 impl Protocol for Sessions {
     type Mail = SessionMail;
     type Endpoint = SessionEndpoint;
@@ -253,33 +297,29 @@ impl Protocol for Sessions {
         endpoint: SessionEndpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        let verdict = match endpoint {
-            SessionEndpoint::Publish => self.publish(conn, request),
-            SessionEndpoint::Stream => self.stream(out, conn, request),
-            SessionEndpoint::Stats => Ok(Verdict::Respond(self.stats())),
-            SessionEndpoint::List(of) => ListAsk::read(of, request.target).map(|ask| {
-                match of {
-                    AdminList::DeadLetters => self.admin.list_dead_letters(conn, ask),
-                    AdminList::Pending | AdminList::Subscriptions => self.admin.list(conn, ask),
-                }
-                Verdict::Later
-            }),
-            SessionEndpoint::Redrive => endpoints::redrives_to_all(request.target)
-                .and_then(|to_all| self.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all))
-                .map(|()| Verdict::Later),
-            SessionEndpoint::Unsubscribe => {
-                self.admin.unsubscribe(conn, request.segment.unwrap_or_default());
-                Ok(Verdict::Later)
-            }
-            SessionEndpoint::Drop => {
-                self.admin.drop_dead_letter(conn, request.segment.unwrap_or_default()).map(|()| Verdict::Later)
-            }
-        };
-        verdict.unwrap_or_else(Verdict::Respond)
+        serve(self, out, conn, endpoint, request, None)
+    }
+
+    fn on_scoped_request(
+        &mut self,
+        out: &mut dyn Post<SessionMail>,
+        conn: ConnId,
+        endpoint: SessionEndpoint,
+        request: &Request<'_>,
+        principal: &Arc<Principal>,
+    ) -> Verdict {
+        match endpoints::granted_tenant(endpoint, request.target, principal) {
+            Ok(tenant) => serve(self, out, conn, endpoint, request, tenant),
+            Err(refused) => Verdict::Respond(error::access_refused(refused)),
+        }
     }
 
     fn refusal(&self, refused: Refused) -> Response {
         error::refused(refused)
+    }
+
+    fn access_refusal(&self, refused: AccessRefusal) -> Response {
+        error::access_refused(refused)
     }
 
     fn health(&self, members: &mut ObjectWriter) {

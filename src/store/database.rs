@@ -391,6 +391,10 @@ impl Database {
                     self.page(query, values, dead_letter_row, DeadLetterRow::weight, *limit, *bytes_max)?;
                 Ok(Found::DeadLetters { rows, more })
             }
+            Question::DeadLetterCount(tenant) => {
+                let mut count = self.connection.prepare_cached("SELECT count(*) FROM dead_letter WHERE tenant = ?1")?;
+                Ok(Found::Count(unsigned(count.query_row([tenant], |row| row.get(0))?)))
+            }
             Question::DeadLetter(id) => {
                 let query = "SELECT * FROM dead_letter WHERE id = ?1";
                 let (rows, more) = self.page(query, &[id], dead_letter_row, DeadLetterRow::weight, 1, usize::MAX)?;

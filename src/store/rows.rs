@@ -323,6 +323,8 @@ pub enum Question {
     },
     /// The dead letter of that id.
     DeadLetter(String),
+    /// The number of this tenant's dead letters.
+    DeadLetterCount(String),
 }
 
 /// The rows that were asked for.
@@ -337,6 +339,8 @@ pub enum Found {
     },
     /// To [`Question::SequenceOf`].
     Sequence(Option<u64>),
+    /// To [`Question::DeadLetterCount`].
+    Count(u64),
     /// To [`Question::DeadLetters`] and [`Question::DeadLetter`].
     DeadLetters {
         /// The first of them.

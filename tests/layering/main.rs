@@ -27,16 +27,17 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("store", &["engine::service", "engine::spawn", "wire", "base", "limits", "ops::metrics"]),
     ("protocol", &["engine::service", "wire", "base", "limits", "ops::metrics"]),
     ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
-    ("gateway", &["relay", "protocol", "engine::service", "wire", "base", "limits", "ops"]),
+    ("auth", &["relay::filter", "protocol::principal", "engine::spawn", "wire", "base", "ops"]),
+    ("gateway", &["auth", "relay", "protocol", "engine::service", "wire", "base", "limits", "ops"]),
     ("admin", &["gateway", "store::accounts", "protocol", "engine", "ops", "wire", "base", "limits"]),
     (
         "server",
         &[
-            "admin", "cluster", "gateway", "relay", "sessions", "devices", "store", "protocol", "engine", "ops",
-            "wire", "base", "limits",
+            "admin", "auth", "cluster", "gateway", "relay", "sessions", "devices", "store", "protocol", "engine",
+            "ops", "wire", "base", "limits",
         ],
     ),
-    ("commands", &["sessions::admin", "store", "ops", "wire", "base", "server"]),
+    ("commands", &["auth", "sessions::admin", "store", "ops", "wire", "base", "server"]),
     ("main", &["commands", "server", "ops"]),
     ("build", &[]),
     ("lib", &[]),
@@ -58,6 +59,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
     (
         &["Instant::now", ".elapsed()"],
         &[
+            "auth/verifier.rs",
             "engine/clock.rs",
             "cluster/",
             "ops/log/",
@@ -69,7 +71,10 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "store/push/worker.rs",
         ],
     ),
-    (&["SystemTime::now"], &["engine/clock.rs", "ops/", "server", "commands/client/", "store/accounts/database.rs"]),
+    (
+        &["SystemTime::now"],
+        &["commands/jwt.rs", "engine/clock.rs", "ops/", "server", "commands/client/", "store/accounts/database.rs"],
+    ),
     (
         &["std::fs", "File::open"],
         &[
@@ -93,7 +98,16 @@ const HOMES: &[(&[&str], &[&str])] = &[
     (&["async_nats::"], &["cluster/"]),
     (&["rusqlite::"], &["store/"]),
     (&["tokio::", "tokio_postgres::"], &["cluster/", "store/accounts/postgres"]),
-    (&["ureq::"], &["commands/agent.rs", "commands/dead_letters/relay.rs", "commands/client/", "store/push/gorush.rs"]),
+    (
+        &["ureq::"],
+        &[
+            "auth/jwks.rs",
+            "commands/agent.rs",
+            "commands/dead_letters/relay.rs",
+            "commands/client/",
+            "store/push/gorush.rs",
+        ],
+    ),
     (
         &["std::net", "TcpListener", "TcpStream"],
         &[
@@ -105,6 +119,8 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/config/admin.rs",
             "ops/hosts.rs",
             "ops/origins.rs",
+            "ops/proxies.rs",
+            "auth/usage.rs",
             "server",
             "commands/client/socket.rs",
         ],

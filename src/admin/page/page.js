@@ -236,7 +236,7 @@ async function page(from = "") {
   next = list.next;
   $("more").hidden = !next;
   $("first").hidden = !after;
-  fill("connections", list.connections, (c) => c.id, (c) => [c.address, c.kind, c.agent ?? "", (c.sessions ?? []).join(", "), time(c.age_s), bytes(c.bytes_in), bytes(c.bytes_out), c.kind === "http" ? "" : ending(c.id)]);
+  fill("connections", list.connections, (c) => c.id, (c) => [c.address, c.kind, c.principal ?? "", c.agent ?? "", (c.sessions ?? []).join(", "), time(c.age_s), bytes(c.bytes_in), bytes(c.bytes_out), c.kind === "http" ? "" : ending(c.id)]);
 }
 $("find").oninput = () => page().catch(quiet);
 $("more").onclick = () => page(next).catch(quiet);

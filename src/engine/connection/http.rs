@@ -42,6 +42,8 @@ pub(in crate::engine) struct Http {
 enum HttpState {
     #[default]
     Head,
+    /// A complete head is still in the input, to be decoded again.
+    Deferred,
     Answer(Exchange),
     Body(IncomingBody),
     Discard {
@@ -120,7 +122,7 @@ impl Http {
     /// more.
     pub(in crate::engine) fn next<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
         match &mut self.state {
-            HttpState::Head => self.next_head(input, limits),
+            HttpState::Head | HttpState::Deferred => self.next_head(input, limits),
             HttpState::Answer(_) => (0, HttpStep::Need),
             HttpState::Body(_) => self.next_body(input),
             HttpState::Discard { .. } => self.next_discarded(input),
@@ -142,6 +144,7 @@ impl Http {
         match &self.state {
             HttpState::Head if self.search.is_begun() => WaitingFor::Head,
             HttpState::Head => WaitingFor::Request,
+            HttpState::Deferred => WaitingFor::Head,
             HttpState::Answer(_) => WaitingFor::Answer,
             HttpState::Body(_) => WaitingFor::Body,
             HttpState::Discard { .. } => WaitingFor::Discard,
@@ -309,7 +312,7 @@ impl Http {
         self.state = HttpState::Answer(match std::mem::take(&mut self.state) {
             HttpState::Answer(exchange) => exchange,
             HttpState::Body(body) => body.exchange,
-            HttpState::Head | HttpState::Discard { .. } => Exchange::unreadable(),
+            HttpState::Head | HttpState::Deferred | HttpState::Discard { .. } => Exchange::unreadable(),
         });
     }
 
@@ -370,6 +373,11 @@ impl Http {
             Err(_) => (0, HttpStep::Abandon),
         }
     }
+}
+
+/// Returns the state of a connection whose request the service has deferred.
+pub(in crate::engine) fn deferred() -> Http {
+    Http { state: HttpState::Deferred, search: HeadSearch::default() }
 }
 
 impl Exchange {

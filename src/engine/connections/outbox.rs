@@ -6,6 +6,7 @@
 mod survey;
 
 use std::cell::Cell;
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now};
@@ -74,6 +75,10 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn survey(&self) -> Option<&dyn Survey> {
         Some(self)
+    }
+
+    fn peer(&self, id: ConnId) -> Option<SocketAddr> {
+        self.connections.get(id)?.socket.peer()
     }
 
     fn respond(&mut self, id: ConnId, response: Response) {

@@ -7,7 +7,7 @@
 
 use crate::engine::connection::Half;
 use crate::engine::connection::course::Phase;
-use crate::engine::connection::http::HttpStep;
+use crate::engine::connection::http::{self, HttpStep};
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connection::websocket::WebSocketStep;
 use crate::engine::core::hosted::Hosted;
@@ -83,7 +83,12 @@ fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (u
             return (used, true);
         }
         HttpStep::Discarded => conn.await_request(),
-        HttpStep::Request(head) => on_request(hosted, id, &head, used < input.len()),
+        HttpStep::Request(head) => {
+            if accept_request(hosted, id, &head) && on_request(hosted, id, &head, used < input.len()) == Flow::Park {
+                // A deferred head stays in the input.
+                return (0, false);
+            }
+        }
         HttpStep::Body { tag, body } => {
             half.note_read(turn_began);
             conn.set_deadline(NEVER);
@@ -95,37 +100,54 @@ fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (u
     (used, false)
 }
 
-fn on_request<S: Service>(hosted: &mut Hosted<S>, id: ConnId, head: &RequestHead<'_>, content_has_come: bool) {
+/// Prepares a request for the service. Returns false if the engine has refused it instead.
+fn accept_request<S: Service>(hosted: &mut Hosted<S>, id: ConnId, head: &RequestHead<'_>) -> bool {
     hosted.context_mut().means.trails.note_request(id, head);
     let terms = hosted.service().terms(Some(head));
     let is_heard = hosted.hears(LateInput::Request(head));
-    let Some(mut conn) = hosted.find(id) else { return };
+    let Some(mut conn) = hosted.find(id) else { return false };
     let is_guest = !conn.flags.counted;
-    let Half::Http(half) = &mut conn.half else { return };
+    let Half::Http(half) = &mut conn.half else { return false };
     half.set_terms(terms);
     if head.expect_other {
-        return hosted.refuse(id, HttpFault::Expectation);
+        hosted.refuse(id, HttpFault::Expectation);
+        return false;
     }
     if !is_heard {
-        return hosted.refuse(id, HttpFault::Draining);
+        hosted.refuse(id, HttpFault::Draining);
+        return false;
     }
     if is_guest && !hosted.service().answers_guests(head) {
-        return hosted.turn_away(id);
+        hosted.turn_away(id);
+        return false;
     }
-    let Some(mut conn) = hosted.find(id) else { return };
+    let Some(mut conn) = hosted.find(id) else { return false };
     conn.flags.known = true;
     if let Half::Http(half) = &mut conn.half {
         half.note_heard();
     }
     conn.set_deadline(NEVER);
+    true
+}
+
+/// Passes a request to the service and applies its verdict. Returns [`Flow::Park`] if it is deferred.
+fn on_request<S: Service>(hosted: &mut Hosted<S>, id: ConnId, head: &RequestHead<'_>, content_has_come: bool) -> Flow {
     let verdict = hosted.call(|service, context| service.on_request(context, id, head));
-    let Some(mut conn) = hosted.find(id) else { return };
+    let Some(mut conn) = hosted.find(id) else { return Flow::Continue };
     match verdict {
         Verdict::Respond(response) => conn.answer(&response, Ending::Complete),
         Verdict::ReadBody { tag, bytes_max } => read_body(hosted, id, tag, bytes_max, content_has_come),
         Verdict::Later => {}
+        Verdict::Defer => {
+            if let Half::Http(half) = &mut conn.half {
+                **half = http::deferred();
+            }
+            conn.flags.parked = true;
+            return Flow::Park;
+        }
         Verdict::Upgrade(upgrade) => conn.upgrade(upgrade),
     }
+    Flow::Continue
 }
 
 fn read_body<S: Service>(hosted: &mut Hosted<S>, id: ConnId, tag: u32, bytes_max: usize, content_has_come: bool) {

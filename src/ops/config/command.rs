@@ -1,5 +1,6 @@
 //! The subcommands: what the program does instead of serving.
 
+pub(super) mod jwt;
 pub(super) mod scope;
 #[cfg(feature = "client")]
 pub(super) mod target;
@@ -16,7 +17,7 @@ use super::dead_letters::{self, DeadLetterCommand};
 use super::generate::{self, GenerateCommand};
 #[cfg(feature = "client")]
 use super::operator::{self, OperatorCommand};
-use scope::Scope;
+use scope::SettingScope;
 
 /// A subcommand with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +39,8 @@ pub enum CliCommand {
     Generate(GenerateCommand),
     /// Copy the databases to this directory.
     Backup(PathBuf),
+    /// Sign or inspect a JWT.
+    Jwt(jwt::JwtCommand),
     /// Run a local relay with simulated agents.
     #[cfg(feature = "client")]
     Demo,
@@ -65,7 +68,12 @@ impl CliCommand {
         if let Some(command) = OperatorCommand::read(&noun, &mut matches) {
             return Some(Self::Operator(command));
         }
-        let (verb, written) = matches.remove_subcommand()?;
+        let (verb, mut written) = matches.remove_subcommand()?;
+        if noun == "token"
+            && let Some(command) = jwt::JwtCommand::read(&verb, &mut written)
+        {
+            return Some(Self::Jwt(command));
+        }
         if noun == "dlq" {
             return DeadLetterCommand::read(&verb, written).map(Self::DeadLetters);
         }
@@ -78,21 +86,21 @@ impl CliCommand {
 }
 
 /// Returns every subcommand with the settings that it reads, in the order of the help.
-pub(super) fn commands() -> impl Iterator<Item = (Command, Scope)> {
+pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
     {
-        all.push((demo(), Scope::Demo));
-        all.extend(client::commands().map(|command| (command, Scope::Client)));
-        all.extend(operator::commands().map(|command| (command, Scope::Operator)));
-        all.push((generate::command(), Scope::Generate));
+        all.push((demo(), SettingScope::Demo));
+        all.extend(client::commands().map(|command| (command, SettingScope::Client)));
+        all.extend(operator::commands().map(|command| (command, SettingScope::Operator)));
+        all.push((generate::command(), SettingScope::Generate));
     }
     all.extend([
-        (check_config(), Scope::Server),
-        (backup(), Scope::Backup),
-        (dead_letters::command(), Scope::DeadLetters),
+        (check_config(), SettingScope::Server),
+        (backup(), SettingScope::Backup),
+        (dead_letters::command(), SettingScope::DeadLetters),
     ]);
-    all.extend(accounts::commands().map(|command| (command, Scope::Accounts)));
+    all.extend(accounts::commands().map(|command| (jwt::extend(command), SettingScope::Accounts)));
     all.into_iter()
 }
 

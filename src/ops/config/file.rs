@@ -1,8 +1,10 @@
 //! The configuration file: TOML, a setting a line, named like its flag → settings with their lines.
 //!
-//! There are no tables: one way to name a setting is enough. Values are taken as text, and read by who reads flags and
+//! The only table is `[auth]`, which `file/auth.rs` reads. Values are taken as text, and read by who reads flags and
 //! variables. Invariants: every key is a setting, given once; a refusal names file and line, and never a value that may
 //! be a secret at the wrong place.
+
+mod auth;
 
 use std::collections::HashMap;
 
@@ -12,6 +14,7 @@ use toml::de::{DeString, DeTable, DeValue};
 use super::setting::{ConfigError, Setting, Settings, Source, flag_of};
 use super::table::{SettingRow, rows};
 use super::unknown::nearest;
+use crate::ops::scoped::AuthSettings;
 
 /// Bytes of a file: thousands of times what all settings take.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -19,14 +22,22 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const SYNTAX_HINT: &str = "write each setting once as name = value, with quotes around text and values with units";
 
 /// Reads the file that the `config` setting names. Returns no entries if it names none.
-pub(super) fn read(settings: &Settings<'_>) -> Result<HashMap<&'static str, Setting>, ConfigError> {
-    let Some(file) = settings.given("config") else { return Ok(HashMap::new()) };
-    parse(&file.value, &settings.read_file(&file, FILE_BYTES_MAX, "the path of a TOML file, at most 1 MiB")?)
+pub(super) fn read(
+    settings: &Settings<'_>,
+) -> Result<(HashMap<&'static str, Setting>, Option<AuthSettings>), ConfigError> {
+    let Some(file) = settings.given("config") else { return Ok((HashMap::new(), None)) };
+    let text = settings.read_file(&file, FILE_BYTES_MAX, "the path of a TOML file, at most 1 MiB")?;
+    let entries = parse(&file.value, &text)?;
+    Ok((entries, if settings.scope().includes("auth") { auth::read(settings, &file.value, &text)? } else { None }))
+}
+
+fn line_at(text: &str, offset: usize) -> usize {
+    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
 /// `path` is what the operator calls it.
 fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
-    let line_at = |at: usize| text.as_bytes().iter().take(at).filter(|byte| **byte == b'\n').count() + 1;
+    let line_at = |at: usize| line_at(text, at);
     let refusal = |at, fault: &str| ConfigError::in_file(path, line_at(at), fault);
     let table = DeTable::parse(text)
         .map_err(|error| {
@@ -36,7 +47,7 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
             )
         })?
         .into_inner();
-    let mut entries: Vec<_> = table.into_iter().collect();
+    let mut entries: Vec<_> = table.into_iter().filter(|(key, _)| key.get_ref() != "auth").collect();
     entries.sort_unstable_by_key(|(key, _)| key.span().start);
     let setting = |(key, value): (Spanned<DeString<'_>>, Spanned<DeValue<'_>>)| {
         let (at, key) = (key.span().start, key.into_inner());
@@ -73,7 +84,7 @@ fn text_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String, &
         DeValue::Boolean(is_on) if row.placeholder() == "ON|OFF" => if is_on { "on" } else { "off" }.to_owned(),
         DeValue::Boolean(value) => value.to_string(),
         DeValue::Datetime(_) => return Err("a date or time"),
-        DeValue::Array(items) if matches!(row.placeholder(), "ORIGINS" | "HOSTS") => {
+        DeValue::Array(items) if matches!(row.placeholder(), "ORIGINS" | "HOSTS" | "NETWORKS") => {
             let items: Option<Vec<&str>> = items.iter().map(|item| item.get_ref().as_str()).collect();
             items.ok_or("an array with an item that is not a string")?.join(",")
         }

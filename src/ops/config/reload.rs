@@ -51,12 +51,7 @@ impl Config {
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let running = running(&self.listed, self.limits.clone());
         let new = Self::resolve_beside(written, variable, self.machine, running).map_err(ReloadError::Wrong)?;
-        if self.token.is_some() && new.token.is_none() {
-            return Err(ReloadError::Wrong(ConfigError::new(
-                "the new configuration has no token and would turn authentication off; restore token-file, or restart \
-                 the relay to run without a token",
-            )));
-        }
+        check_stays_closed(self, &new)?;
         let is_other = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
         let other: Vec<&ListedSetting> =
             self.listed.iter().zip(&new.listed).filter(is_other).map(|(_, new)| new).collect();
@@ -92,6 +87,7 @@ impl Config {
                 changed.push("tls-cert");
             }
         }
+        changed.extend((new.auth != self.auth).then_some("auth"));
         Ok((new, changed))
     }
 }
@@ -105,4 +101,19 @@ fn running(listed: &[ListedSetting], mut limits: Limits) -> HashMap<&'static str
         Some((row.flag, Setting { name, source: Source::Default, value }))
     };
     kept.filter_map(setting).collect()
+}
+
+/// Refuses a reload that would turn authentication off.
+fn check_stays_closed(old: &Config, new: &Config) -> Result<(), ReloadError> {
+    if old.auth.is_some() && new.full_access().is_none() {
+        let problem = "removing [auth] would turn authentication off; keep an empty [auth] table, or restart";
+        return Err(ReloadError::Wrong(ConfigError::new(problem)));
+    }
+    if old.token.is_some() && new.full_access().is_none() {
+        return Err(ReloadError::Wrong(ConfigError::new(
+            "the new configuration has no token and would turn authentication off; restore token-file, or restart \
+                 the relay to run without a token",
+        )));
+    }
+    Ok(())
 }

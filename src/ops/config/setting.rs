@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 
-use super::command::scope::Scope;
+use super::command::scope::SettingScope;
 use crate::base::text;
 use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
@@ -24,7 +24,7 @@ use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 pub struct ConfigError(String);
 
 impl ConfigError {
-    pub(super) fn new(message: impl Into<String>) -> Self {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
         Self(message.into())
     }
 
@@ -113,7 +113,7 @@ pub(super) struct Settings<'a> {
     flag: &'a dyn Fn(&str) -> Option<String>,
     variable: &'a dyn Fn(&str) -> Option<OsString>,
     behind: HashMap<&'static str, Setting>,
-    scope: Scope,
+    scope: SettingScope,
 }
 
 impl<'a> Settings<'a> {
@@ -121,11 +121,15 @@ impl<'a> Settings<'a> {
         flag: &'a dyn Fn(&str) -> Option<String>,
         variable: &'a dyn Fn(&str) -> Option<OsString>,
     ) -> Self {
-        Self { flag, variable, behind: HashMap::new(), scope: Scope::Server }
+        Self { flag, variable, behind: HashMap::new(), scope: SettingScope::Server }
+    }
+
+    pub(super) const fn scope(&self) -> SettingScope {
+        self.scope
     }
 
     /// Treats every setting outside `scope` as unset.
-    pub(super) fn within(self, scope: Scope) -> Self {
+    pub(super) fn within(self, scope: SettingScope) -> Self {
         Self { scope, ..self }
     }
 

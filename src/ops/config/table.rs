@@ -7,6 +7,7 @@
 //! Invariant: a row of [`SettingKind::Memory`] stands behind those its least value is made of, or these are no such
 //! rows.
 
+pub(super) mod clients;
 pub(super) mod cluster;
 pub(super) mod command_line;
 mod devices;
@@ -84,7 +85,13 @@ enum SettingKind {
 
 /// Every setting that has a flag.
 pub(super) fn rows() -> impl Iterator<Item = &'static SettingRow> {
-    TABLE.iter().chain(tls::TLS_ROWS).chain(SESSION_ROWS).chain(DEVICE_ROWS).chain(cluster::CLUSTER_ROWS)
+    TABLE
+        .iter()
+        .chain(tls::TLS_ROWS)
+        .chain(clients::CLIENT_ROWS)
+        .chain(SESSION_ROWS)
+        .chain(DEVICE_ROWS)
+        .chain(cluster::CLUSTER_ROWS)
 }
 
 /// The general settings and those of the activity relay.

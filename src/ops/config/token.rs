@@ -4,15 +4,20 @@
 //! No flag takes a secret itself, because every local user can read a process's arguments. Errors name the source and
 //! never the value.
 
+use super::command::scope::SettingScope;
 use super::setting::{ConfigError, Setting, Settings, Source};
 use crate::base::text;
 use crate::ops::auth::Token;
+use crate::ops::scoped::AuthSettings;
 
 /// Maximum size of a file that holds a secret.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a bearer token as a [`secret`].
 pub(super) fn resolve(settings: &Settings<'_>, name: &str, flag: &str) -> Result<(Option<Token>, Source), ConfigError> {
+    if matches!(settings.scope(), SettingScope::Client | SettingScope::DeadLetters) {
+        return secret(settings, name, flag, Token::ACCEPTED, Token::parse_outgoing);
+    }
     secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()))
 }
 
@@ -43,5 +48,20 @@ pub(super) fn secret<T>(
             Ok((Some(secret), Source::Environment))
         }
         (None, None) => Ok((None, Source::Default)),
+    }
+}
+
+/// Refuses a named token that equals an unrestricted one, because its grants would not limit it.
+pub(super) fn check_distinct(
+    auth: Option<&AuthSettings>,
+    unrestricted: [&Option<Token>; 2],
+) -> Result<(), ConfigError> {
+    let mut named = auth.iter().flat_map(|auth| &auth.tokens);
+    match named.find(|named| unrestricted.into_iter().flatten().any(|token| token.hash() == named.hash)) {
+        Some(named) => Err(ConfigError::new(format!(
+            "auth.token {:?} equals AEP_TOKEN or AEP_ADMIN_TOKEN; give it its own token",
+            named.name
+        ))),
+        None => Ok(()),
     }
 }

@@ -182,6 +182,8 @@ labels! {
         PayloadTooLarge => "payload-too-large",
         /// More events than a batch may have.
         TooManyEvents => "too-many-events",
+        /// An event outside the grants of a scoped token.
+        Unauthorized => "unauthorized",
     }
 }
 

@@ -2,9 +2,11 @@
 //! not read, and how far its present request has come.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{Ending, Response, Run};
+use crate::protocol::principal::Principal;
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::frame_len;
 
@@ -13,12 +15,18 @@ use crate::wire::websocket::frame::frame_len;
 pub(crate) struct Ask {
     pub(super) head: String,
     pub(super) body: VecDeque<Vec<u8>>,
+    pub(super) principal: Option<Arc<Principal>>,
 }
 
 impl Ask {
     /// A request without body. The line is method and target; each field ends in CR LF.
     pub(crate) fn new(line: &str, fields: &str) -> Self {
-        Self { head: format!("{line} HTTP/1.1\r\nHost: x\r\n{fields}\r\n"), body: VecDeque::new() }
+        Self { head: format!("{line} HTTP/1.1\r\nHost: x\r\n{fields}\r\n"), body: VecDeque::new(), principal: None }
+    }
+
+    /// Makes the request with a scoped token.
+    pub(crate) fn by(self, principal: &Arc<Principal>) -> Self {
+        Self { principal: Some(Arc::clone(principal)), ..self }
     }
 
     /// For a WebSocket.

@@ -10,6 +10,8 @@
 //! the index serves consumer cores (targets are classes) and owners (targets are cores, met once per matching *entry*:
 //! a target that entered two filters under different keys may be met twice).
 //!
+//! A filter with read grants is entered under those if they are more selective. It may then be met once per grant.
+//!
 //! It does not evaluate filters: a candidate may still not match.
 //!
 //! Invariant: no extension's table is empty; buckets (`base/buckets.rs`) keep the rest.
@@ -19,6 +21,7 @@ use std::sync::Arc;
 
 use crate::base::buckets::{Bucket, Buckets, Change, PrefixBuckets, shrink};
 use crate::base::footprint;
+use crate::relay::filter::grants::GrantList;
 
 use crate::relay::event::{Attribute, Event, Scalar};
 use crate::relay::filter::{Filter, Scalars};
@@ -64,6 +67,9 @@ impl<T: Copy + Ord> Index<T> {
     /// Bytes that a filter's entries take in an index, beside its texts, which it shares.
     #[must_use]
     pub fn footprint(filter: &Filter) -> usize {
+        if let Some(grants) = selective_grants(filter) {
+            return grants.filters().map(Self::footprint).sum();
+        }
         let entry = Buckets::<Arc<str>, T>::entry_footprint();
         if filter.is_unsatisfiable() {
             return 0;
@@ -89,6 +95,9 @@ impl<T: Copy + Ord> Index<T> {
     fn change(&mut self, filter: &Filter, target: T, change: Change) {
         if filter.is_unsatisfiable() {
             return;
+        }
+        if let Some(grants) = selective_grants(filter) {
+            return grants.filters().for_each(|entry| self.change(entry, target, change));
         }
         for (attribute, table) in PINS.into_iter().zip(&mut self.attributes) {
             if let Some(any) = filter.texts(attribute) {
@@ -201,6 +210,15 @@ impl<T> Default for ExtensionTable<T> {
     fn default() -> Self {
         Self { texts: Buckets::default(), integers: Buckets::default(), booleans: Buckets::default() }
     }
+}
+
+/// Returns a filter's read grants if each of them has a more selective key than the filter itself.
+fn selective_grants(filter: &Filter) -> Option<&GrantList> {
+    let rank = |filter: &Filter| {
+        let pins = PINS.into_iter().map(|attribute| filter.texts(attribute).is_some());
+        pins.chain([filter.extensions().next().is_some(), filter.kinds().is_some()]).take_while(|has| !has).count()
+    };
+    filter.grants().filter(|grants| grants.filters().all(|entry| rank(entry) < rank(filter)))
 }
 
 #[cfg(test)]

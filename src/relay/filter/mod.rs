@@ -13,6 +13,7 @@
 //!
 //! Invariants: any-of lists ascend strictly; no prefix of [`Kinds`] covers another or an exact type of the list.
 
+pub(crate) mod grants;
 pub mod index;
 
 mod parse;
@@ -20,7 +21,8 @@ mod words;
 
 use std::sync::Arc;
 
-use super::event::{Attribute, Event, Scalar};
+use self::grants::GrantList;
+use super::event::{Attribute, Capture, Event, Scalar};
 use crate::base::footprint;
 use crate::wire::json::{self, Value};
 
@@ -66,6 +68,8 @@ pub struct Filter {
     texts: Box<[(Attribute, Texts)]>,
     /// Ascending by name.
     extensions: Box<[(Arc<str>, Scalars)]>,
+    /// The subscriber's read grants. An event must also match one of them.
+    grants: Option<GrantList>,
 }
 
 /// What a filter asks of `type`.
@@ -95,6 +99,7 @@ impl Filter {
             kinds: None,
             texts: Box::default(),
             extensions: Box::default(),
+            grants: None,
         }
     }
 
@@ -143,6 +148,17 @@ impl Filter {
                 .iter()
                 .all(|(attribute, any)| event.attribute(*attribute).is_some_and(|value| contains_text(any, value)))
             && self.extensions.iter().all(|(name, any)| event.extension(name).is_some_and(|value| any.contains(value)))
+            && self.grants.as_ref().is_none_or(|grants| grants.allows(event))
+    }
+
+    /// Lowers a subscription's ceiling to what its grants allow for a matching event.
+    #[inline]
+    pub(crate) fn ceiling(&self, event: &Event<'_>, asked: Capture) -> Capture {
+        self.grants.as_ref().map_or(asked, |grants| grants.ceiling(event).unwrap_or(Capture::None).min(asked))
+    }
+
+    pub(crate) fn grants(&self) -> Option<&GrantList> {
+        self.grants.as_ref()
     }
 
     /// Whether no event can match.
@@ -155,6 +171,7 @@ impl Filter {
     #[must_use]
     pub fn admits_session(&self, session: &str) -> bool {
         self.texts(Attribute::Session).is_none_or(|any| contains_text(any, session))
+            && self.grants.as_ref().is_none_or(|grants| grants.filters().any(|entry| entry.admits_session(session)))
     }
 
     /// The values asked of a string attribute other than `type`, if any are.
@@ -189,6 +206,7 @@ impl Filter {
             + kinds
             + texts
             + extensions
+            + self.grants.as_ref().map_or(0, GrantList::footprint)
     }
 }
 

@@ -156,6 +156,7 @@ impl Draft {
             kinds: self.kinds,
             texts,
             extensions: self.extensions.into_iter().collect(),
+            grants: None,
         }
     }
 }

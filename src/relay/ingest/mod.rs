@@ -20,10 +20,13 @@ pub mod publishing;
 pub mod session_cap;
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
 use crate::protocol::barrier::Barrier;
 use crate::protocol::body::{BodyKind, BodyLines};
+use crate::protocol::principal::Principal;
+use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{JsonFault, JsonFaultKind};
 use crate::wire::ndjson::{LINE_COST, is_blank};
@@ -54,6 +57,8 @@ struct Job {
     conn: ConnId,
     kind: BodyKind,
     lines: BodyLines,
+    /// The publisher, if it has a scoped token.
+    principal: Option<Arc<Principal>>,
     /// The number of events in the body, if it exceeds `AEP_MAX_BATCH`.
     excess_count: Option<usize>,
     event_bytes_max: usize,
@@ -165,7 +170,14 @@ impl Ingest {
     }
 
     /// Takes a body in.
-    pub fn begin(&mut self, shared: &Shared, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
+    pub fn begin(
+        &mut self,
+        shared: &Shared,
+        conn: ConnId,
+        kind: BodyKind,
+        body: Vec<u8>,
+        principal: Option<Arc<Principal>>,
+    ) {
         let number = self.next_job;
         self.next_job += 1;
         self.jobs.push_back(Job {
@@ -173,6 +185,7 @@ impl Ingest {
             conn,
             kind,
             lines: BodyLines::new(kind, body),
+            principal,
             excess_count: None,
             event_bytes_max: self.event_bytes_max,
             large: None,
@@ -352,6 +365,9 @@ impl Job {
                 }
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large(self.event_bytes_max) });
+                }
+                Ok(event) if self.principal.as_ref().is_some_and(|by| !ActivityGrants::of(by).may_publish(&event)) => {
+                    return Err(Refusal { line: Some(number), ..Refusal::new(Code::NotGranted, NO_PUBLISH) });
                 }
                 Ok(event) => self.batches.push(shared, event, None),
                 Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}

@@ -1,5 +1,6 @@
 //! What travels of lists of connections: what every core is asked, and its part of the answer.
 
+use crate::relay::filter::grants::GrantList;
 use crate::relay::mail::share::Sizes;
 
 /// What is listed.
@@ -12,8 +13,10 @@ pub enum List {
 }
 
 /// What is asked of every core.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ask {
+    /// Another request, limited to the sessions that these read grants reveal.
+    Within(Box<(Ask, GrantList)>),
     /// How much each connection has to tell.
     Sizes(List),
     /// What they have to tell.

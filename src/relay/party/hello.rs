@@ -1,5 +1,7 @@
 //! A WebSocket connection as the activity relay knows it: its hello and its claims (contract §6.1, §6.2, §6.7).
 
+use std::borrow::Cow;
+
 use crate::base::excerpt::excerpt;
 use crate::base::footprint;
 use crate::wire::json::{self, ObjectWriter, Value};
@@ -206,7 +208,12 @@ impl Hello {
     /// The agent that it names, for the log.
     #[must_use]
     pub fn agent(&self) -> Option<String> {
-        Some(excerpt(&self.identity_member("agent")?.string()?))
+        Some(excerpt(&self.full_agent()?))
+    }
+
+    /// Returns the agent that it names, however long.
+    pub(super) fn full_agent(&self) -> Option<Cow<'_, str>> {
+        self.identity_member("agent")?.string()
     }
 
     fn identity_member(&self, name: &str) -> Option<Value<'_>> {

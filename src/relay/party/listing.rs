@@ -15,6 +15,7 @@ use crate::limits::LISTED_NAME_BYTES_MAX;
 use crate::protocol::by_conn::ByConn;
 use crate::wire::json;
 
+use crate::relay::filter::grants::GrantList;
 use crate::relay::mail::list::{Ask, List, Part};
 use crate::relay::mail::share::Sizes;
 use crate::relay::party::hello::{Party, Portion};
@@ -96,6 +97,7 @@ struct Listing {
     slot: u32,
     telling: Option<Telling>,
     scratch: Vec<u8>,
+    grants: Option<GrantList>,
 }
 
 impl Listing {
@@ -104,9 +106,22 @@ impl Listing {
             // More than all together may have need not be told apart.
             Ask::Sizes(list) => (list, bytes_max, Some(Box::default())),
             Ask::Entries { list, share } => (list, share, None),
+            Ask::Within(inner) => return Self { grants: Some(inner.1), ..Self::new(from, inner.0, bytes_max) },
         };
         let (written, scratch) = (Vec::new(), Vec::new());
-        Self { from, list, share, bytes_max, sizes, written, truncated: false, slot: 0, telling: None, scratch }
+        Self {
+            from,
+            list,
+            share,
+            bytes_max,
+            sizes,
+            written,
+            truncated: false,
+            slot: 0,
+            telling: None,
+            scratch,
+            grants: None,
+        }
     }
 
     fn into_part(self) -> (CoreId, Part) {
@@ -169,11 +184,16 @@ impl Listing {
             self.written.truncate(telling.start);
             return None;
         };
+        let agent = self.grants.as_ref().and_then(|_| party.hello.as_ref()?.full_agent());
         for (number, session) in party.claims.iter_from(telling.next_claim) {
             if looks.0 == 0 {
                 return Some(telling);
             }
             telling.next_claim = number + 1;
+            if self.grants.as_ref().is_some_and(|grants| !grants.reveals(session, agent.as_deref())) {
+                looks.spend(0);
+                continue;
+            }
             let is_listed = session.len() <= LISTED_NAME_BYTES_MAX;
             self.scratch.clear();
             if is_listed {
@@ -200,9 +220,7 @@ impl Listing {
                 if !begins_list {
                     separate(&mut self.written);
                 }
-                for piece in [item.as_bytes(), &self.scratch, behind] {
-                    self.written.extend_from_slice(piece);
-                }
+                [item.as_bytes(), &self.scratch, behind].iter().for_each(|piece| self.written.extend_from_slice(piece));
                 telling.bytes += more;
                 telling.is_first = false;
             }
@@ -292,9 +310,9 @@ mod tests {
     fn a_step_looks_at_a_turns_worth_however_much_there_is() {
         for list in [List::Roster, List::Connections] {
             for ask in [Ask::Sizes(list), Ask::Entries { list, share: usize::MAX }] {
-                let (_, steps) = part(&parties(&[1000]), ask, usize::MAX);
+                let (_, steps) = part(&parties(&[1000]), ask.clone(), usize::MAX);
                 assert!(steps >= 1000 / LOOKS, "{ask:?}: {steps} steps");
-                let (_, steps) = part(&parties(&[0; 1000]), ask, usize::MAX);
+                let (_, steps) = part(&parties(&[0; 1000]), ask.clone(), usize::MAX);
                 assert!(steps >= 1000 / LOOKS, "{ask:?}: {steps} steps");
             }
         }

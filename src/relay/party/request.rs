@@ -8,6 +8,7 @@ use crate::protocol::refusal::Refusal;
 use crate::relay::error::Code;
 use crate::relay::event::{Capture, loose};
 use crate::relay::filter::Filter;
+use crate::relay::filter::grants::{GrantList, NO_READ};
 use crate::relay::frames::message::{self, ClientFrame};
 use crate::relay::mail::SubRef;
 use crate::relay::party::hello::Party;
@@ -47,6 +48,8 @@ pub struct Requester<'a> {
     pub conn: ConnId,
     /// Now.
     pub now: Now,
+    /// Its read grants, if it has a scoped token.
+    pub grants: Option<&'a GrantList>,
 }
 
 impl Requester<'_> {
@@ -57,6 +60,11 @@ impl Requester<'_> {
         let Ok(document) = json::scan(text) else { return FrameRequest::Nothing };
         match ClientFrame::of(document.root) {
             ClientFrame::Ping(t) => FrameRequest::Pong(message::pong(t)),
+            ClientFrame::Subscribe(object) | ClientFrame::Roster(object)
+                if self.grants.is_some_and(GrantList::is_empty) =>
+            {
+                refused(&message::request_id(object), Code::Unauthorized, NO_READ)
+            }
             ClientFrame::Subscribe(object) => self.subscribe(object),
             ClientFrame::Unsubscribe(object) => self.unsubscribe(object),
             ClientFrame::Roster(object) => self.roster(object),
@@ -98,7 +106,10 @@ impl Requester<'_> {
         };
         let level = object.member("capture").filter(|level| loose::is_truthy(*level));
         let ceiling = level.map_or(Capture::Full, |level| stream::capture(&level.string().unwrap_or_default()));
-        let wanted = Wanted { filter, ceiling, from, live: true, id: Some(id.into()) };
+        let mut wanted = Wanted { filter, ceiling, from, live: true, id: Some(id.into()) };
+        if let Some(grants) = self.grants {
+            grants.restrict(&mut wanted.filter, &mut wanted.ceiling);
+        }
         self.check_weight(&wanted)?;
         Ok(wanted)
     }

@@ -14,6 +14,7 @@ use crate::protocol::gather::{Gathering, Gatherings, NextAsk};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
+use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::message;
 use crate::relay::ingest::session_cap::Answer;
 use crate::relay::mail::list::{Ask, List, Part};
@@ -44,8 +45,8 @@ impl ConnectionLists {
     }
 
     /// A connection asks, which has no answer outstanding.
-    pub fn ask(&mut self, conn: ConnId, asker: Asker) {
-        self.gatherings.push(conn, Listed::new(asker, self.shared.limits.listing_bytes_max()));
+    pub fn ask(&mut self, conn: ConnId, asker: Asker, grants: Option<GrantList>) {
+        self.gatherings.push(conn, Listed { grants, ..Listed::new(asker, self.shared.limits.listing_bytes_max()) });
     }
 
     /// A connection is over: nothing need be gathered for it.
@@ -80,7 +81,7 @@ impl ConnectionLists {
     }
 
     fn ask_all(&self, sent: &mut Sent, ask: Ask) {
-        sent.extend(self.shared.owners.every_core().map(|core| (core, RelayMail::Gather(ask))));
+        sent.extend(self.shared.owners.every_core().map(|core| (core, RelayMail::Gather(ask.clone()))));
     }
 
     /// Whether [`ConnectionLists::go_on`] would do something.
@@ -126,13 +127,22 @@ pub struct Listed {
     bytes_max: usize,
     /// While these are asked for.
     sizes: Option<Box<Sizes>>,
+    /// The read grants that limit which sessions are listed.
+    grants: Option<GrantList>,
 }
 
 impl Listed {
     /// A list whose entries have `bytes_max` at most.
     #[must_use]
     pub fn new(asker: Asker, bytes_max: usize) -> Self {
-        Self { asker, entries: Vec::new(), truncated: false, bytes_max, sizes: None }
+        Self { asker, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }
+    }
+
+    fn restricted(&self, ask: Ask) -> Ask {
+        match &self.grants {
+            Some(grants) => Ask::Within(Box::new((ask, grants.clone()))),
+            None => ask,
+        }
     }
 
     fn into_answer(self, conn: ConnId, shared: &Shared, now: Now) -> Answer {
@@ -180,7 +190,7 @@ impl Gathering for Listed {
 
     fn begin(&mut self) -> Ask {
         self.sizes = Some(Box::default());
-        Ask::Sizes(self.asker.list())
+        self.restricted(Ask::Sizes(self.asker.list()))
     }
 
     fn take(&mut self, part: Part) {
@@ -196,7 +206,7 @@ impl Gathering for Listed {
 
     fn ask_again(&mut self) -> Option<Ask> {
         let share = self.sizes.take()?.share(self.bytes_max);
-        Some(Ask::Entries { list: self.asker.list(), share })
+        Some(self.restricted(Ask::Entries { list: self.asker.list(), share }))
     }
 }
 

@@ -4,12 +4,16 @@
 //! connection until the answer is out, so that answers keep the order of the messages. So does a large message, which
 //! is read over several turns; it is acted on even if its connection has gone meanwhile.
 
-use tracing::debug;
+use std::sync::Arc;
 
+use tracing::{debug, info};
+
+use crate::base::excerpt::excerpt;
 use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebSocketClose};
 use crate::limits::CONNECTION_BYTES;
 use crate::ops::metrics::CommandOutcome;
 use crate::protocol::binding::Binding;
+use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
 use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
@@ -19,6 +23,7 @@ use crate::relay::error::Code;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventFault, Scope, SlicedParse};
 use crate::relay::exchange::cluster;
+use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
 use crate::relay::ingest::{PARSE_BYTES_PER_TURN, event_too_large};
 use crate::relay::mail::{Command, OwnerInput, RelayMail};
@@ -38,20 +43,28 @@ pub(in crate::relay) struct LargeMessage {
     conn: ConnId,
     text: Vec<u8>,
     parse: SlicedParse,
+    /// Kept here because the message is acted on even after its connection has gone.
+    principal: Option<Arc<Principal>>,
 }
 
 impl Relay {
     /// Acts on a message, or keeps it if it is a large one.
     pub(in crate::relay) fn hear(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
         let Some(party) = self.parties.get(conn) else { return Flow::Continue };
+        let principal = self.principals.get(conn).cloned();
         match message {
             Message::Text(text) if party.hello.is_none() => self.greet(out.outbox(), conn, &text),
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
-                self.messages.push_back(LargeMessage { conn, text: text.into_vec(), parse: SlicedParse::default() });
+                self.messages.push_back(LargeMessage {
+                    conn,
+                    text: text.into_vec(),
+                    parse: SlicedParse::default(),
+                    principal,
+                });
                 self.parties.await_answer(conn);
                 return Flow::Park;
             }
-            Message::Text(text) => return self.act_on_text(out, conn, &text, None),
+            Message::Text(text) => return self.act_on_text(out, conn, &text, None, principal.as_deref()),
             Message::TooLarge => {
                 let detail = "AEP_HELLO_BYTES: the hello is too large";
                 refuse_hello(out.outbox(), conn, HelloFault { code: Code::InvalidHello, detail });
@@ -68,10 +81,10 @@ impl Relay {
         if message.parse.walk(&message.text, &mut budget) == Ok(false) {
             return;
         }
-        let Some(LargeMessage { conn, text, parse }) = self.messages.pop_front() else { return };
+        let Some(LargeMessage { conn, text, parse, principal }) = self.messages.pop_front() else { return };
         self.parties.answered(conn);
         self.inflow.deal(text.len());
-        if self.act_on_text(out, conn, &text, Some(parse)) == Flow::Continue {
+        if self.act_on_text(out, conn, &text, Some(parse), principal.as_deref()) == Flow::Continue {
             out.outbox().resume(conn);
         }
     }
@@ -83,6 +96,7 @@ impl Relay {
         conn: ConnId,
         text: &[u8],
         sliced: Option<SlicedParse>,
+        principal: Option<&Principal>,
     ) -> Flow {
         let parsed = match &sliced {
             Some(sliced) => self.parser.finish(text, sliced),
@@ -98,7 +112,12 @@ impl Relay {
             Ok(event) if event.scope() == Scope::Command => {
                 let mut batch = Batch::default();
                 batch.push(event);
-                self.command(out.outbox(), conn, batch);
+                self.command(out.outbox(), conn, batch, principal);
+            }
+            Ok(event) if principal.is_some_and(|principal| !ActivityGrants::of(principal).may_publish(&event)) => {
+                let error = message::event_error(Some(event.id()), Code::NotGranted, NO_PUBLISH);
+                self.metrics.rejected.increment(Code::NotGranted.into());
+                refuse(&mut self.reader, out.outbox(), conn, Code::NotGranted, &error);
             }
             Ok(event) => {
                 let claim = self.parties.publish(conn, &event);
@@ -108,26 +127,20 @@ impl Relay {
                 self.tell_undone(out.outbox());
                 let room = self.room(out);
                 self.lapse_claims(out, conn);
-                if !self.allowances.goes_on(room, conn, bytes, out.out().now()) {
+                let goes_on = self.allowances.goes_on(room, conn, bytes, out.out().now());
+                if let Some(at) = principal.and_then(|principal| principal.rate.as_ref()?.charge(out.out().now())) {
+                    out.outbox().arm(conn, at);
+                    return Flow::Park;
+                }
+                if !goes_on {
                     self.parked.push(conn);
                     return Flow::Park;
                 }
             }
-            Err(EventFault::Undotted) => self.act_on_frame(out, conn, text),
+            Err(EventFault::Undotted) => self.act_on_frame(out, conn, text, principal),
             Err(fault) => {
-                let (id, code) = match &fault {
-                    EventFault::Json(_) | EventFault::NotAnObject => (None, Code::InvalidJson),
-                    EventFault::Undotted => (None, Code::InvalidEvent),
-                    EventFault::Invalid { id, .. } => (id.as_deref(), Code::InvalidEvent),
-                };
+                let (code, error) = invalid_message(&fault, text, sliced.is_none());
                 self.metrics.rejected.increment(code.into());
-                // An id that is itself invalid is repeated as it was sent.
-                let error = match (id.is_none() && sliced.is_none()).then(|| json::scan(text)) {
-                    Some(Ok(event)) => {
-                        message::error_about("cause", &message::request_id(event.root), code, &fault.to_string())
-                    }
-                    _ => message::event_error(id, code, &fault.to_string()),
-                };
                 refuse(&mut self.reader, out.outbox(), conn, code, &error);
             }
         }
@@ -153,11 +166,27 @@ impl Relay {
         self.reader.push_frame(out, conn, &message::hello(&hello));
     }
 
-    fn command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch) {
+    fn command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
-        if !self.shared.control {
+        let allowed = principal.is_none_or(|principal| ActivityGrants::of(principal).command.allows(&event));
+        if self.shared.limits.logs_commands {
+            info!(
+                conn = %ConnName(out.core(), conn),
+                principal = principal.map_or("AEP_TOKEN", |principal| &principal.name),
+                command = excerpt(event.kind()),
+                session = event.session().map(excerpt),
+                id = excerpt(event.id()),
+                allowed,
+                "command received"
+            );
+        }
+        if !self.shared.control || !allowed {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
-            let detail = "this relay is watch-only; set AEP_TOKEN on the relay to enable commands";
+            let detail = if allowed {
+                "this relay is watch-only; set AEP_TOKEN on the relay to enable commands"
+            } else {
+                "the token's grants do not allow this command"
+            };
             let error = message::event_error(Some(event.id()), Code::Unauthorized, detail);
             refuse(&mut self.reader, out, conn, Code::Unauthorized, &error);
             return;
@@ -183,10 +212,17 @@ impl Relay {
         }
     }
 
-    fn act_on_frame(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, text: &[u8]) {
+    fn act_on_frame(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        text: &[u8],
+        principal: Option<&Principal>,
+    ) {
         let Some(party) = self.parties.get(conn) else { return };
+        let grants = principal.map(|principal| &ActivityGrants::of(principal).read);
         let (subscriptions, now) = (self.reader.subscriptions(), out.out().now());
-        match (Requester { shared: &self.shared, subscriptions, party, conn, now }).read(text) {
+        match (Requester { shared: &self.shared, subscriptions, party, conn, now, grants }).read(text) {
             FrameRequest::Nothing => {}
             // Behind events the pong says that they are acted on: admitted, and evicted for.
             FrameRequest::Pong(pong) if self.parties.take_published(conn) => {
@@ -212,11 +248,15 @@ impl Relay {
             FrameRequest::Roster(id) if self.cluster.is_some() => {
                 self.flush_live(out);
                 self.parties.await_answer(conn);
-                cluster::ask_roster(self, conn, id, Box::new(|_session, _agent| true));
+                let grants = grants.cloned();
+                let reveals = move |session: &str, agent: Option<&str>| {
+                    grants.as_ref().is_none_or(|grants| grants.reveals(session, agent))
+                };
+                cluster::ask_roster(self, conn, id, Box::new(reveals));
             }
             FrameRequest::Roster(id) => {
                 self.parties.await_answer(conn);
-                self.lists.ask(conn, Asker::Roster(id));
+                self.lists.ask(conn, Asker::Roster(id), grants.cloned());
             }
         }
     }
@@ -237,4 +277,19 @@ pub(in crate::relay) fn refuse_hello(out: &mut dyn Outbox, conn: ConnId, fault: 
     };
     out.push_always(conn, &error, 0);
     out.close_websocket(conn, WebSocketClose { code: CloseCode::POLICY_VIOLATION.value(), reason: code.as_str() });
+}
+
+/// Returns the code and the `error` frame for a message that is not a valid event.
+fn invalid_message(fault: &EventFault, text: &[u8], is_small: bool) -> (Code, Vec<u8>) {
+    let (id, code) = match fault {
+        EventFault::Json(_) | EventFault::NotAnObject => (None, Code::InvalidJson),
+        EventFault::Undotted => (None, Code::InvalidEvent),
+        EventFault::Invalid { id, .. } => (id.as_deref(), Code::InvalidEvent),
+    };
+    // An id that is itself invalid is repeated as it was sent.
+    let error = match (id.is_none() && is_small).then(|| json::scan(text)) {
+        Some(Ok(event)) => message::error_about("cause", &message::request_id(event.root), code, &fault.to_string()),
+        _ => message::event_error(id, code, &fault.to_string()),
+    };
+    (code, error)
 }

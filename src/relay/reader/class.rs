@@ -134,6 +134,8 @@ pub struct Classes {
     interests: HashMap<Arc<Filter>, usize>,
     /// Classes with pieces to be pushed.
     unsettled: Vec<ClassId>,
+    /// The number of classes with read grants, which the index may return more than once.
+    restricted: usize,
     bytes: usize,
 }
 
@@ -164,6 +166,7 @@ impl Classes {
         let log = (key.binding == Binding::WebSocket).then(|| Box::new(PositionLog::new(sessions_max)));
         let footprint = Self::footprint(&key.filter, cores);
         self.bytes += footprint;
+        self.restricted += usize::from(key.filter.grants().is_some());
         let id = self.slab.insert(Class {
             key: key.clone(),
             group: RunGroup::default(),
@@ -191,6 +194,7 @@ impl Classes {
         let class = self.slab.remove(id)?;
         debug_assert!(class.group.members().is_empty() && class.others.is_empty());
         self.bytes -= class.footprint;
+        self.restricted -= usize::from(class.key.filter.grants().is_some());
         self.by_key.remove(&class.key);
         shrink(&mut self.by_key);
         self.index.remove(&class.key.filter, id);
@@ -282,6 +286,10 @@ impl Classes {
     /// The classes whose filter may match, each once.
     pub fn candidates(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
         self.index.candidates(event, &mut |id| into.push(id));
+        if self.restricted > 0 {
+            into.sort_unstable();
+            into.dedup();
+        }
     }
 
     #[cfg(test)]

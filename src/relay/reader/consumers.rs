@@ -19,6 +19,7 @@ use crate::limits::{CLOSING_NAME_BYTES_MAX, Room};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::owners::CoreMask;
+use crate::protocol::principal::TokenLapse;
 use crate::protocol::run_group::{Behind, RunPiece};
 use crate::wire::websocket::close::CloseCode;
 
@@ -30,7 +31,7 @@ use crate::relay::mail::page::SessionNote;
 use crate::relay::reader::class::{ClassId, ClassKey, Classes, Seat};
 use crate::relay::reader::consumer::Taken;
 use crate::relay::reader::positions::{Delivered, HandedTo};
-use crate::relay::reader::subscription::{self, Covered, From, Replay, Subscription, SubscriptionWeight};
+use crate::relay::reader::subscription::{self, Covered, From, PendingGap, Replay, Subscription, SubscriptionWeight};
 use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::Shared;
 
@@ -359,15 +360,17 @@ impl Consumers {
     ) {
         let (Some(session), Some(position)) = (session, position) else { return };
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let Some(asked) = subscription.take_judgement(session) else { return };
+        let Some(gap) = subscription.take_judgement(session) else { return };
         if subscription.judgements() == 0 {
             // Back to its class with the next drain.
             out.notify_drained(subscription.conn());
         }
         self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
         let first = note.lowest.unwrap_or(position);
-        if first > asked && !first.follows(asked) {
-            self.announce_exhausted(out, sub, session, note.earliest.unwrap_or(position));
+        match gap {
+            PendingGap::After(asked) if first <= asked || first.follows(asked) => {}
+            PendingGap::After(_) => self.announce_exhausted(out, sub, session, note.earliest.unwrap_or(position)),
+            PendingGap::Before(earliest) => self.announce_exhausted(out, sub, session, earliest),
         }
     }
 
@@ -419,6 +422,26 @@ impl Consumers {
     pub(in crate::relay) fn check_empty(&self) {
         assert_eq!((self.subscriptions.consumers().count(), self.subscriptions.iter().count()), (0, 0));
         self.classes.check_empty();
+    }
+}
+
+/// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
+pub(super) fn end_access(consumers: &mut Consumers, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
+    consumers.settle_all(out);
+    let consumer = consumers.subscriptions.consumer_mut(conn);
+    if consumer.is_some_and(|consumer| consumer.end() && consumer.binding() == Binding::WebSocket) {
+        out.push_always(conn, &closing(consumers, conn, lapse.word(), None, HandedTo::EVERYTHING), 0);
+        // Its claims end now, so that they do not compete with those of its next connection.
+        consumers.cut.push(conn);
+    }
+    lapse.close(out, conn);
+}
+
+/// Holds back a gap notice until the subscription receives an event of the session.
+pub(super) fn defer_gap(consumers: &mut Consumers, sub: SubRef, session: &str, earliest: Position) {
+    let subscription = consumers.subscriptions.get_mut(sub);
+    if subscription.is_some_and(|subscription| subscription.judge_later(session, PendingGap::Before(earliest))) {
+        consumers.shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
     }
 }
 

@@ -107,6 +107,7 @@ impl LiveDelivery {
         if !filter.matches(event) {
             return 0;
         }
+        let ceiling = filter.ceiling(event, ceiling);
         for &sub in class.others() {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
             let due = match event.session() {
@@ -189,9 +190,10 @@ pub fn prepare(consumers: &Consumers, frames: &mut Frames, fanout: &Fanout, mut 
     candidates.into_iter().all(|id| {
         consumers.classes().class(id).is_none_or(|class| {
             let ClassKey { filter, ceiling, .. } = class.key();
-            event.capture() <= *ceiling
+            let ceiling = filter.ceiling(&event, *ceiling);
+            event.capture() <= ceiling
                 || !filter.matches(&event)
-                || frames.prepare(arrived, &event, *ceiling, &mut bytes)
+                || frames.prepare(arrived, &event, ceiling, &mut bytes)
         })
     })
 }
@@ -207,7 +209,8 @@ fn deliver_around(
 ) {
     consumers.settle(out, id);
     let Some(class) = consumers.classes().class(id) else { return };
-    let &ClassKey { ceiling, binding, .. } = class.key();
+    let &ClassKey { ref filter, ceiling, binding } = class.key();
+    let ceiling = filter.ceiling(event, ceiling);
     let members: Vec<ConnId> = class.members().iter().map(|member| member.conn).filter(|at| *at != except).collect();
     let run = frames.run(out, event, binding, ceiling);
     for conn in members {

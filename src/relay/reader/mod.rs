@@ -24,6 +24,7 @@ use crate::engine::service::{ConnId, CoreId, Outbox, Work};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::inflow::TurnBudget;
+use crate::protocol::principal::TokenLapse;
 use crate::wire::websocket;
 
 use crate::relay::event::{Event, Parser};
@@ -274,4 +275,9 @@ impl Reader {
         assert!(self.registered.is_empty());
         self.consumers.check_empty();
     }
+}
+
+/// Ends a connection whose token has lapsed.
+pub(super) fn end_access(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
+    consumers::end_access(&mut reader.consumers, out, conn, lapse);
 }

@@ -15,14 +15,15 @@ use crate::protocol::binding::Binding;
 use crate::protocol::paging::PageStep;
 
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
+use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::message;
 use crate::relay::frames::{Frames, append_frame};
 use crate::relay::mail::page::{Cursor, Page, PageItem, PageMemory, PageRequest, SessionNote};
 use crate::relay::mail::{OwnerInput, RelayMail, Sent, SubRef};
 use crate::relay::reader::consumer::Consumer;
-use crate::relay::reader::consumers::Consumers;
+use crate::relay::reader::consumers::{Consumers, defer_gap};
 use crate::relay::reader::coverage::{Coverage, StoredAt};
-use crate::relay::reader::subscription::Subscription;
+use crate::relay::reader::subscription::{PendingGap, Subscription};
 use crate::relay::shared::Shared;
 
 /// A page's frames are queued in runs of about this size, which share delivery blocks; a longer run would need one of
@@ -138,7 +139,8 @@ impl Replays {
                 PageItem::Session { name, .. } => session = text(page, name),
                 PageItem::Unknown { asked } => {
                     let subscription = consumers.subscriptions_mut().get_mut(page.sub);
-                    let is_new = subscription.is_some_and(|subscription| subscription.judge_later(session, asked));
+                    let is_new = subscription
+                        .is_some_and(|subscription| subscription.judge_later(session, PendingGap::After(asked)));
                     forgotten += usize::from(!is_new);
                 }
                 PageItem::Exhausted { .. } | PageItem::Event { .. } => {}
@@ -159,6 +161,8 @@ struct PageDelivery<'a> {
     conn: ConnId,
     binding: Binding,
     ceiling: Capture,
+    /// The subscriber's read grants, which may lower the ceiling of each event.
+    grants: Option<GrantList>,
     /// What others of the connection deliver; none if it is alone.
     coverage: Option<Coverage>,
     /// No event needs a look at what the connection has had already.
@@ -188,14 +192,15 @@ impl<'a> PageDelivery<'a> {
         conn: ConnId,
     ) -> Option<Self> {
         let class = consumers.subscriptions().get(page.sub)?.class();
-        let ceiling = consumers.classes().class(class)?.key().ceiling;
+        let key = consumers.classes().class(class)?.key();
+        let (ceiling, grants) = (key.ceiling, key.filter.grants().cloned());
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
         let (binding, alone) = (consumer.binding(), consumer.subs().len() == 1);
         if consumer.owes_announcement() {
             // Live events of others were shed since the page was asked for.
             consumer.announce_dropped(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
-        let plain = alone && consumer.commands().is_none();
+        let plain = alone && consumer.commands().is_none() && grants.is_none();
         let coverage = (!alone).then(|| Coverage::new(consumers, conn, page.sub, owner));
         let (session, note, booked) = ("", SessionNote::default(), None);
         Some(Self {
@@ -207,6 +212,7 @@ impl<'a> PageDelivery<'a> {
             conn,
             binding,
             ceiling,
+            grants,
             coverage,
             plain,
             session,
@@ -265,8 +271,10 @@ impl<'a> PageDelivery<'a> {
                 {
                     return false;
                 }
+                let granted = self.grants.as_ref().map_or(Some(Capture::Full), |grants| grants.ceiling(&event));
+                let Some(granted) = granted else { return false };
                 frames.next_event(None);
-                frames.append(self.pending, &event, self.binding, self.ceiling);
+                frames.append(self.pending, &event, self.binding, self.ceiling.min(granted));
             }
         }
         let len = message::length(self.pending.get(begun..).unwrap_or_default());
@@ -301,8 +309,13 @@ impl<'a> PageDelivery<'a> {
         let (sub, session) = (self.page.sub, self.session);
         let replay = self.consumers.subscriptions_mut().get_mut(sub).and_then(Subscription::replay_mut);
         let known = replay.and_then(|replay| replay.announced.insert(session.into(), earliest));
-        if known != Some(earliest) {
+        if known == Some(earliest) {
+            return;
+        }
+        if self.grants.as_ref().is_none_or(|grants| grants.reveals(session, None)) {
             self.consumers.announce_exhausted(self.out, sub, session, earliest);
+        } else {
+            defer_gap(self.consumers, sub, session, earliest);
         }
     }
 

@@ -136,6 +136,15 @@ enum Stage {
     Live,
 }
 
+/// A gap notice that waits for a session's next matching event.
+#[derive(Debug, Clone, Copy)]
+pub enum PendingGap {
+    /// The session was unknown. Its first event shows whether there is a gap after this position.
+    After(Position),
+    /// There is a gap before this position, but only a matching event shows that the client may know of the session.
+    Before(Position),
+}
+
 /// A subscription of this core.
 #[derive(Debug)]
 pub struct Subscription {
@@ -147,7 +156,7 @@ pub struct Subscription {
     weight: SubscriptionWeight,
     /// Asked positions of sessions nobody knew; each is judged when its session's first event comes (§3).
     #[expect(clippy::box_collection, reason = "few ever have one")]
-    judged: Option<Box<HashMap<Arc<str>, Position>>>,
+    judged: Option<Box<HashMap<Arc<str>, PendingGap>>>,
     /// Kept on WebSockets, where a connection may have several subscriptions.
     covered: Option<Box<Covered>>,
 }
@@ -317,11 +326,11 @@ impl Subscription {
         goes_on
     }
 
-    /// The position asked for in a session that nobody knows is judged later. Returns false if that was so already.
-    pub fn judge_later(&mut self, session: &str, asked: Position) -> bool {
+    /// Defers a gap notice until the session's next matching event. Returns false if one was already deferred.
+    pub fn judge_later(&mut self, session: &str, gap: PendingGap) -> bool {
         let shared = self.covered.as_ref().and_then(|covered| covered.past.name(session));
         let name = shared.map_or_else(|| Arc::from(session), Arc::clone);
-        self.judged.get_or_insert_default().insert(name, asked).is_none()
+        self.judged.get_or_insert_default().insert(name, gap).is_none()
     }
 
     /// Positions still to be judged.
@@ -331,7 +340,7 @@ impl Subscription {
     }
 
     /// Takes the position to be judged by that session's first event.
-    pub fn take_judgement(&mut self, session: &str) -> Option<Position> {
+    pub fn take_judgement(&mut self, session: &str) -> Option<PendingGap> {
         let judged = self.judged.as_mut()?;
         let asked = judged.remove(session)?;
         if judged.is_empty() {
@@ -364,7 +373,7 @@ pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) ->
         + footprint::item::<SubRef>()
         + footprint::item::<GroupMember<SubRef>>();
     const POSITION: usize =
-        footprint::item::<Asked>() + size_of::<Asked>() + footprint::table_entry::<(Arc<str>, Position)>();
+        footprint::item::<Asked>() + size_of::<Asked>() + footprint::table_entry::<(Arc<str>, PendingGap)>();
     let named = id.map_or(0, |id| {
         let covered = footprint::allocation(size_of::<Covered>()) + footprint::allocation(cores * size_of::<u64>());
         let indexed =

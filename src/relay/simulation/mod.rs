@@ -5,6 +5,7 @@
 
 mod check;
 mod client;
+mod isolation;
 mod replay;
 mod slices;
 mod world;

@@ -23,7 +23,7 @@ use super::error;
 use super::mail::{Outbound, SessionMail};
 use super::shared::SessionsShared;
 use claims::{LetterClaim, LetterClaims};
-use lists::{LIST_BYTES_MAX, ListAsk, ListPart};
+use lists::{AdminList, LIST_BYTES_MAX, ListAsk, ListPart};
 use questions::{AdminAsk, AdminPart};
 
 /// An answer being made of the parts of all cores.
@@ -44,8 +44,10 @@ pub enum Gathered {
         /// Whether some core could not store it.
         is_refused: bool,
     },
-    /// A subscription being deleted, and the result so far (see [`AdminPart::Unsubscribed`]).
-    Unsubscribe(Arc<str>, Option<bool>),
+    /// A subscription being deleted, its required tenant, and the result so far (see [`AdminPart::Unsubscribed`]).
+    Unsubscribe(Arc<str>, Option<Arc<str>>, Option<bool>),
+    /// A tenant's statistics: the query for its pending deliveries, the replies, and its number of dead letters.
+    Stats(Arc<ListAsk>, Vec<ListPart>, u64),
 }
 
 impl Gathering for Gathered {
@@ -54,8 +56,8 @@ impl Gathering for Gathered {
 
     fn begin(&mut self) -> AdminAsk {
         match self {
-            Self::Unsubscribe(id, _) => AdminAsk::Unsubscribe(Arc::clone(id)),
-            Self::List(ask, _) => AdminAsk::List(Arc::clone(ask)),
+            Self::Unsubscribe(id, tenant, _) => AdminAsk::Unsubscribe(Arc::clone(id), tenant.clone()),
+            Self::List(ask, _) | Self::Stats(ask, ..) => AdminAsk::List(Arc::clone(ask)),
             Self::Redrive { letter, is_afresh, .. } => {
                 AdminAsk::Redrive { letter: Arc::clone(letter), is_afresh: *is_afresh }
             }
@@ -64,12 +66,12 @@ impl Gathering for Gathered {
 
     fn take(&mut self, part: AdminPart) {
         match (self, part) {
-            (Self::List(_, parts), AdminPart::List(part)) => parts.push(part),
+            (Self::List(_, parts) | Self::Stats(_, parts, _), AdminPart::List(part)) => parts.push(part),
             (Self::Redrive { taken, is_refused, .. }, AdminPart::Redriven(more)) => {
                 *taken += more.unwrap_or(0);
                 *is_refused |= more.is_none();
             }
-            (Self::Unsubscribe(_, found), AdminPart::Unsubscribed(here)) => {
+            (Self::Unsubscribe(_, _, found), AdminPart::Unsubscribed(here)) => {
                 *found = found.zip(here).map(|(found, here)| found || here)
             }
             _ => debug_assert!(false, "the answer to another question"),
@@ -84,8 +86,10 @@ impl Gathering for Gathered {
 /// Why the store was asked for dead letters.
 #[derive(Debug)]
 enum AskedFor {
-    /// To be listed.
-    List,
+    /// To list them, with this total instead of that of all tenants.
+    List(Option<u64>),
+    /// To count a tenant's, before this page of them or else before the tenant's statistics.
+    Count(Option<ListAsk>),
     /// To be tried anew.
     Redrive { claim: LetterClaim, to_all: bool },
     /// To be deleted.
@@ -99,8 +103,8 @@ pub struct Admin {
     cores: usize,
     store: StoreHandle,
     gatherings: Gatherings<Gathered>,
-    /// Questions to the store, by token.
-    asked: HashMap<u64, (ConnId, AskedFor)>,
+    /// Queries to the store by token, each with the tenant that its request is confined to.
+    asked: HashMap<u64, (ConnId, AskedFor, Option<String>)>,
     tokens: u64,
     /// Dead letters that are to leave the file.
     settled: Vec<Edit>,
@@ -137,9 +141,18 @@ impl Admin {
 
     /// Somebody asks for dead letters.
     pub fn list_dead_letters(&mut self, conn: ConnId, ask: ListAsk) {
+        self.page_dead_letters(conn, ask, None);
+    }
+
+    /// Counts a tenant's dead letters. Then responds with a page of them, or with the tenant's statistics.
+    pub(crate) fn count_for(&mut self, conn: ConnId, tenant: &str, page: Option<ListAsk>) {
+        self.ask(conn, AskedFor::Count(page), Question::DeadLetterCount(tenant.to_owned()), Some(tenant));
+    }
+
+    fn page_dead_letters(&mut self, conn: ConnId, ask: ListAsk, total: Option<u64>) {
         let ListAsk { tenant, after, limit, .. } = ask;
         let question = Question::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        self.ask(conn, AskedFor::List, question);
+        self.ask(conn, AskedFor::List(total), question, None);
     }
 
     /// Somebody wants a dead letter to be tried anew.
@@ -147,18 +160,24 @@ impl Admin {
     /// # Errors
     /// 409: another request is dealing with it.
     pub fn redrive(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
-        self.redrive_to(conn, id, false)
+        self.redrive_to(conn, id, false, None)
     }
 
     /// Deletes a subscription, whichever core has it.
-    pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str) {
-        self.gatherings.push(conn, Gathered::Unsubscribe(id.into(), Some(false)));
+    pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
+        self.gatherings.push(conn, Gathered::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));
     }
 
     /// Redrives a dead letter to its own session, or to all matching tracked subscriptions of its tenant.
-    pub(crate) fn redrive_to(&mut self, conn: ConnId, id: &str, to_all: bool) -> Result<(), Response> {
+    pub(crate) fn redrive_to(
+        &mut self,
+        conn: ConnId,
+        id: &str,
+        to_all: bool,
+        tenant: Option<&str>,
+    ) -> Result<(), Response> {
         let claim = self.claim(id)?;
-        self.ask(conn, AskedFor::Redrive { claim, to_all }, Question::DeadLetter(id.to_owned()));
+        self.ask(conn, AskedFor::Redrive { claim, to_all }, Question::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -167,8 +186,13 @@ impl Admin {
     /// # Errors
     /// 409: another request is dealing with it.
     pub fn drop_dead_letter(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
+        self.drop_within(conn, id, None)
+    }
+
+    /// Deletes a dead letter, unless it belongs to another tenant than the given one.
+    pub(crate) fn drop_within(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) -> Result<(), Response> {
         let claim = self.claim(id)?;
-        self.ask(conn, AskedFor::Drop(claim), Question::DeadLetter(id.to_owned()));
+        self.ask(conn, AskedFor::Drop(claim), Question::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -178,20 +202,34 @@ impl Admin {
             .ok_or_else(|| error::refusal(409, "another request is redriving or deleting this dead letter"))
     }
 
-    fn ask(&mut self, conn: ConnId, why: AskedFor, question: Question) {
+    fn ask(&mut self, conn: ConnId, why: AskedFor, question: Question, tenant: Option<&str>) {
         self.tokens += 1;
-        self.asked.insert(self.tokens, (conn, why));
+        self.asked.insert(self.tokens, (conn, why, tenant.map(str::to_owned)));
         self.store.ask(self.core, self.tokens, question);
     }
 
     /// The store has answered.
     pub fn on_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
-        let (conn, asked) = self.asked.remove(&token)?;
-        let Some(Found::DeadLetters { rows, more }) = found else {
-            return Some((conn, error::refusal(500, "cannot read the dead letters; see the relay's log")));
+        let (conn, asked, tenant) = self.asked.remove(&token)?;
+        let (mut rows, more, count) = match found {
+            Some(Found::DeadLetters { rows, more }) => (rows, more, 0),
+            Some(Found::Count(count)) => (Vec::new(), false, count),
+            _ => return Some((conn, error::refusal(500, "cannot read the dead letters; see the relay's log"))),
         };
+        rows.retain(|row| tenant.is_none() || row.tenant == tenant);
         match asked {
-            AskedFor::List => Some((conn, lists::dead_letters(self.store.dead_letters(), &rows, more).response())),
+            AskedFor::Count(Some(page)) => {
+                self.page_dead_letters(conn, page, Some(count));
+                None
+            }
+            AskedFor::Count(None) => {
+                let pending = ListAsk { of: AdminList::Pending, tenant, after: None, limit: 1 };
+                self.gatherings.push(conn, Gathered::Stats(Arc::new(pending), Vec::new(), count));
+                None
+            }
+            AskedFor::List(total) => {
+                Some((conn, lists::dead_letters(total.unwrap_or(self.store.dead_letters()), &rows, more).response()))
+            }
             AskedFor::Redrive { claim, to_all } => {
                 let Some(letter) = rows.into_iter().next().map(Arc::new) else { return Some((conn, unknown())) };
                 let redrive = Gathered::Redrive { letter, claim, is_afresh: to_all, taken: 0, is_refused: false };
@@ -226,11 +264,17 @@ impl Admin {
                 self.send(sent, &ask);
                 None
             }
-            NextAsk::Answer(conn, Gathered::Unsubscribe(_, found)) => Some(match found {
+            NextAsk::Answer(conn, Gathered::Unsubscribe(_, _, found)) => Some(match found {
                 Some(true) => (conn, no_content()),
                 Some(false) => (conn, error::refusal(404, "no such subscription")),
                 None => (conn, error::refusal(503, "the relay cannot write to its database; retry later")),
             }),
+            NextAsk::Answer(conn, Gathered::Stats(ask, parts, dead_letters)) => {
+                let mut body = ObjectWriter::default();
+                body.number("pending", lists::merge(&ask, parts).total);
+                body.number("deadLettered", dead_letters);
+                Some((conn, json_response(200, Vec::new(), body.finish())))
+            }
             NextAsk::Answer(conn, Gathered::List(ask, parts)) => Some((conn, lists::merge(&ask, parts).response())),
             NextAsk::Answer(conn, Gathered::Redrive { taken: 0, is_refused: true, .. }) => {
                 Some((conn, error::refusal(503, "the relay cannot write to its database; retry later")))

@@ -17,8 +17,8 @@ pub enum AdminAsk {
         /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
         is_afresh: bool,
     },
-    /// To delete the subscription with this id.
-    Unsubscribe(Arc<str>),
+    /// To delete the subscription with this id, if it belongs to this tenant or none is given.
+    Unsubscribe(Arc<str>, Option<Arc<str>>),
 }
 
 /// What a core answers.

@@ -147,7 +147,7 @@ pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -
             session.fetched = Fetched { sequences: asked.start..end, rows, ..Fetched::default() };
         }
         // What cannot be read now may be read later: it is not known to be gone.
-        Some(Found::DeadLetters { .. }) | None => {
+        Some(Found::DeadLetters { .. } | Found::Count(_)) | None => {
             session.fetched.again_at = Some(at.now.after(READ_AGAIN_TIME));
             desk.book.review(of);
             return None;

@@ -25,8 +25,8 @@ pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, as
         AdminAsk::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
         AdminAsk::List(ask) => AdminPart::List(list_subscriptions(desk, ask)),
         AdminAsk::Redrive { letter, is_afresh } => AdminPart::Redriven(redrive(desk, at, letter, *is_afresh)),
-        AdminAsk::Unsubscribe(id) => {
-            let first = desk.subscribers.by_id().starting_at(None, id.clone()).next();
+        AdminAsk::Unsubscribe(id, tenant) => {
+            let first = desk.subscribers.by_id().starting_at(tenant.as_deref(), id.clone()).next();
             match first.filter(|(found, _)| *found == id).map(|(_, found)| found) {
                 None => AdminPart::Unsubscribed(Some(false)),
                 Some(_) if !desk.ledger.admits() => AdminPart::Unsubscribed(None),

@@ -116,6 +116,9 @@ impl AccountsDatabase {
                 let found = Ok(devices::registration(self, *credential, *device)?);
                 AccountAnswer::Registration(RegistrationFacts { floor: self.policy.floor(), found })
             }
+            AccountQuestion::SignIn { account, credential, expires_ms } => {
+                AccountAnswer::Bearer(credentials::sign_in(self, account, *credential, *expires_ms)?)
+            }
             AccountQuestion::Devices(user) => AccountAnswer::Devices(self.devices(*user)?),
             AccountQuestion::SaveDevice { user, device, kind, name } => {
                 devices::save(self, *user, *device, *kind, name)?

@@ -114,7 +114,10 @@ impl AccountsHandle {
     /// lookup may overtake them. Returns false, and no answer follows, if the queue or the account's share is full.
     #[must_use]
     pub fn ask(&self, core: CoreId, token: u64, question: AccountQuestion) -> bool {
-        let is_login = matches!(question, AccountQuestion::Bearer(_) | AccountQuestion::Registration { .. });
+        let is_login = matches!(
+            question,
+            AccountQuestion::Bearer(_) | AccountQuestion::SignIn { .. } | AccountQuestion::Registration { .. }
+        );
         self.submit(QueueSlot { tenant: question.tenant(), is_login }, AccountTask::Question(core, token, question))
     }
 

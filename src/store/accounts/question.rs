@@ -81,6 +81,15 @@ pub enum AccountQuestion {
     /// and keeps it from restoring a device that was deleted after it was issued. A request whose credential is no
     /// longer valid is answered `Bearer(None)`.
     WithCredential(CredentialId, Box<AccountQuestion>),
+    /// Signs in with a verified JWT, creating the account if needed: [`AccountAnswer::Bearer`].
+    SignIn {
+        /// The account's name.
+        account: String,
+        /// Identifies the JWT.
+        credential: CredentialId,
+        /// When the JWT expires, in milliseconds since 1970.
+        expires_ms: u64,
+    },
 }
 
 impl AccountQuestion {
@@ -109,6 +118,7 @@ impl AccountQuestion {
             | Self::ForgetDevice { user, .. }
             | Self::SavePushToken { user, .. }
             | Self::Note { user, .. } => user.0,
+            Self::SignIn { account, .. } => SecretHash::of(account.as_bytes()).prefix(),
             Self::AllOffline => Uuid::max(),
             Self::WithCredential(_, question) => question.tenant(),
         }

@@ -62,6 +62,8 @@ pub(super) const MIGRATIONS: &[&str] = &[
     // That orders the two without comparing clocks. Existing credentials count as older than existing deletions.
     //
     // A push token is active while `push_token.credential` is valid. NULL means that the credential is not known.
+    //
+    // `used_jwt` lists the unexpired JWTs that have signed in. One without a credential has been revoked.
     "
     ALTER TABLE account ADD COLUMN epoch BIGINT NOT NULL DEFAULT 1;
     ALTER TABLE credential ADD COLUMN epoch BIGINT NOT NULL DEFAULT 0;
@@ -84,6 +86,8 @@ pub(super) const MIGRATIONS: &[&str] = &[
     ALTER TABLE push_token ADD COLUMN credential TEXT;
     UPDATE push_token SET credential = '' WHERE NOT EXISTS (SELECT 1 FROM device d
         JOIN credential c ON c.account = d.account WHERE d.id = push_token.device AND c.signed_in = 1);
+    CREATE TABLE used_jwt (credential TEXT PRIMARY KEY, expires_at_ms BIGINT NOT NULL);
+    CREATE INDEX used_jwt_by_expiry ON used_jwt (expires_at_ms);
 ",
 ];
 
@@ -152,6 +156,9 @@ statements! {
     ADD_CREDENTIAL = "INSERT INTO credential
         (id, account, hash_start, hash, signed_in, scope_rpc, scope_read, scope_write, epoch, issued_at_ms, expires_at_ms)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+    CREDENTIAL_ACCOUNT = "SELECT account FROM credential WHERE id = $1";
+    ADD_USED_JWT = "INSERT INTO used_jwt VALUES ($1, $2) ON CONFLICT DO NOTHING RETURNING credential";
+    PURGE_USED_JWTS = "DELETE FROM used_jwt WHERE expires_at_ms <= $1";
     BEARER = "SELECT hash, account, id, scope_rpc, scope_read, scope_write, signed_in
         FROM credential WHERE hash_start = $1 AND coalesce(expires_at_ms > $2, TRUE)";
     CREDENTIAL = "SELECT id FROM credential WHERE id = $1 AND signed_in = $2";

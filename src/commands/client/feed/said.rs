@@ -6,6 +6,8 @@ use std::time::Duration;
 use crate::commands::client::facts::EventPlace;
 use crate::wire::json::{Value, integer, value_at};
 
+const TOKEN_LAPSED: &str = "the token has expired, or was revoked or narrowed";
+
 /// See the module.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::commands::client) enum Said<'a> {
@@ -53,6 +55,7 @@ impl<'a> Said<'a> {
         match word {
             "dropped" => rest.parse().map_or(Self::Other, Self::Dropped),
             "replay-exhausted" => gap().unwrap_or(Self::Other),
+            _ if word.starts_with("token-") => Self::Ending(TOKEN_LAPSED),
             "shutting-down" => Self::Ending("the relay is shutting down"),
             _ => Self::Other,
         }
@@ -76,6 +79,7 @@ impl<'a> Said<'a> {
             "dropped" => message.member("count").and_then(number).map_or(Self::Other, Self::Dropped),
             "replay-exhausted" => gap().unwrap_or(Self::Other),
             "closing" => match message.member("reason").and_then(Value::string).as_deref() {
+                Some(reason) if reason.starts_with("token-") => Self::Ending(TOKEN_LAPSED),
                 Some("slow-consumer") => {
                     Self::Ending("the relay closed the connection because this command read too slowly")
                 }

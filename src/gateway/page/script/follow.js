@@ -161,6 +161,7 @@ async function connect(mine, signal, opened) {
     heard = Date.now();
     if (mine !== life) return false;
     if (one === "shutting-down") why = "the relay shut down";
+    if (typeof one === "string" && one.startsWith("token-")) why = "the token has expired or changed";
     if (!waiting) return take(one, true);
     waiting.push(one);
     if (waiting.length > 4 * ROWS) lost += waiting.splice(0, ROWS).length;

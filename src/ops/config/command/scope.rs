@@ -6,7 +6,7 @@
 /// The group of settings that a subcommand reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[cfg_attr(not(feature = "client"), allow(dead_code, reason = "some commands need the feature"))]
-pub(in crate::ops::config) enum Scope {
+pub(in crate::ops::config) enum SettingScope {
     /// Every setting: the server and `check-config`.
     #[default]
     Server,
@@ -17,9 +17,10 @@ pub(in crate::ops::config) enum Scope {
     Backup,
     Demo,
     Generate,
+    Jwt,
 }
 
-impl Scope {
+impl SettingScope {
     /// Whether the command reads the setting with this flag name. Secrets are named likewise: `token`.
     pub(in crate::ops::config) fn includes(self, setting: &str) -> bool {
         let settings: &[&str] = match self {
@@ -31,6 +32,7 @@ impl Scope {
             Self::Backup => &["config", "data-dir", "database-url", "database-url-file"],
             Self::Demo => &["port", "log", "log-format"],
             Self::Generate => &[],
+            Self::Jwt => &["config", "auth"],
         };
         settings.contains(&setting)
     }

@@ -4,7 +4,7 @@
 //! default. The server's address variables are not read, because Kubernetes sets `AEP_PORT` for its own purposes.
 
 use super::CliCommand;
-use super::scope::Scope;
+use super::scope::SettingScope;
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::setting::{ConfigError, Settings, Source};
 use crate::ops::config::{PORT_DEFAULT, admin, place};
@@ -17,8 +17,8 @@ pub(in crate::ops::config) fn apply(
     settings: &Settings<'_>,
 ) -> Result<CliCommand, ConfigError> {
     let (url, scope) = match &mut command {
-        CliCommand::Client(command) => (&mut command.url, Scope::Client),
-        CliCommand::Operator(command) => (&mut command.url, Scope::Operator),
+        CliCommand::Client(command) => (&mut command.url, SettingScope::Client),
+        CliCommand::Operator(command) => (&mut command.url, SettingScope::Operator),
         _ => return Ok(command),
     };
     let given: Vec<_> = scope.address_settings().iter().filter_map(|name| settings.given(name)).collect();
@@ -32,7 +32,7 @@ pub(in crate::ops::config) fn apply(
         ([], _) if url_source.is_some() || given.is_empty() => return Ok(command),
         _ => {}
     }
-    let address = if scope == Scope::Operator {
+    let address = if scope == SettingScope::Operator {
         admin::address(settings)?
     } else {
         let (socket, host) = place(settings)?;
@@ -43,7 +43,7 @@ pub(in crate::ops::config) fn apply(
         }
     };
     if let Some(address) = address {
-        let tls = if scope == Scope::Operator {
+        let tls = if scope == SettingScope::Operator {
             settings.switch("admin-tls", false)?
         } else {
             settings.given("tls-cert").is_some()

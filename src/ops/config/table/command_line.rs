@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, Command};
 
 use super::{SettingRow, rows};
-use crate::ops::config::command::scope::Scope;
+use crate::ops::config::command::scope::SettingScope;
 use crate::ops::config::command::{CliCommand, commands};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
@@ -57,7 +57,7 @@ pub struct CommandLine {
     flags: HashMap<&'static str, String>,
     command: Option<CliCommand>,
     /// The settings that the subcommand reads.
-    pub(in crate::ops::config) scope: Scope,
+    pub(in crate::ops::config) scope: SettingScope,
     /// Where the subcommand's URL came from, unless it is the default.
     #[cfg(feature = "client")]
     pub(in crate::ops::config) url_source: Option<Source>,
@@ -79,7 +79,7 @@ impl CommandLine {
             rows().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
         let name = matches.subcommand_name().unwrap_or_default();
         let scope =
-            commands().find(|(command, _)| command.get_name() == name).map_or(Scope::Server, |(_, scope)| scope);
+            commands().find(|(command, _)| command.get_name() == name).map_or(SettingScope::Server, |(_, scope)| scope);
         let applies = |flag| scope.includes(flag) || scope.address_settings().contains(&flag);
         if let Some(row) = rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
             let message = format!("--{} does not apply to 'aep-relay {name}'; remove it", row.flag);
@@ -88,6 +88,7 @@ impl CommandLine {
         #[cfg(feature = "client")]
         let url_source = matches.subcommand().and_then(|(_, matches)| url_source(matches));
         let command = CliCommand::read(matches);
+        let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
         if let Some(CliCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
@@ -146,7 +147,8 @@ fn is_subcommand(parent: &Command, word: &OsStr) -> bool {
 
 /// Builds the parser. Settings may precede or follow a subcommand, whose help lists those that it reads.
 pub(in crate::ops::config) fn command() -> Command {
-    let with_settings = |(command, scope): (Command, Scope)| command.args(rows().map(|row| row.argument_in(scope)));
+    let with_settings =
+        |(command, scope): (Command, SettingScope)| command.args(rows().map(|row| row.argument_in(scope)));
     without_commands().subcommands(commands().map(with_settings))
 }
 
@@ -154,7 +156,7 @@ pub(in crate::ops::config) fn command() -> Command {
 #[cfg(feature = "client")]
 #[must_use]
 pub fn documented_command() -> Command {
-    let with_settings = |(command, scope): (Command, Scope)| {
+    let with_settings = |(command, scope): (Command, SettingScope)| {
         command.args(rows().map(|row| row.argument_in(scope)).filter(|setting| !setting.is_hide_set()))
     };
     let root = without_commands().disable_help_subcommand(true).mut_args(|setting| setting.global(false));
@@ -201,15 +203,15 @@ impl SettingRow {
     }
 
     /// Returns the flag as a subcommand's help describes it.
-    fn argument_in(&self, scope: Scope) -> Arg {
+    fn argument_in(&self, scope: SettingScope) -> Arg {
         let arg = self.argument().help_heading("Settings");
         match (scope, self.flag) {
-            (Scope::Client, "host") => arg.help("Connect to this host instead of a URL"),
-            (Scope::Client, "port") => arg.help("Connect to this port instead of a URL"),
-            (Scope::Client, "listen") => arg.help("Connect to this Unix socket instead of a URL"),
-            (Scope::Operator, "admin") => arg.help("Connect to this admin port or address instead of a URL"),
-            (Scope::Demo, "port") => arg.help("Port to listen on [AEP_PORT, default: any free port]"),
-            _ if scope == Scope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),
+            (SettingScope::Client, "host") => arg.help("Connect to this host instead of a URL"),
+            (SettingScope::Client, "port") => arg.help("Connect to this port instead of a URL"),
+            (SettingScope::Client, "listen") => arg.help("Connect to this Unix socket instead of a URL"),
+            (SettingScope::Operator, "admin") => arg.help("Connect to this admin port or address instead of a URL"),
+            (SettingScope::Demo, "port") => arg.help("Port to listen on [AEP_PORT, default: any free port]"),
+            _ if scope == SettingScope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),
             (_, "data-dir") => arg.help(format!("The relay's data directory [AEP_DATA_DIR, {}]", self.default_text())),
             (_, "token-file" | "admin-token-file") => {
                 arg.help(format!("File that holds the token to send [{}]", self.variable()))

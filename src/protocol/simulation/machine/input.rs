@@ -46,7 +46,7 @@ impl<P: Protocol> Machine<P> {
     fn read_request(&mut self, at: At) {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
-        let Some(Ask { head, mut body }) = socket.requests.pop_front() else { return };
+        let Some(Ask { head, mut body, principal }) = socket.requests.pop_front() else { return };
         socket.exchange = Exchange::Answer;
         (at.conn, &head).hash(&mut core.out.trace);
         let head = RequestHead::decode_whole(head.as_bytes()).expect("a well-formed head");
@@ -56,7 +56,12 @@ impl<P: Protocol> Machine<P> {
             panic!("no protocol hears of {} {}", head.method, head.target)
         };
         let request = Request { head: &head, target, segment, is_foreign: false };
-        match core.protocol.on_request(&mut core.out, at.conn, endpoint, &request) {
+        let verdict = match &principal {
+            Some(principal) => core.protocol.on_scoped_request(&mut core.out, at.conn, endpoint, &request, principal),
+            None => core.protocol.on_request(&mut core.out, at.conn, endpoint, &request),
+        };
+        match verdict {
+            Verdict::Defer => panic!("only the gateway defers requests"),
             Verdict::Respond(response) => core.out.respond(at.conn, response),
             Verdict::ReadBody { tag, bytes_max } => {
                 let exchange = core.exchange_of(at.conn);

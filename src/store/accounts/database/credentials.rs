@@ -17,6 +17,9 @@ const HASH_START_DIGITS: usize = 16;
 /// The length of the revocation log, from which other processes learn of revocations.
 const REVOKED_MAX: i64 = 10_000;
 
+/// The end of the year 9999, the latest expiry that can be shown as a date.
+const EXPIRY_MS_MAX: u64 = 253_402_300_799_000;
+
 /// Issues an API key, or a user token if there are no scopes. Returns it with its secret.
 pub(super) fn issue(
     db: &mut AccountsDatabase,
@@ -24,12 +27,8 @@ pub(super) fn issue(
     scopes: Option<Scopes>,
     lifetime: Option<Duration>,
 ) -> SqlResult<(CredentialRow, String)> {
-    let account = db.row(statements::LOCK_ACCOUNT, values![user.0])?;
-    let epoch = account.ok_or_else(|| SqlError::Failed("no such account".to_owned()))?.next(SqlValue::integer)?;
     let now = now_ms();
-    for statement in statements::PURGE_EXPIRED {
-        db.sql.run(statement, values![user.0, now])?;
-    }
+    let epoch = prepare_issue(db, user, now)?;
     let secret = draw().map_err(|error| SqlError::Failed(error.to_string()))?;
     let (id, hash) = (Uuid::new_v4(), SecretHash::of(secret.as_bytes()).hex());
     let expiry = lifetime.map(|lifetime| now + lifetime.as_millis() as i64);
@@ -38,6 +37,43 @@ pub(super) fn issue(
     let values = values![id, user.0, hash_start(&hash), &*hash, is_token, rpc, read, write, epoch, now, expiry];
     db.sql.run(statements::ADD_CREDENTIAL, values)?;
     Ok((CredentialRow { id: CredentialId(id), scopes, issued_at_ms: Some(now), expires_at_ms: expiry }, secret))
+}
+
+/// Locks an account and deletes its expired credentials. Returns its epoch.
+fn prepare_issue(db: &mut AccountsDatabase, user: UserId, now: i64) -> SqlResult<i64> {
+    let account = db.row(statements::LOCK_ACCOUNT, values![user.0])?;
+    let epoch = account.ok_or_else(|| SqlError::Failed("no such account".to_owned()))?.next(SqlValue::integer)?;
+    for statement in statements::PURGE_EXPIRED {
+        db.sql.run(statement, values![user.0, now])?;
+    }
+    Ok(epoch)
+}
+
+/// Treats a verified JWT as a user token, which is recorded on first use. Returns `None` if that token was revoked.
+pub(super) fn sign_in(
+    db: &mut AccountsDatabase,
+    name: &str,
+    credential: CredentialId,
+    expires_ms: u64,
+) -> SqlResult<Option<Bearer>> {
+    let bearer = |user| Some(Bearer { user, credential, scopes: Scopes::ALL, is_signed_in: true });
+    if let Some(mut known) = db.row(statements::CREDENTIAL_ACCOUNT, values![credential.0])? {
+        return Ok(bearer(UserId(known.next(SqlValue::uuid)?)));
+    }
+    let (now, expiry) = (now_ms(), expires_ms.min(EXPIRY_MS_MAX) as i64);
+    if expiry <= now || db.row(statements::ADD_USED_JWT, values![credential.0, expiry])?.is_none() {
+        return Ok(None);
+    }
+    db.sql.run(statements::PURGE_USED_JWTS, values![now])?;
+    db.sql.run(statements::ADD_ACCOUNT, values![Uuid::new_v4(), name])?;
+    let user = db.account(name)?.ok_or_else(|| SqlError::Failed("the account was just deleted".to_owned()))?;
+    let epoch = prepare_issue(db, user, now)?;
+    // No secret has an empty hash, so the credential cannot be used without verifying the JWT.
+    db.sql.run(
+        statements::ADD_CREDENTIAL,
+        values![credential.0, user.0, "", "", true, true, true, true, epoch, now, expiry],
+    )?;
+    Ok(bearer(user))
 }
 
 /// Finds the valid credential whose secret has this hash.

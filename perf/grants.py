@@ -1,0 +1,135 @@
+"""Measures what idle consumers with scoped tokens add to the cost of publishing.
+
+Every consumer subscribes to everything, with a JWT that grants one session of its own. The script publishes to one
+of those sessions and compares the relay's CPU time per event with that of a relay that has only that consumer.
+It exits with status 1 if the ratio exceeds the target. Linux only.
+
+    python3 perf/grants.py target/release/aep-relay
+"""
+
+import argparse
+import base64
+import hmac
+import http.client
+import json
+import resource
+import secrets
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.parse import urlsplit
+
+TARGET = 1.2
+TIMEOUT = 30
+SECRET = secrets.token_hex(32)
+
+
+def encode(data: bytes) -> bytes:
+    return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+
+def bearer(subject: str, grants: object) -> str:
+    claims = {"iss": "bench", "aud": "relay", "sub": subject, "exp": int(time.time()) + 3600, "aep": grants}
+    message = encode(b'{"alg":"HS256"}') + b"." + encode(json.dumps(claims).encode())
+    return "Bearer " + (message + b"." + encode(hmac.digest(SECRET.encode(), message, "sha256"))).decode()
+
+
+def read_until(stream: socket.socket, marker: bytes) -> bytes:
+    received = b""
+    while marker not in received:
+        chunk = stream.recv(1 << 16)
+        if not chunk:
+            sys.exit(f"a stream ended early: {received[-300:]!r}")
+        received += chunk
+    return received
+
+
+class Relay:
+    """A relay on a free loopback port, with its consumers."""
+
+    def __init__(self, stack: ExitStack, command: list[str], consumers: int) -> None:
+        self.process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={}))
+        stack.callback(self.process.kill)
+        assert self.process.stdout
+        self.port = urlsplit(self.process.stdout.readline().split()[2]).port
+        self.streams = [stack.enter_context(self.subscribe(f"s{index}")) for index in range(consumers)]
+        self.seq = 0
+
+    def subscribe(self, session: str) -> socket.socket:
+        assert self.port
+        stream = socket.create_connection(("127.0.0.1", self.port), TIMEOUT)
+        token = bearer(session, {"read": [{"filter": {"session": session}}]})
+        stream.sendall(f"GET /stream HTTP/1.0\r\nAuthorization: {token}\r\n\r\n".encode())
+        read_until(stream, b": open\n\n")
+        return stream
+
+    def cpu_ns(self) -> int:
+        threads = Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
+        return sum(int(path.read_text().split()[0]) for path in threads)
+
+    def measure(self, requests: int, batch: int) -> float:
+        """Publishes to the first consumer's session. Returns the relay's CPU nanoseconds per event."""
+        publisher = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        token = bearer("publisher", {"publish": [{"session": "s0"}]})
+        headers = {"Authorization": token, "Content-Type": "application/x-ndjson"}
+        before = self.cpu_ns()
+        for _ in range(requests):
+            body = "".join(
+                f'{{"aep":"0.1","id":"e{seq}","type":"progress.step","time":"2026-01-01T00:00:00Z",'
+                f'"source":"bench","agent":"a","session":"s0","seq":{seq}}}\n'
+                for seq in range(self.seq, self.seq + batch)
+            )
+            self.seq += batch
+            publisher.request("POST", "/events", body.encode(), headers)
+            response = json.load(publisher.getresponse())
+            if response != {"accepted": batch}:
+                sys.exit(f"the relay refused a batch: {response}")
+            if read_until(self.streams[0], f'"seq":{self.seq - 1}}}\n\n'.encode()).count(b"data:") != batch:
+                sys.exit("the consumer did not receive each event once")
+        publisher.close()
+        return (self.cpu_ns() - before) / (requests * batch)
+
+    def check_isolation(self) -> None:
+        """Stops the relay, and checks that the other consumers stayed connected and received no event."""
+        self.process.terminate()
+        if any(b"data:" in read_until(stream, b": shutting-down") for stream in self.streams[1:]):
+            sys.exit("a consumer received an event of another session")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", type=Path)
+    parser.add_argument("--consumers", type=int, default=10_000)
+    parser.add_argument("--requests", type=int, default=2000, help="POST requests per round")
+    parser.add_argument("--batch", type=int, default=50, help="events per request")
+    parser.add_argument("--rounds", type=int, default=7)
+    args = parser.parse_args()
+    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        (directory / "secret").write_text(SECRET)
+        config = directory / "relay.toml"
+        config.write_text(f"[auth.jwt]\nissuer = 'bench'\naudience = 'relay'\nsecret-file = '{directory}/secret'\n")
+        command = [str(args.binary.resolve()), f"--config={config}", "--port=0", "--cores=1", "--log=error"]
+        command.append(f"--max-connections={args.consumers + 100}")
+        relays = [Relay(stack, command, count) for count in (1, args.consumers)]
+        # Alternating between the relays spreads the machine's noise over both.
+        rounds = [[relay.measure(args.requests, args.batch) for relay in relays] for _ in range(args.rounds)]
+        relays[1].check_isolation()
+
+    one, many = (statistics.median(costs) for costs in zip(*rounds, strict=True))
+    print(f"1 consumer: {one:.0f} ns of CPU per event")
+    print(f"{args.consumers} consumers: {many:.0f} ns of CPU per event")
+    print(f"ratio: {many / one:.2f} (target: at most {TARGET})")
+    sys.exit(many / one > TARGET)
+
+
+if __name__ == "__main__":
+    main()

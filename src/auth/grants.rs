@@ -1,0 +1,68 @@
+//! Parses the grants of a token. Any unknown, repeated or malformed member is an error.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::base::excerpt::excerpt;
+use crate::protocol::principal::{EventRate, Principal, TenantGrant};
+use crate::relay::filter::grants::{ActivityGrants, GrantList};
+use crate::wire::json::{self, Kind, Value};
+
+/// Everything that a token allows.
+#[derive(Debug, Clone)]
+pub(crate) struct TokenGrants {
+    activity: Arc<ActivityGrants>,
+    inspect: bool,
+    tenants: TenantGrant,
+}
+
+impl TokenGrants {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let object = json::scan(text.as_bytes()).map_err(|fault| fault.to_string())?.root;
+        if object.kind != Kind::Object {
+            return Err("the grants must be an object".to_owned());
+        }
+        let (mut activity, mut inspect, mut tenants) = (ActivityGrants::default(), false, TenantGrant::NONE);
+        let mut seen = BTreeSet::new();
+        for member in object.members() {
+            let value = member.value;
+            let parsed = match member.name {
+                name if !seen.insert(name) => Err("is repeated".to_owned()),
+                "publish" => GrantList::parse_filters(value).map(|list| activity.publish = list),
+                "read" => GrantList::parse_read(value).map(|list| activity.read = list),
+                "command" => GrantList::parse_filters(value).map(|list| activity.command = list),
+                "inspect" => value.text.parse().map(|on| inspect = on).map_err(|_| "must be true or false".to_owned()),
+                "tenant" => tenant_grant(value).map(|grant| tenants = grant),
+                _ => Err("unknown grant; use publish, read, command, inspect or tenant".to_owned()),
+            };
+            parsed.map_err(|problem| format!("{}: {problem}", excerpt(member.name)))?;
+        }
+        Ok(Self { activity: Arc::new(activity), inspect, tenants })
+    }
+
+    /// Returns whether these grants certainly allow everything that `other` does.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        (self.inspect || !other.inspect) && self.tenants.covers(&other.tenants) && self.activity.covers(&other.activity)
+    }
+
+    pub(super) fn principal(&self, name: Arc<str>, rate: Option<Arc<EventRate>>) -> Principal {
+        let Self { activity, inspect, tenants } = self.clone();
+        Principal { name, inspect, tenants, activity, account: None, rate }
+    }
+}
+
+fn tenant_grant(value: Value<'_>) -> Result<TenantGrant, String> {
+    let name = |value: Value<'_>| value.string().filter(|name| is_name(name)).map(String::from);
+    let names = match value.kind {
+        Kind::True => return Ok(TenantGrant::All),
+        Kind::False => return Ok(TenantGrant::NONE),
+        Kind::Array => value.elements().map(name).collect(),
+        _ => name(value).map(|name| BTreeSet::from([name])),
+    };
+    names.map(TenantGrant::Listed).ok_or_else(|| "must be a tenant's name, a list of names, or true".to_owned())
+}
+
+/// Returns whether the text can name a principal or a tenant.
+pub(crate) fn is_name(text: &str) -> bool {
+    (1..=256).contains(&text.len()) && !text.contains(char::is_control)
+}

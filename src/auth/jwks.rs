@@ -1,0 +1,29 @@
+//! Downloads an identity provider's keys.
+
+use std::error::Error;
+use std::time::Duration;
+
+use ureq::Agent;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+use super::keys::{self, JwtKey};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const BYTES_MAX: u64 = 1 << 20;
+
+/// Fetches a JWK set. Redirects are refused, because they could lead from HTTPS to HTTP.
+pub(crate) fn fetch(url: &str) -> Result<Vec<JwtKey>, Box<dyn Error>> {
+    let mut config = Agent::config_builder().proxy(None).max_redirects(0).timeout_global(Some(TIMEOUT));
+    if url.starts_with("https:") {
+        #[expect(deprecated, reason = "ring is the provider that this build has")]
+        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        let system = rustls_native_certs::load_native_certs().certs;
+        let roots = RootCerts::from(system.iter().map(|root| Certificate::from_der(root).to_owned()));
+        config = config.tls_config(TlsConfig::builder().root_certs(roots).build());
+    }
+    let mut response = Agent::from(config.build()).get(url).call()?;
+    if response.status() != 200 {
+        return Err(format!("the provider responded with status {}", response.status()).into());
+    }
+    Ok(keys::from_jwks(&mut response.body_mut().with_config().limit(BYTES_MAX).read_to_vec()?)?)
+}

@@ -1,0 +1,221 @@
+//! Tracks which scoped token each connection uses, applies the per-client limits, and finds lapsed tokens.
+//!
+//! A gateway has a [`ClientGuard`] only once scoped tokens or an address limit are configured.
+
+pub(crate) mod tokens;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::debug;
+
+use crate::auth::jwt::{TokenFault, is_jwt};
+use crate::auth::policy::ScopedToken;
+use crate::auth::usage::{ClientKey, ClientUsage, ConnectionPermit};
+use crate::base::time::Deadline;
+use crate::engine::service::{ConnId, ConnName, ConnectionKind, Outbox, Response};
+use crate::ops::metrics::Endpoint;
+use crate::protocol::AccessRefusal;
+use crate::protocol::body::BodyKind;
+use crate::protocol::by_conn::ByConn;
+use crate::protocol::moment::milliseconds;
+use crate::protocol::principal::TokenLapse;
+use crate::wire::http1::RequestHead;
+
+use tokens::{AuthLink, TokenResolver};
+
+/// How often a core compares the wall clock, which may jump, with the earliest expiry.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Connections that one event-loop iteration checks.
+const CHECKS_PER_TURN: u32 = 1024;
+
+/// A refusal, and the header that explains it.
+#[derive(Debug)]
+pub(super) struct Denial(AccessRefusal, Option<(&'static str, String)>);
+
+impl Denial {
+    fn of(fault: TokenFault) -> Self {
+        if let TokenFault::Unavailable(reason) = fault {
+            return Self(AccessRefusal::Unverifiable(reason), None);
+        }
+        let challenge = format!("Bearer error=\"invalid_token\", error_description=\"{}\"", fault.reason());
+        Self(AccessRefusal::InvalidToken, Some(("www-authenticate", challenge)))
+    }
+
+    fn over_limit(detail: &'static str, wait_ms: u64) -> Self {
+        Self(AccessRefusal::OverLimit(detail), Some(("retry-after", wait_ms.div_ceil(1000).max(1).to_string())))
+    }
+
+    /// Builds the response. `format` writes a refusal in the form of the request's protocol.
+    pub(super) fn response(self, format: impl FnOnce(AccessRefusal) -> Response) -> Response {
+        let mut response = format(self.0);
+        if let Some((name, value)) = self.1 {
+            response.fields.extend([(name, Cow::Owned(value)), ("access-control-expose-headers", Cow::Borrowed(name))]);
+        }
+        response
+    }
+}
+
+/// The access of a connection's latest request.
+#[derive(Debug)]
+struct GuardedRequest {
+    token: Option<Arc<ScopedToken>>,
+    /// Whether the request opens a stream or a WebSocket.
+    is_lasting: bool,
+    /// Whether its body, if any, consists of events.
+    has_events: bool,
+    _permits: Vec<ConnectionPermit>,
+}
+
+#[derive(Debug)]
+pub(super) struct ClientGuard {
+    tokens: TokenResolver,
+    usage: Arc<ClientUsage>,
+    requests: ByConn<GuardedRequest>,
+    check_at: Deadline,
+    /// No lasting request expires before this time, in milliseconds since 1970.
+    earliest_expiry: u64,
+    /// The policy version at the start of the last scan.
+    scanned_version: u64,
+    /// The next slot of the scan in progress.
+    scan: Option<u32>,
+}
+
+impl ClientGuard {
+    /// Creates a guard if the current settings need one.
+    pub(super) fn if_needed(link: &Arc<AuthLink>) -> Option<Box<Self>> {
+        let usage = Arc::clone(&link.authority.usage);
+        (!link.authority.policy().is_empty() || usage.limits.address_connections.is_some()).then(|| {
+            let (tokens, requests) = (TokenResolver::new(Arc::clone(link)), ByConn::default());
+            Box::new(Self {
+                tokens,
+                usage,
+                requests,
+                check_at: Deadline(0),
+                earliest_expiry: u64::MAX,
+                scanned_version: 0,
+                scan: None,
+            })
+        })
+    }
+
+    /// Returns whether a token on a path of the device relay is to be verified as a JWT.
+    pub(super) fn signs_in(&mut self, token: &[u8]) -> bool {
+        is_jwt(token) && self.tokens.policy().0.jwt_settings().is_some_and(|jwt| jwt.devices)
+    }
+
+    /// Resolves a scoped token. Returns `None` if the request must be deferred.
+    pub(super) fn authenticate(
+        &mut self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        token: &[u8],
+    ) -> Option<Result<Arc<ScopedToken>, Denial>> {
+        Some(self.tokens.resolve(out, conn, token)?.map_err(|fault| {
+            debug!(conn = %ConnName(out.core(), conn), reason = fault.reason(), "token refused");
+            Denial::of(fault)
+        }))
+    }
+
+    /// Records a request that goes to a protocol, unless it exceeds a connection limit.
+    pub(super) fn enter(
+        &mut self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        endpoint: Option<Endpoint>,
+        token: Option<Arc<ScopedToken>>,
+    ) -> Result<(), Denial> {
+        let has_events = matches!(endpoint, Some(Endpoint::Events | Endpoint::SessionEvents));
+        let is_lasting = head.method == "GET"
+            && matches!(
+                endpoint,
+                Some(Endpoint::Stream | Endpoint::Socket | Endpoint::SessionEvents | Endpoint::DeviceSocket)
+            );
+        let (limits, mut permits) = (&self.usage.limits, Vec::new());
+        let connect = |key, max, detail| self.usage.connect(key, max).ok_or_else(|| Denial::over_limit(detail, 0));
+        if let Some(max) = limits.address_connections.filter(|_| is_lasting)
+            && let Some(address) =
+                limits.proxies.client(out.peer(conn).map(|peer| peer.ip()), head.fields_named("x-forwarded-for"))
+        {
+            permits.push(connect(
+                ClientKey::Address(address),
+                max,
+                "AEP_ADDRESS_CONNECTIONS: this address has too many connections",
+            )?);
+        }
+        if let Some(token) = token.as_ref().filter(|_| is_lasting) {
+            if let Some(max) = limits.principal_connections {
+                let key = ClientKey::Principal(Arc::clone(&token.principal.name));
+                permits.push(connect(key, max, "AEP_PRINCIPAL_CONNECTIONS: this principal has too many connections")?);
+            }
+            self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
+        }
+        if token.is_some() || !permits.is_empty() {
+            self.requests.insert(conn, GuardedRequest { token, is_lasting, has_events, _permits: permits });
+        }
+        Ok(())
+    }
+
+    /// Checks that the token is still valid after an upload, and charges the body's lines to its principal.
+    pub(super) fn admit_body(&mut self, out: &dyn Outbox, conn: ConnId, tag: u32, body: &[u8]) -> Result<(), Denial> {
+        let Some(GuardedRequest { token: Some(token), has_events, .. }) = self.requests.get(conn) else {
+            return Ok(());
+        };
+        let checked = self.tokens.policy().0.check(token, milliseconds(out.time_of_day()));
+        checked.map_err(|lapse| Denial::of(TokenFault::Invalid(lapse.word())))?;
+        let Some(rate) = token.principal.rate.as_ref().filter(|_| *has_events) else { return Ok(()) };
+        let events = match BodyKind::of_tag(tag) {
+            BodyKind::Single => 1,
+            BodyKind::Lines => memchr::memchr_iter(b'\n', body).count() + usize::from(!body.ends_with(b"\n")),
+        };
+        rate.try_charge(events, out.now()).map_err(|at| {
+            Denial::over_limit("AEP_PRINCIPAL_RATE: this principal publishes too fast; retry later", at.0 - out.now().0)
+        })
+    }
+
+    /// Forgets a connection's latest request, and frees its place in the limits.
+    pub(super) fn leave(&mut self, conn: ConnId) {
+        self.requests.remove(conn);
+    }
+
+    pub(super) fn on_closing(&mut self, conn: ConnId) {
+        self.leave(conn);
+        self.tokens.forget(conn);
+    }
+
+    pub(super) fn principal(&self, conn: ConnId) -> Option<&str> {
+        Some(&self.requests.get(conn)?.token.as_ref()?.principal.name)
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Deadline> {
+        if self.scan.is_some() { Some(Deadline(0)) } else { (!self.requests.is_empty()).then_some(self.check_at) }
+    }
+
+    /// Resumes deferred requests. Returns the streams and WebSockets to end because their tokens have lapsed.
+    pub(super) fn on_turn(&mut self, out: &mut dyn Outbox) -> Vec<(ConnId, TokenLapse)> {
+        self.tokens.take_results(out);
+        let (policy, version) = self.tokens.policy();
+        if self.scan.is_none() && (self.check_at.is_due(out.now()) || version != self.scanned_version) {
+            self.check_at = out.now().after(CHECK_INTERVAL);
+            if version != self.scanned_version || self.earliest_expiry <= milliseconds(out.time_of_day()) {
+                (self.scan, self.scanned_version, self.earliest_expiry) = (Some(0), version, u64::MAX);
+            }
+        }
+        let Some(first) = self.scan else { return Vec::new() };
+        let (end, now_ms, mut lapsed) = (first + CHECKS_PER_TURN, milliseconds(out.time_of_day()), Vec::new());
+        self.scan = (end < self.requests.slots()).then_some(end);
+        for (conn, request) in (first..end).filter_map(|slot| self.requests.in_slot(slot)) {
+            let Some(token) = request.token.as_ref().filter(|_| request.is_lasting) else { continue };
+            let kind = || Some(out.survey()?.facts(conn)?.kind);
+            match policy.check(token, now_ms) {
+                Ok(()) => self.earliest_expiry = self.earliest_expiry.min(token.expires_ms),
+                // A stream can only be ended once its response has begun, so the next scan tries again.
+                Err(_) if kind() == Some(ConnectionKind::Http) => self.earliest_expiry = 0,
+                Err(lapse) => lapsed.push((conn, lapse)),
+            }
+        }
+        lapsed
+    }
+}

@@ -1,0 +1,145 @@
+//! Resolves scoped tokens on one core without blocking it.
+//!
+//! A request with an uncached JWT is deferred. When the verifier replies, the engine presents the request again.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+
+use crate::auth::Authority;
+use crate::auth::jwt::{TokenFault, is_jwt};
+use crate::auth::policy::{AccessPolicy, ScopedToken};
+use crate::auth::verifier::{Verification, VerifyJob, VerifyQueue};
+use crate::engine::service::{ConnId, CoreId, Outbox};
+use crate::ops::auth::{TokenHash, hash};
+use crate::protocol::moment::milliseconds;
+
+/// The total length of the JWTs whose results a core caches. A full cache is emptied.
+const CACHE_BYTES_MAX: usize = 1 << 20;
+const UNKNOWN: TokenFault = TokenFault::Invalid("the token is unknown");
+
+/// What the gateways of all cores share to authenticate clients.
+pub(crate) struct AuthLink {
+    pub(crate) authority: Arc<Authority>,
+    /// Set before the first policy that accepts JWTs.
+    pub(crate) verifier: OnceLock<VerifyQueue>,
+    pub(crate) wake: Box<dyn Fn(CoreId) + Send + Sync>,
+}
+
+impl fmt::Debug for AuthLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AuthLink").finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug)]
+struct DeferredToken {
+    hash: TokenHash,
+    /// The policy version when the request was deferred.
+    version: u64,
+    result: Option<Verification>,
+}
+
+/// One core's copy of the policy, its cache and its deferred requests.
+#[derive(Debug)]
+pub(super) struct TokenResolver {
+    link: Arc<AuthLink>,
+    version: u64,
+    policy: Arc<AccessPolicy>,
+    cache: HashMap<TokenHash, Arc<ScopedToken>>,
+    cached_bytes: usize,
+    deferred: HashMap<ConnId, DeferredToken>,
+    /// Holds at most one result per deferred request.
+    results: Receiver<(ConnId, Verification)>,
+    reply_to: Sender<(ConnId, Verification)>,
+}
+
+impl TokenResolver {
+    pub(super) fn new(link: Arc<AuthLink>) -> Self {
+        let (version, policy) = (link.authority.version(), link.authority.policy());
+        let (reply_to, results) = unbounded();
+        Self {
+            link,
+            version,
+            policy,
+            cache: HashMap::new(),
+            cached_bytes: 0,
+            deferred: HashMap::new(),
+            results,
+            reply_to,
+        }
+    }
+
+    /// Returns the newest policy and its version.
+    pub(super) fn policy(&mut self) -> (&AccessPolicy, u64) {
+        let version = self.link.authority.version();
+        if version != self.version {
+            (self.version, self.policy) = (version, self.link.authority.policy());
+            self.clear_cache();
+        }
+        (&self.policy, version)
+    }
+
+    /// Returns the valid token or the reason to refuse it. Returns `None` if the request must be deferred.
+    pub(super) fn resolve(&mut self, out: &dyn Outbox, conn: ConnId, text: &[u8]) -> Option<Verification> {
+        let accepts_jwts = self.policy().0.jwt_settings().is_some();
+        let hash = hash(text);
+        let deferred = self.deferred.remove(&conn).filter(|deferred| deferred.hash == hash);
+        let found = match (self.policy.named(&hash).or_else(|| self.cache.get(&hash)), deferred) {
+            (Some(token), _) => Ok(Arc::clone(token)),
+            // A result from before a policy change may have outdated grants, so the token is verified again.
+            (None, Some(DeferredToken { version, result: Some(result), .. })) if version == self.version => {
+                result.inspect(|token| self.remember(hash, text.len(), token))
+            }
+            _ if accepts_jwts && is_jwt(text) => return self.defer(out, conn, text, hash),
+            _ => Err(UNKNOWN),
+        };
+        Some(found.and_then(|token| {
+            let checked = self.policy.check(&token, milliseconds(out.time_of_day()));
+            checked.map(|()| token).map_err(|lapse| TokenFault::Invalid(lapse.word()))
+        }))
+    }
+
+    fn defer(&mut self, out: &dyn Outbox, conn: ConnId, text: &[u8], hash: TokenHash) -> Option<Verification> {
+        let Some(verifier) = self.link.verifier.get() else { return Some(Err(UNKNOWN)) };
+        let (link, reply_to, core) = (Arc::clone(&self.link), self.reply_to.clone(), out.core());
+        link.authority.usage.note_time(out.now());
+        let reply = Box::new(move |result| {
+            if reply_to.send((conn, result)).is_ok() {
+                (link.wake)(core);
+            }
+        });
+        verifier.submit(VerifyJob { token: text.to_vec(), reply });
+        self.deferred.insert(conn, DeferredToken { hash, version: self.version, result: None });
+        None
+    }
+
+    /// Resumes the connections whose tokens have been verified.
+    pub(super) fn take_results(&mut self, out: &mut dyn Outbox) {
+        for (conn, result) in self.results.try_iter() {
+            if let Some(deferred) = self.deferred.get_mut(&conn) {
+                deferred.result = Some(result);
+                out.resume(conn);
+            }
+        }
+    }
+
+    pub(super) fn forget(&mut self, conn: ConnId) {
+        self.deferred.remove(&conn);
+    }
+
+    fn remember(&mut self, hash: TokenHash, bytes: usize, token: &Arc<ScopedToken>) {
+        if self.cached_bytes + bytes > CACHE_BYTES_MAX {
+            self.clear_cache();
+        }
+        self.cached_bytes += bytes;
+        self.cache.insert(hash, Arc::clone(token));
+    }
+
+    fn clear_cache(&mut self) {
+        self.cache.clear();
+        self.cached_bytes = 0;
+    }
+}

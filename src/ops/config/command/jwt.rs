@@ -1,0 +1,62 @@
+//! The arguments of `aep-relay token sign` and `aep-relay token inspect`.
+
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches, Command};
+
+/// A subcommand that works with JWTs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JwtCommand {
+    /// Signs a JWT with the configured secret.
+    Sign {
+        /// The `sub` claim.
+        subject: String,
+        /// The `aep` claim, as JSON.
+        grants: Option<String>,
+        /// How long the token is valid.
+        lifetime: Duration,
+    },
+    /// Decodes and checks this JWT, or the one on standard input.
+    Inspect(Option<String>),
+}
+
+impl JwtCommand {
+    pub(super) fn read(verb: &str, written: &mut ArgMatches) -> Option<Self> {
+        match verb {
+            "sign" => Some(Self::Sign {
+                subject: written.remove_one("sub")?,
+                grants: written.remove_one("grants"),
+                lifetime: written.remove_one("expires-in")?,
+            }),
+            "inspect" => Some(Self::Inspect(written.remove_one::<String>("jwt").filter(|token| token != "-"))),
+            _ => None,
+        }
+    }
+}
+
+/// Adds the two subcommands to the `token` group.
+pub(super) fn extend(group: Command) -> Command {
+    if group.get_name() != "token" {
+        return group;
+    }
+    let option = |name, value, help| Arg::new(name).long(name).value_name(value).help(help);
+    let duration = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
+    let sign = Command::new("sign")
+        .about("Print a JWT signed with the secret-file of [auth.jwt]")
+        .arg(option("sub", "NAME", "The token's holder, as logs and limits name it").required(true))
+        .arg(option("grants", "JSON", "What the token allows [default: the relay's default-grants]"))
+        .arg(
+            option("expires-in", "DURATION", "Lifetime in seconds or with a unit")
+                .default_value("1h")
+                .value_parser(duration),
+        )
+        .after_help("Example:\n  aep-relay token sign --config relay.toml --sub ann --grants '{\"read\":true}'");
+    let inspect = Command::new("inspect")
+        .about("Show a JWT's claims and whether the relay would accept it")
+        .arg(Arg::new("jwt").value_name("JWT").help("The token [default: read from standard input]"))
+        .after_help(
+            "The token is verified if the configuration has [auth.jwt]. The exit status is 1 if it is invalid.\n\n\
+             Example:\n  aep-relay token inspect --config relay.toml < ann.jwt",
+        );
+    group.about("Sign and inspect JWTs, and manage device relay tokens").subcommands([sign, inspect])
+}

@@ -1,0 +1,159 @@
+//! Reads the `[auth]` table and the files that it names. Grants are converted to JSON and validated later.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use crate::base::text;
+use crate::ops::auth::{Token, hash};
+use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
+use crate::ops::scoped::{AuthSettings, JwtSettings, KeySource, NamedToken};
+use crate::wire::json;
+
+const FILE_BYTES_MAX: u64 = 64 << 10;
+const TOKEN_KEYS: &[&str] = &["name", "file", "grants", "publish", "read", "command", "inspect", "tenant"];
+const JWT_KEYS: &[&str] = &[
+    "issuer",
+    "audience",
+    "jwks-url",
+    "public-key-file",
+    "secret-file",
+    "default-grants",
+    "revoked-subs",
+    "revoked-jtis",
+    "devices",
+];
+
+type TomlNode<'a> = Spanned<DeValue<'a>>;
+
+struct AuthReader<'a> {
+    settings: &'a Settings<'a>,
+    path: &'a str,
+    text: &'a str,
+}
+
+/// Reads `[auth]` from the text of the configuration file, if it has that table.
+pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Option<AuthSettings>, ConfigError> {
+    let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
+    let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
+    let reader = AuthReader { settings, path, text };
+    let table = reader.table(auth, "[auth]", &["token", "jwt"])?;
+    let tokens = reader.list(table.get("token"), "write each token as [[auth.token]]")?;
+    Ok(Some(AuthSettings {
+        tokens: tokens.iter().map(|token| reader.token(token)).collect::<Result<_, _>>()?,
+        jwt: table.get("jwt").map(|jwt| reader.jwt(jwt)).transpose()?.map(Arc::new),
+    }))
+}
+
+impl AuthReader<'_> {
+    fn token(&self, node: &TomlNode<'_>) -> Result<NamedToken, ConfigError> {
+        let mut inline = self.table(node, "[[auth.token]]", TOKEN_KEYS)?.clone();
+        let (name, token) = (self.string(node, "name")?, self.file(node, "file")?);
+        if Token::parse(token.as_bytes()).is_none() {
+            return Err(self.error(node, &format!("the token's file must hold {}", Token::ACCEPTED)));
+        }
+        inline.remove("name");
+        inline.remove("file");
+        let grants = match inline.remove("grants") {
+            None => grants_json(&DeValue::Table(inline)),
+            Some(grants) if inline.is_empty() => grants_json(grants.get_ref()),
+            Some(grants) => return Err(self.error(&grants, "write all grants either inside grants or beside name")),
+        };
+        Ok(NamedToken { name, hash: hash(token.as_bytes()), grants })
+    }
+
+    fn jwt(&self, node: &TomlNode<'_>) -> Result<JwtSettings, ConfigError> {
+        let table = self.table(node, "[auth.jwt]", JWT_KEYS)?;
+        let keys = match ["jwks-url", "public-key-file", "secret-file"].map(|key| table.contains_key(key)) {
+            [true, false, false] => KeySource::Jwks(self.string(node, "jwks-url")?),
+            [false, true, false] => KeySource::PublicKeys(self.file(node, "public-key-file")?),
+            [false, false, true] => KeySource::Secret(self.file(node, "secret-file")?),
+            _ => return Err(self.error(node, "set exactly one of jwks-url, public-key-file and secret-file")),
+        };
+        if matches!(&keys, KeySource::Jwks(url) if !url.starts_with("https://") && !url.starts_with("http://")) {
+            return Err(self.error(node, "jwks-url must begin with https:// or http://"));
+        }
+        let switch =
+            |on: &TomlNode<'_>| on.get_ref().as_bool().ok_or_else(|| self.error(on, "devices must be true or false"));
+        Ok(JwtSettings {
+            issuer: self.string(node, "issuer")?,
+            audience: self.string(node, "audience")?,
+            keys,
+            default_grants: table
+                .get("default-grants")
+                .map_or_else(|| "{}".to_owned(), |grants| grants_json(grants.get_ref())),
+            revoked_subjects: self.strings(table, "revoked-subs")?,
+            revoked_ids: self.strings(table, "revoked-jtis")?,
+            devices: table.get("devices").map_or(Ok(false), switch)?,
+        })
+    }
+
+    fn table<'n, 't>(&self, node: &'n TomlNode<'t>, name: &str, keys: &[&str]) -> Result<&'n DeTable<'t>, ConfigError> {
+        let table =
+            node.get_ref().as_table().ok_or_else(|| self.error(node, &format!("write this table as {name}")))?;
+        let Some((key, value)) = table.iter().find(|(key, _)| !keys.contains(&&**key.get_ref())) else {
+            return Ok(table);
+        };
+        let hint = "general settings belong above the first table";
+        Err(self
+            .error(value, &format!("unknown key {} in {name}; accepted: {}; {hint}", key.get_ref(), keys.join(", "))))
+    }
+
+    fn list<'n, 't>(&self, node: Option<&'n TomlNode<'t>>, rule: &str) -> Result<&'n [TomlNode<'t>], ConfigError> {
+        let Some(node) = node else { return Ok(&[]) };
+        node.get_ref().as_array().map(|items| &**items).ok_or_else(|| self.error(node, rule))
+    }
+
+    fn strings(&self, table: &DeTable<'_>, key: &str) -> Result<BTreeSet<String>, ConfigError> {
+        let rule = format!("{key} must be a list of strings");
+        let string =
+            |item: &TomlNode<'_>| item.get_ref().as_str().map(str::to_owned).ok_or_else(|| self.error(item, &rule));
+        self.list(table.get(key), &rule)?.iter().map(string).collect()
+    }
+
+    fn string(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
+        let node = table.get_ref().get(key);
+        let text = node.and_then(|node| node.get_ref().as_str()).filter(|text| !text.is_empty());
+        text.map(str::to_owned)
+            .ok_or_else(|| self.error(node.unwrap_or(table), &format!("{key} must be set to a non-empty string")))
+    }
+
+    /// Returns the trimmed content of the file that `key` names.
+    fn file(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
+        let setting =
+            Setting { name: self.error(table, key).to_string(), source: Source::File, value: self.string(table, key)? };
+        let content = self.settings.read_file(&setting, FILE_BYTES_MAX, "the path of a text file, at most 64 KiB")?;
+        Ok(text::trim(&content).to_owned())
+    }
+
+    fn error(&self, node: &TomlNode<'_>, problem: &str) -> ConfigError {
+        ConfigError::in_file(self.path, super::line_at(self.text, node.span().start), problem)
+    }
+}
+
+/// Returns grants as JSON. They are written as a TOML table, or as a string that already holds JSON.
+fn grants_json(grants: &DeValue<'_>) -> String {
+    grants.as_str().map_or_else(|| to_json(grants), str::to_owned)
+}
+
+fn to_json(value: &DeValue<'_>) -> String {
+    let quoted = |text: &str| String::from_utf8_lossy(&json::quoted(text)).into_owned();
+    match value {
+        DeValue::String(text) => quoted(text),
+        DeValue::Integer(number) => number.to_string(),
+        DeValue::Float(number) => number.to_string(),
+        DeValue::Boolean(value) => value.to_string(),
+        // No grant accepts a date or null.
+        DeValue::Datetime(_) => "null".to_owned(),
+        DeValue::Array(items) => {
+            format!("[{}]", items.iter().map(|item| to_json(item.get_ref())).collect::<Vec<_>>().join(","))
+        }
+        DeValue::Table(table) => {
+            let members =
+                table.iter().map(|(key, value)| format!("{}:{}", quoted(key.get_ref()), to_json(value.get_ref())));
+            format!("{{{}}}", members.collect::<Vec<_>>().join(","))
+        }
+    }
+}

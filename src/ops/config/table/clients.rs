@@ -1,0 +1,39 @@
+//! The limits for each principal and each client address.
+
+use super::{SettingKind, SettingRow};
+use crate::ops::config::setting::{ConfigError, Settings};
+use crate::ops::proxies::TrustedProxies;
+use crate::ops::scoped::ClientLimits;
+
+const LIMIT_MAX: usize = 100_000_000;
+
+pub(super) const CLIENT_ROWS: &[SettingRow] = &[
+    limit("principal-connections", "Maximum streams and WebSockets per named token or JWT subject. More get 429"),
+    limit("address-connections", "Maximum streams and WebSockets per client address. More get 429"),
+    limit(
+        "principal-rate",
+        "Maximum events per second per named token or JWT subject. Above it, a POST gets 429 and a WebSocket is slowed",
+    ),
+    SettingRow {
+        default: Some("default: none"),
+        kind: SettingKind::Own("NETWORKS"),
+        ..limit("trusted-proxies", "Proxies whose X-Forwarded-For header is believed: addresses, CIDR networks or unix")
+    },
+];
+
+const fn limit(flag: &'static str, help: &'static str) -> SettingRow {
+    let default = Some("default: unlimited");
+    SettingRow { flag, chapter: "Limits per client", help, default, reloadable: false, kind: SettingKind::Own("COUNT") }
+}
+
+pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<ClientLimits, ConfigError> {
+    let limit = |flag| settings.given(flag).map(|_| settings.count(flag, LIMIT_MAX, 1..=LIMIT_MAX)).transpose();
+    Ok(ClientLimits {
+        principal_connections: limit("principal-connections")?,
+        address_connections: limit("address-connections")?,
+        principal_rate: limit("principal-rate")?,
+        proxies: settings
+            .parsed("trusted-proxies", TrustedProxies::ACCEPTED, TrustedProxies::parse)?
+            .unwrap_or_default(),
+    })
+}

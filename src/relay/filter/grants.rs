@@ -1,0 +1,241 @@
+//! The `publish`, `read` and `command` grants of a scoped token (`docs/security.md`).
+//!
+//! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
+//! they match events, and consumers with equal filters and grants share a delivery class.
+
+use std::sync::{Arc, LazyLock};
+
+use super::{Filter, Kinds, Scalars, contains_text};
+use crate::protocol::principal::Principal;
+use crate::relay::event::{Attribute, Capture, Event, Severity};
+use crate::wire::json::{Kind, Value};
+
+pub(crate) const NO_READ: &str = "the token has no read grant";
+pub(crate) const NO_PUBLISH: &str = "the token's grants do not allow publishing this event";
+
+/// Entries in one list. An event may be checked against each of them.
+const ENTRIES_MAX: usize = 256;
+/// Scalars in one entry's filter.
+const SCALARS_MAX: usize = 4096;
+
+/// What a token may do on the activity relay. The default is nothing.
+#[derive(Debug, Default)]
+pub(crate) struct ActivityGrants {
+    pub(crate) publish: GrantList,
+    pub(crate) read: GrantList,
+    pub(crate) command: GrantList,
+}
+
+impl ActivityGrants {
+    pub(crate) fn of(principal: &Principal) -> &Self {
+        static NOTHING: LazyLock<ActivityGrants> = LazyLock::new(ActivityGrants::default);
+        principal.activity.downcast_ref::<Self>().unwrap_or_else(|| &NOTHING)
+    }
+
+    pub(crate) fn may_publish(&self, event: &Event<'_>) -> bool {
+        // Whatever validation makes of an odd `control.*` type, an agent could take it for a command.
+        let kind = event.kind();
+        let category = kind.split('.').nth(if kind.starts_with("x.") { 2 } else { 0 });
+        let is_control = category == Some("control") && !matches!(kind, "control.accepted" | "control.rejected");
+        self.publish.allows(event) && (!is_control || self.command.allows(event))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.publish.is_empty() && self.read.is_empty() && self.command.is_empty()
+    }
+
+    /// Returns whether these grants certainly allow everything that `other` does.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        self.publish.covers(&other.publish) && self.read.covers(&other.read) && self.command.covers(&other.command)
+    }
+}
+
+/// A union of filters, each with a capture ceiling.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct GrantList(Arc<[(Filter, Capture)]>);
+
+impl GrantList {
+    /// Parses a `publish` or `command` member.
+    pub(crate) fn parse_filters(value: Value<'_>) -> Result<Self, String> {
+        Self::parse(value, |entry| Ok((strict_filter(entry)?, Capture::Full)))
+    }
+
+    /// Parses a `read` member.
+    pub(crate) fn parse_read(value: Value<'_>) -> Result<Self, String> {
+        Self::parse(value, read_entry)
+    }
+
+    fn parse(value: Value<'_>, entry: fn(Value<'_>) -> Result<(Filter, Capture), String>) -> Result<Self, String> {
+        match value.kind {
+            Kind::True => Ok(Self(Arc::new([(Filter::everything(), Capture::Full)]))),
+            Kind::False => Ok(Self::default()),
+            Kind::Array if value.elements().count() <= ENTRIES_MAX => {
+                value.elements().map(entry).collect::<Result<_, _>>().map(Self)
+            }
+            _ => Err(format!("must be true, false or a list of at most {ENTRIES_MAX} entries")),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn allows(&self, event: &Event<'_>) -> bool {
+        self.ceiling(event).is_some()
+    }
+
+    /// Returns the highest ceiling among the entries that match the event.
+    #[inline(never)]
+    pub(crate) fn ceiling(&self, event: &Event<'_>) -> Option<Capture> {
+        // Lenient validation reads an invalid epoch as a number, which must not satisfy a grant.
+        let matches = |filter: &Filter| filter.matches(event) && (filter.epochs.is_none() || event.conforms());
+        self.0.iter().filter(|(filter, _)| matches(filter)).map(|(_, ceiling)| *ceiling).max()
+    }
+
+    /// Returns whether the client may learn of a session without having received one of its events. An entry must
+    /// name the session, or allow all of its events. `agent` is the session's agent, if it is known.
+    pub(crate) fn reveals(&self, session: &str, agent: Option<&str>) -> bool {
+        self.filters().any(|filter| {
+            let agents = filter.texts(Attribute::Agent);
+            let is_agent = agents.is_none_or(|any| agent.is_some_and(|agent| contains_text(any, agent)));
+            is_agent
+                && match filter.texts(Attribute::Session) {
+                    Some(any) => contains_text(any, session),
+                    None => {
+                        filter.texts.len() == usize::from(agents.is_some())
+                            && covers_but_for_texts(filter, &Filter::everything())
+                    }
+                }
+        })
+    }
+
+    /// Limits a subscription's filter and ceiling to these grants.
+    pub(crate) fn restrict(&self, filter: &mut Filter, ceiling: &mut Capture) {
+        *ceiling = self.0.iter().map(|(_, granted)| *granted).max().unwrap_or(Capture::None).min(*ceiling);
+        if !self.0.iter().any(|(entry, granted)| entry.is_everything() && *granted >= *ceiling) {
+            filter.grants = Some(self.clone());
+        }
+    }
+
+    pub(crate) fn filters(&self) -> impl Iterator<Item = &Filter> {
+        self.0.iter().map(|(filter, _)| filter)
+    }
+
+    pub(super) fn footprint(&self) -> usize {
+        self.filters().map(Filter::footprint).sum()
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        self == other
+            || other.0.iter().all(|(narrow, low)| self.0.iter().any(|(wide, high)| high >= low && covers(wide, narrow)))
+    }
+}
+
+fn read_entry(entry: Value<'_>) -> Result<(Filter, Capture), String> {
+    const RULE: &str = "an entry must be an object with only filter and capture, each at most once";
+    let (mut filter, mut ceiling) = (None, None);
+    if entry.kind != Kind::Object {
+        return Err(RULE.to_owned());
+    }
+    for member in entry.members() {
+        match member.name {
+            "filter" if filter.is_none() => filter = Some(strict_filter(member.value)?),
+            "capture" if ceiling.is_none() => {
+                let level = member.value.string().and_then(|level| level.parse().ok());
+                ceiling = Some(level.ok_or("capture must be none, metadata, redacted or full")?);
+            }
+            _ => return Err(RULE.to_owned()),
+        }
+    }
+    Ok((filter.unwrap_or_else(Filter::everything), ceiling.unwrap_or(Capture::Full)))
+}
+
+/// Parses a filter, and refuses the mistakes that a subscription's filter tolerates.
+fn strict_filter(value: Value<'_>) -> Result<Filter, String> {
+    let filter = Filter::from_value(value, SCALARS_MAX).map_err(|fault| fault.to_string())?;
+    let has_unknown = |name, is_level: fn(&str) -> bool| {
+        let list = value.member(name).filter(|list| list.kind == Kind::Array);
+        list.is_some_and(|list| list.elements().any(|level| !level.string().is_some_and(|level| is_level(&level))))
+    };
+    if filter.is_unsatisfiable()
+        || has_unknown("capture", |level| level.parse::<Capture>().is_ok())
+        || has_unknown("severity", |level| level.parse::<Severity>().is_ok())
+    {
+        return Err("a filter has an unknown level, or a value that no event can have".to_owned());
+    }
+    Ok(filter)
+}
+
+/// Returns whether every event that matches `narrow` also matches `wide`.
+fn covers(wide: &Filter, narrow: &Filter) -> bool {
+    covers_but_for_texts(wide, narrow)
+        && wide.texts.iter().all(|(attribute, any)| narrow.texts(*attribute).is_some_and(|some| includes(any, some)))
+}
+
+fn covers_but_for_texts(wide: &Filter, narrow: &Filter) -> bool {
+    let kinds = |any: &Kinds, some: &Kinds| {
+        some.exact.iter().all(|kind| any.contains(kind)) && some.prefixes.iter().all(|prefix| any.has_prefix_of(prefix))
+    };
+    let scalars = |any: &Scalars, some: &Scalars| {
+        includes(&any.texts, &some.texts)
+            && includes(&any.integers, &some.integers)
+            && includes(&any.booleans, &some.booleans)
+    };
+    narrow.severities & !wide.severities == 0
+        && narrow.captures & !wide.captures == 0
+        && wide.epochs.as_ref().is_none_or(|any| narrow.epochs.as_ref().is_some_and(|some| includes(any, some)))
+        && wide.kinds().is_none_or(|any| narrow.kinds().is_some_and(|some| kinds(any, some)))
+        && wide.extensions().all(|(name, any)| narrow.extensions().any(|(own, some)| own == name && scalars(any, some)))
+}
+
+fn includes<T: Ord>(ascending: &[T], values: &[T]) -> bool {
+    values.iter().all(|value| ascending.binary_search(value).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(filter: &str) -> GrantList {
+        GrantList::parse_filters(crate::wire::json::scan(format!("[{filter}]").as_bytes()).unwrap().root).unwrap()
+    }
+
+    #[test]
+    fn narrowing_is_detected_in_every_kind_of_rule() {
+        for (wide, narrow) in [
+            (r#"{"session":["a","b"]}"#, r#"{"session":"a"}"#),
+            (r#"{"session":"a"},{"agent":"b"}"#, r#"{"agent":"b"}"#),
+            (r#"{"type":"tool.*"}"#, r#"{"type":["tool.x.*","tool.y"]}"#),
+            (r#"{"severity":{"gte":"info"}}"#, r#"{"severity":"error"}"#),
+            (r#"{"capture":["none","full"]}"#, r#"{"capture":"none"}"#),
+            (r#"{"epoch":[1,2]}"#, r#"{"epoch":1}"#),
+            (r#"{"team":["a",1]}"#, r#"{"team":"a"}"#),
+            (r#"{"team":["a",1]}"#, r#"{"team":1}"#),
+            (r#"{"team":[true,false]}"#, r#"{"team":true}"#),
+        ] {
+            for (wide, narrow) in [(wide, narrow), ("{}", wide)] {
+                assert!(list(wide).covers(&list(narrow)) && !list(narrow).covers(&list(wide)), "{wide} {narrow}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_session_is_revealed_only_if_an_entry_names_it_or_allows_all_of_it() {
+        for (filter, expected) in [
+            ("{}", [true; 3]),
+            (r#"{"session":"s","type":"attention.*"}"#, [true; 3]),
+            (r#"{"agent":"a"}"#, [true, false, false]),
+            (r#"{"agent":"a","session":"s"}"#, [true, false, false]),
+            (r#"{"session":"t"}"#, [false; 3]),
+            (r#"{"agent":"a","team":"x"}"#, [false; 3]),
+            (r#"{"source":"x"}"#, [false; 3]),
+            (r#"{"type":"agent.*"}"#, [false; 3]),
+        ] {
+            assert_eq!(
+                [Some("a"), Some("b"), None].map(|agent| list(filter).reveals("s", agent)),
+                expected,
+                "{filter}"
+            );
+        }
+    }
+}

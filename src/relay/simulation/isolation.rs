@@ -1,0 +1,153 @@
+//! Principals with disjoint grants receive nothing of each other, whatever they ask for and however cores interleave.
+
+use std::sync::Arc;
+
+use super::{publish, query, relays};
+use crate::limits::Limits;
+use crate::protocol::Protocol;
+use crate::protocol::principal::{Principal, TenantGrant, TokenLapse};
+use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::random::Random;
+use crate::protocol::simulation::socket::Ask;
+use crate::relay::Relay;
+use crate::relay::event::Parser;
+use crate::relay::filter::grants::{ActivityGrants, GrantList};
+use crate::wire::json;
+
+/// Every id, session, agent and payload contains the name of its principal.
+const NAMES: [&str; 3] = ["AMBER", "BERYL", "CORAL"];
+/// Each principal is confined by other attributes. `@` stands for its name.
+const FILTERS: [&[&str]; 3] =
+    [&[r#"{"session":["@0","@1"]}"#], &[r#"{"agent":"@"}"#], &[r#"{"team":"@"}"#, r#"{"session":"@0"}"#]];
+
+fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
+    let text = format!("[{}]", filters.join(",")).replace('@', name);
+    let list = GrantList::parse_filters(json::scan(text.as_bytes()).unwrap().root).unwrap();
+    let activity = Arc::new(ActivityGrants { publish: list.clone(), read: list.clone(), command: list });
+    Arc::new(Principal {
+        name: name.into(),
+        inspect: false,
+        tenants: TenantGrant::NONE,
+        activity,
+        account: None,
+        rate: None,
+    })
+}
+
+/// Returns an event in a session of `name`, written by `author`.
+fn event(author: &str, name: &str, seq: usize) -> String {
+    let (session, kind) = (
+        seq % 2,
+        if seq % 7 == 6 { r#""control.cancel""#.to_owned() } else { format!(r#""progress.step","seq":{seq}"#) },
+    );
+    let text = author.repeat(seq % 5 * 40);
+    format!(
+        r#"{{"aep":"0.1","id":"{author}-{seq}","type":{kind},"time":"2026-01-01T00:00:00Z","source":"x","agent":"{name}","team":"{name}","session":"{name}{session}","data":{{"text":"{text}"}}}}"#
+    )
+}
+
+fn send(machine: &mut Machine<Relay>, at: At, text: String) {
+    machine.socket(at).unwrap().inbox.push_back(text.into());
+}
+
+/// Returns everything that each client received, with the name of its principal.
+fn run(seed: u64) -> Vec<(&'static str, String)> {
+    let mut random = Random(seed);
+    let cores = random.pick(&[1, 2, 4]);
+    let limits = Limits { buffer_events_max: 3, sessions_max: 4 + random.index(3), ..Limits::default() };
+    let mut machine = relays(cores, &limits, &mut random);
+    let positions = NAMES.map(|name| format!(r#"{{"session":"{name}0","seq":0}},{{"session":"{name}1","seq":0}}"#));
+    let positions = format!("[{}]", positions.join(","));
+    let (mut clients, mut sockets) = (Vec::new(), [None; 3]);
+    for step in 0..300 {
+        let (own, core) = (random.index(3), random.index(cores));
+        let (name, by) = (NAMES[own], principal(NAMES[own], FILTERS[own]));
+        let target = if random.chance(1, 3) { random.pick(&NAMES) } else { name };
+        let filter = random.pick(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
+        let socket = *sockets[own].get_or_insert_with(|| {
+            let at = machine.connect(core, Ask::upgrade("/socket").by(&by));
+            send(&mut machine, at, format!(r#"{{"type":"hello","versions":["0.1"],"identity":{{"agent":"{name}"}},"capabilities":{{"control":{{"accepts":["control.cancel"]}}}}}}"#));
+            clients.push((name, at));
+            at
+        });
+        let from = random.pick(&["[]", "\"all\"", &positions]);
+        let stream =
+            Ask::new(&format!("GET /stream?filter={}&from={}", query(&filter), query(from.trim_matches('"'))), "");
+        match random.below(24) {
+            0..=2 => clients.push((name, machine.connect(core, publish(event(name, target, step).into()).by(&by)))),
+            3..=6 => send(&mut machine, socket, event(name, target, step)),
+            7 => clients.push((name, machine.connect(core, stream.by(&by)))),
+            8 => send(
+                &mut machine,
+                socket,
+                format!(r#"{{"type":"subscribe","id":{step},"filter":{filter},"from":{from}}}"#),
+            ),
+            9 => send(&mut machine, socket, r#"{"type":"roster"}"#.to_owned()),
+            10 => machine.socket(random.pick(&clients).1).unwrap().window = random.pick(&[0, 100, 1 << 20]),
+            11 if random.chance(1, 3) => {
+                let core = &mut machine.cores[socket.core];
+                if core.protocol.parties.get(socket.conn).is_some() {
+                    core.protocol.on_token_lapse(&mut core.out, socket.conn, TokenLapse::Expired);
+                    sockets[own] = None;
+                }
+            }
+            _ => machine.turn(core, &mut random),
+        }
+    }
+    finish(machine, random, clients)
+}
+
+/// Disconnects the clients and returns what they received. Checks that the relay keeps nothing of them.
+fn finish(
+    mut machine: Machine<Relay>,
+    mut random: Random,
+    clients: Vec<(&'static str, At)>,
+) -> Vec<(&'static str, String)> {
+    machine.rest(&mut random);
+    machine.check_invariants();
+    let received = clients
+        .into_iter()
+        .map(|(name, at)| (name, String::from_utf8_lossy(&machine.disconnect(at)).into_owned()))
+        .collect();
+    machine.rest(&mut random);
+    machine.cores.iter().for_each(|core| core.protocol.check_empty());
+    assert_eq!(machine.cores[0].protocol.shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed), 0);
+    received
+}
+
+#[test]
+fn no_byte_of_one_principal_reaches_another() {
+    let surfaces = [
+        r#""team":"@""#,
+        "replay-exhausted @",
+        r#""entries":[{"session":"@"#,
+        r#""session":"@0","epoch""#,
+        r#""cause":"@"#,
+    ];
+    let mut unseen: Vec<String> = NAMES.iter().flat_map(|name| surfaces.map(|text| text.replace('@', name))).collect();
+    for seed in 0..60 {
+        for (name, received) in run(seed) {
+            assert!(
+                NAMES.iter().all(|other| *other == name || !received.contains(other)),
+                "seed {seed}, {name}: {received}"
+            );
+            unseen.retain(|text| !received.contains(text));
+        }
+    }
+    assert_eq!(unseen, [""; 0], "the runs never exercised these");
+}
+
+#[test]
+fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
+    let mut random = Random(0);
+    let mut machine = relays(1, &Limits::default(), &mut random);
+    for index in 0..200 {
+        machine.connect(0, Ask::new("GET /stream", "").by(&principal(&format!("n{}-", index % 50), FILTERS[2])));
+    }
+    machine.rest(&mut random);
+    let (relay, text, mut found) = (&machine.cores[0].protocol, event("x", "n7-", 0), Vec::new());
+    let classes = relay.reader.consumers().classes();
+    classes
+        .candidates(&Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(), &mut found);
+    assert_eq!(found.iter().map(|id| classes.class(*id).unwrap().members().len()).collect::<Vec<_>>(), [4]);
+}

@@ -1,0 +1,159 @@
+//! A relay with an `[auth]` table, and clients that present a given token.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
+use serde_json::{Value, json};
+
+use crate::support::*;
+
+pub const SECRET: &str = "0123456789abcdef0123456789abcdef";
+pub const HS256: &str = "[auth.jwt]\nissuer = 'issuer'\naudience = 'relay'\nsecret-file = 'DIR/secret'\n";
+pub const UPGRADE: &[(&str, &str)] =
+    &[("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13"), ("Sec-WebSocket-Key", KEY)];
+
+/// A directory with the file `secret`, and the token files `one` and `two`, which hold `secret-one` and `secret-two`.
+pub struct Files(pub PathBuf);
+
+impl Files {
+    pub fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let name = format!("auth-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        fs::create_dir_all(&directory).unwrap();
+        for (name, content) in [("secret", SECRET), ("one", "secret-one"), ("two", "secret-two")] {
+            fs::write(directory.join(name), format!("{content}\n")).unwrap();
+        }
+        Self(directory)
+    }
+
+    /// Writes the configuration, in which `DIR` stands for the directory.
+    pub fn config(&self, text: &str) -> PathBuf {
+        fs::write(self.0.join("relay.toml"), text.replace("DIR", self.0.to_str().unwrap())).unwrap();
+        self.0.join("relay.toml")
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+pub struct Guarded {
+    pub relay: Relay,
+    pub files: Files,
+}
+
+impl Guarded {
+    pub fn start(config: &str) -> Self {
+        Self::with(Files::new(), config, |_| {})
+    }
+
+    pub fn with(files: Files, config: &str, configure: impl FnOnce(&mut Options)) -> Self {
+        let relay = Relay::start(|options| {
+            options
+                .env("AEP_CONFIG", files.config(config).display())
+                .env("AEP_DATA_DIR", files.0.join("data").display());
+            configure(options.env("AEP_CORES", 2).env("AEP_LOG", "debug"));
+        });
+        Self { relay, files }
+    }
+
+    pub fn reload(&self, config: &str) {
+        self.files.config(config);
+        let reloads = || self.relay.stderr().matches("reloaded: ").count();
+        let before = reloads();
+        self.relay.signal("HUP");
+        wait_until("the reload is logged", || reloads() > before);
+    }
+
+    /// Sends a request such as `GET /stream`. An empty token sends no `Authorization` header.
+    pub fn send(&self, token: &str, line: &str, fields: &[(&str, &str)], body: &str) -> Http {
+        let ((method, target), bearer) = (line.split_once(' ').unwrap(), format!("Bearer {token}"));
+        let mut fields = fields.to_vec();
+        fields.push(("Content-Type", if body.contains('\n') { "application/x-ndjson" } else { "application/json" }));
+        fields.extend((!token.is_empty()).then_some(("Authorization", &*bearer)));
+        fields.extend(UPGRADE.iter().filter(|_| target.ends_with("/socket")));
+        let mut http = Http::connect(&self.relay);
+        http.send(request(method, target, &fields, body.as_bytes()));
+        http
+    }
+
+    pub fn ask(&self, token: &str, line: &str, body: &str) -> Response {
+        self.send(token, line, &[], body).response()
+    }
+
+    pub fn status(&self, token: &str, line: &str) -> u16 {
+        self.send(token, line, &[], "").response_head().status
+    }
+
+    #[track_caller]
+    pub fn publish(&self, events: &[String]) {
+        let response = self.ask(&granting(json!({"publish": true})), "POST /events", &events.join("\n"));
+        assert_eq!(response.status, 202, "{}", response.text());
+    }
+
+    #[track_caller]
+    pub fn stream(&self, token: &str, parameters: &[(&str, &str)]) -> Sse {
+        Sse::accept(self.send(token, &query("GET /stream", parameters), &[], "")).0
+    }
+
+    /// Returns the events and gap notices of a replay.
+    #[track_caller]
+    pub fn replay(&self, token: &str, from: &str) -> Vec<String> {
+        let mut messages = self.stream(token, &[("live", "0"), ("from", from)]).rest();
+        assert_eq!(messages.pop(), Some(Message::Comment("replay-complete".into())));
+        messages.into_iter().map(|(Message::Event { data: text, .. } | Message::Comment(text))| text).collect()
+    }
+
+    #[track_caller]
+    pub fn socket(&self, token: &str, agent: &str) -> Ws {
+        let mut ws = Ws::accept(self.send(token, "GET /socket", &[], ""));
+        let capabilities = json!({"control": {"accepts": ["control.cancel", "control.attention.respond"]}});
+        ws.text(
+            json!({"type": "hello", "versions": ["0.1"], "identity": {"agent": agent}, "capabilities": capabilities})
+                .to_string(),
+        );
+        assert_eq!(ws.json()["type"], "hello");
+        ws
+    }
+}
+
+pub fn now() -> f64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
+}
+
+/// Returns a token for [`HS256`]. The given claims replace the defaults.
+pub fn signed(claims: Value) -> String {
+    let mut all = json!({"iss": "issuer", "aud": "relay", "sub": "ann", "exp": now() + 600.0});
+    all.as_object_mut().unwrap().extend(claims.as_object().unwrap().clone());
+    let message = [json!({"alg": "HS256"}), all].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), message.as_bytes());
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(tag))
+}
+
+pub fn granting(grants: Value) -> String {
+    signed(json!({"aep": grants}))
+}
+
+/// Returns the configuration of the named token in the file `name`.
+pub fn named(name: &str, grants: &str) -> String {
+    format!("[[auth.token]]\nname = '{name}'\nfile = 'DIR/{name}'\n{grants}\n")
+}
+
+#[track_caller]
+pub fn roster(ws: &mut Ws) -> Vec<Value> {
+    ws.text(r#"{"type":"roster"}"#);
+    ws.json()["entries"].as_array().unwrap().iter().map(|entry| entry["session"].clone()).collect()
+}
+
+/// Returns an event of the session transport.
+pub fn envelope(kind: &str, id: &str, payload: Value) -> String {
+    json!({"aep_version": "0.1", "id": id, "type": kind, "source": "test", "created_at": "2026-01-01T00:00:00Z", "payload": payload}).to_string()
+}

@@ -1,0 +1,91 @@
+//! Open connections end when their token expires, or a reload revokes or narrows it.
+
+use serde_json::json;
+
+use crate::fixture::*;
+use crate::support::*;
+
+#[test]
+fn expiry_ends_connections_and_a_new_token_resumes_without_a_gap() {
+    let server = Guarded::start(&format!("sessions = true\n{HS256}"));
+    let (expiry, grants) =
+        (now() + 2.5, json!({"publish": true, "read": [{"filter": {"session": "s"}}], "tenant": "t"}));
+    let token = signed(json!({"exp": expiry, "aep": grants}));
+    let (mut sse, mut ws) = (server.stream(&token, &[]), server.socket(&token, "a"));
+    let mut session = server.send(&token, "GET /aep/events?session_id=s", &[], "");
+    let mut before_hello = Ws::accept(server.send(&token, "GET /socket", &[], ""));
+    let events = [1, 2].map(|seq| event("s", seq).build());
+    ws.subscribe("x", "");
+    ws.text(event("hidden", 1).build());
+    ws.text(&events[0]);
+    ws.expect(&events[..1]);
+    sse.expect(&events[..1]);
+
+    let closing = ws.json();
+    assert!((expiry - 0.001..expiry + 1.0).contains(&now()), "ended {} s after the expiry", now() - expiry);
+    let delivered = json!([{"sub": "x", "session": "s", "epoch": 0, "seq": 1}]);
+    assert_eq!(closing, json!({"type": "closing", "reason": "token-expired", "delivered": delivered}));
+    ws.text(event("s", 9).build());
+    assert!(roster(&mut server.socket(&granting(grants.clone()), "b")).is_empty(), "the claim outlived the token");
+    ws.expect_close(1008);
+    before_hello.expect_close(1008);
+    assert_eq!(sse.rest(), [Message::Comment("token-expired".into())]);
+    assert!(String::from_utf8_lossy(&session.read_to_end()).contains(": token-expired\n"));
+    assert_eq!(server.status(&token, "GET /stream"), 401);
+
+    server.publish(&events[1..]);
+    assert_eq!(server.replay(&granting(grants), &delivered.to_string()), events[1..]);
+}
+
+#[test]
+fn a_reload_ends_exactly_the_connections_that_lose_access() {
+    let two = |sessions| named("two", &format!("read = [{{ filter = {{ session = {sessions} }} }}]"));
+    let server = Guarded::start(&format!(
+        "{HS256}default-grants = {{ read = true }}\n{}{}",
+        named("one", "read = true"),
+        two("'s'")
+    ));
+    let reader = |sub, jti| signed(json!({"sub": sub, "jti": jti, "aep": {"read": true}}));
+    let ended = [
+        ("secret-one".to_owned(), "token-revoked", 401),
+        (reader("bob", "1"), "token-revoked", 401),
+        (reader("ann", "2"), "token-revoked", 401),
+        (signed(json!({})), "token-narrowed", 200),
+    ]
+    .map(|case| (server.stream(&case.0, &[]), case));
+    let mut kept = ["secret-two", &reader("ann", "3")].map(|token| server.stream(token, &[]));
+
+    let jwt = "revoked-subs = ['bob']\nrevoked-jtis = ['2']\ndefault-grants = { read = [{ capture = 'none' }] }\n";
+    server.reload(&format!("{HS256}{jwt}{}", two("['s', 'more']")));
+    for (mut stream, (token, reason, status)) in ended {
+        assert_eq!(stream.rest(), [Message::Comment(reason.into())]);
+        assert_eq!(server.status(&token, "GET /stream"), status);
+    }
+    // These reloads are refused and change nothing.
+    server.reload(&named("two", "read = 'all'"));
+    server.reload("");
+    let events = [event("s", 1).build()];
+    server.publish(&events);
+    kept.iter_mut().for_each(|stream| stream.expect(&events));
+
+    std::fs::write(server.files.0.join("secret"), SECRET.to_uppercase()).unwrap();
+    server.reload(&format!("{HS256}{}", two("'more'")));
+    assert_eq!(kept.map(|mut stream| stream.comment()), ["token-narrowed", "token-revoked"]);
+    server.reload("[auth]");
+    assert_eq!(["", "secret-two"].map(|token| server.status(token, "GET /stream")), [401, 401]);
+}
+
+#[test]
+fn an_upload_that_outlives_its_token_is_refused() {
+    // This also turns JWTs on by a reload.
+    let server = Guarded::start("");
+    server.reload(HS256);
+    let (token, body) = (granting(json!({"publish": true})), event("s", 1).build());
+    let mut http = Http::connect(&server.relay);
+    let fields = format!("Content-Type: application/json\r\nContent-Length: {}\r\nExpect: 100-continue", body.len());
+    http.send(format!("POST /events HTTP/1.1\r\nHost: r\r\nAuthorization: Bearer {token}\r\n{fields}\r\n\r\n"));
+    assert!(http.read_through(b"\r\n\r\n").unwrap().starts_with(b"HTTP/1.1 100"));
+    server.reload(&format!("{HS256}revoked-subs = ['ann']"));
+    http.send(body);
+    assert_eq!(http.response().status, 401);
+}

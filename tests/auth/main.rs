@@ -1,0 +1,23 @@
+//! Scoped tokens and JWTs, against the real binary. The tests that need PyJWT or `nats-server` skip without them,
+//! unless `AEP_INTEROP=require`.
+
+#![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
+
+mod accounts;
+mod fixture;
+mod grants;
+mod lifetime;
+mod limits;
+#[cfg(feature = "cluster")]
+#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
+#[path = "../cluster/nats.rs"]
+mod nats;
+mod providers;
+mod settings;
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
+#[path = "../support/mod.rs"]
+mod support;
+mod tenants;
+#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
+#[path = "../interop/tool.rs"]
+mod tool;

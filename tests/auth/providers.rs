@@ -1,0 +1,175 @@
+//! Tokens made by PyJWT, on every surface, with keys from a file and from a JWKS endpoint.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::LazyLock;
+
+use serde_json::{Value, json};
+
+use crate::fixture::*;
+use crate::support::*;
+use crate::tool;
+
+/// Returns the output of `tokens.py`.
+fn pyjwt() -> Option<&'static Value> {
+    static MADE: LazyLock<Option<Value>> = LazyLock::new(|| {
+        let python = |script| {
+            Command::new(std::env::var_os("AEP_PYTHON").unwrap_or("python3".into())).args(["-c", script]).output()
+        };
+        python("import jwt, cryptography").ok().filter(|output| output.status.success())?;
+        let output = python(include_str!("tokens.py")).unwrap();
+        assert!(output.status.success(), "{output:?}");
+        Some(serde_json::from_slice(&output.stdout).unwrap())
+    });
+    if MADE.is_none() {
+        tool::skip("Python with PyJWT and cryptography (AEP_PYTHON)");
+    }
+    MADE.as_ref()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+/// A JWKS endpoint that responds only when the test tells it to.
+struct Provider(TcpListener);
+
+impl Provider {
+    /// Returns it with the configuration that names it.
+    fn start() -> (Self, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let source = format!("jwks-url = 'http://{}/keys'", listener.local_addr().unwrap());
+        (Self(listener), HS256.replace("secret-file = 'DIR/secret'", &source))
+    }
+
+    fn request(&self) -> TcpStream {
+        let mut accepted = None;
+        wait_until("the relay fetches the keys", || {
+            accepted = self.0.accept().ok();
+            accepted.is_some()
+        });
+        let (stream, _) = accepted.unwrap();
+        BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+        stream
+    }
+
+    fn serve<'a>(&self, keys: impl IntoIterator<Item = &'a Value>) {
+        let body = json!({"keys": Vec::from_iter(keys)}).to_string();
+        write!(self.request(), "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    }
+}
+
+#[test]
+fn every_surface_refuses_every_bad_token() {
+    let Some(made) = pyjwt() else { return };
+    let files = Files::new();
+    std::fs::write(files.0.join("secret"), text(&made["pem"])).unwrap();
+    let jwt = HS256.replace("secret-file", "public-key-file");
+    let config = format!(
+        "sessions = true\ndevices = true\n{jwt}devices = true\nrevoked-subs = ['gone']\nrevoked-jtis = ['gone']"
+    );
+    let server = Guarded::with(files, &config, |_| {});
+    // Subscriptions, commands and the roster all need `GET /socket`. `grants.rs` tests them with narrow grants.
+    for (line, body, narrow, sufficient) in [
+        ("POST /events", &*event("s", 1).build(), 403, 202),
+        ("GET /.well-known/aep", "", 200, 200),
+        ("GET /stream", "", 403, 200),
+        ("GET /stream?from=all&live=0", "", 403, 200),
+        ("GET /socket", "", 403, 101),
+        ("GET /connections", "", 403, 200),
+        ("GET /metrics", "", 403, 200),
+        ("GET /aep/events?session_id=s", "", 403, 200),
+        ("POST /aep/events?session_id=p", &envelope("session.opened", "1", json!({})), 403, 202),
+        ("GET /aep/api/stats", "", 403, 200),
+        ("GET /aep/api/pending", "", 403, 200),
+        ("GET /aep/api/subscriptions", "", 403, 200),
+        ("GET /aep/api/dlq", "", 403, 200),
+        ("POST /aep/api/dlq/x/redrive", "", 403, 404),
+        ("DELETE /aep/api/dlq/x", "", 403, 404),
+        ("DELETE /aep/api/subscriptions/x", "", 403, 404),
+        ("GET /api/devices", "", 401, 200),
+        ("GET /devices/socket", "", 401, 101),
+    ] {
+        let status = |token| server.send(text(token), line, &[], body).response_head().status;
+        for (name, token) in made["invalid"].as_object().unwrap() {
+            assert_eq!(status(token), 401, "{line}: {name}");
+        }
+        assert_eq!(status(&made["narrow"]), narrow, "{line}");
+        for algorithm in ["RS256", "ES256", "ES384", "EdDSA"] {
+            assert_eq!(
+                [&made["valid"][algorithm], &made["altered"][algorithm]].map(status),
+                [sufficient, 401],
+                "{line}: {algorithm}"
+            );
+        }
+    }
+    let health = |token| server.ask(text(token), "GET /healthz", "").json();
+    for token in made["invalid"].as_object().unwrap().values() {
+        assert_eq!(health(token), json!({"ok": true}));
+    }
+    // The watch page signs in only if it sees the uptime.
+    assert_eq!(Vec::from_iter(health(&made["narrow"]).as_object().unwrap().keys()), ["ok", "uptime_s"]);
+    assert_eq!(health(&made["valid"]["RS256"])["sessions"], 1);
+    assert!(!server.relay.stderr().contains("eyJ"), "a token is in the log");
+}
+
+#[test]
+fn an_unknown_kid_causes_one_fetch_that_rotates_the_keys() {
+    let Some(made) = pyjwt() else { return };
+    let (provider, config) = Provider::start();
+    let server = Guarded::start(&config);
+    let mut keys = made["jwk"].as_object().unwrap().clone();
+    let odd = [json!({"kty": "oct", "k": "c2VjcmV0"}), json!({"kty": "RSA", "alg": "RSA-OAEP"})];
+    provider.serve(odd.iter().chain(&keys.remove("EdDSA")));
+    let mut old = server.stream(text(&made["valid"]["EdDSA"]), &[]);
+
+    let mut waiting = server.send(text(&made["valid"]["ES256"]), "GET /stream", &[], "");
+    provider.serve(keys.values());
+    assert_eq!(waiting.response_head().status, 200);
+    assert_eq!(old.comment(), "token-revoked");
+    let status = |token| server.status(text(token), "GET /stream");
+    for algorithm in keys.keys() {
+        assert_eq!([&made["valid"][algorithm], &made["altered"][algorithm]].map(status), [200, 401], "{algorithm}");
+    }
+    server.reload(&format!("{config}revoked-subs = ['gone']\nrevoked-jtis = ['gone']"));
+    for token in made["invalid"].as_object().unwrap().values().chain([&made["valid"]["EdDSA"]]) {
+        assert_eq!(status(token), 401);
+    }
+    assert_eq!(status(&made["valid"]["ES256"]), 200);
+    assert!(provider.0.accept().is_err(), "a third fetch within 30 s");
+}
+
+#[test]
+fn a_failing_provider_neither_delays_nor_invalidates_known_keys() {
+    let Some(made) = pyjwt() else { return };
+    let (provider, config) = Provider::start();
+    let server = Guarded::with(Files::new(), &config, |options| _ = options.token("sesame"));
+    provider.serve(made["jwk"].as_object().unwrap().values());
+    let mut waiting = server.send(text(&made["invalid"]["unknown key"]), "GET /stream", &[], "");
+    let stalled = provider.request();
+    let failures = || server.relay.metric("jwks_failures_total", "");
+    assert_eq!((server.status(text(&made["valid"]["ES256"]), "GET /stream"), failures()), (200, 0));
+    drop(stalled);
+    assert_eq!(waiting.response().status, 401);
+    assert_eq!((server.status(text(&made["valid"]["RS256"]), "GET /stream"), failures()), (200, 1));
+    wait_until("the failure is logged", || server.relay.stderr().contains("the last keys stay in use"));
+}
+
+#[test]
+fn a_token_that_cannot_be_verified_yet_gets_503() {
+    for drains in [false, true] {
+        let (provider, config) = Provider::start();
+        let mut server = Guarded::start(&format!("drain-time = 2\n{config}"));
+        drop(provider.request());
+        let mut waiting = server.send(&signed(json!({})), "GET /stream", &[], "");
+        let _stalled = Some(provider.request()).filter(|_| drains);
+        if drains {
+            server.relay.signal("TERM");
+        }
+        waiting.response().expect_refusal(503, if drains { "draining" } else { "busy" });
+        drop(waiting);
+        assert!(!drains || server.relay.exit_status().success());
+    }
+}

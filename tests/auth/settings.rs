@@ -1,0 +1,117 @@
+//! Mistakes in `[auth]`, the `token` commands, and the recipes in `docs/security.md`.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::fixture::*;
+use crate::support::*;
+
+fn run(files: &Files, arguments: &[&str]) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    let output = command.env_clear().args(arguments).arg("--config").arg(files.0.join("relay.toml")).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[test]
+fn mistakes_in_the_configuration_stop_the_start() {
+    let files = Files::new();
+    for (config, message) in [
+        (named("one", "raed = true"), ":4: unknown key raed"),
+        (named("one", "read = [{ capture = 'meta' }]"), "capture must be"),
+        (named("one", "read = true\ngrants = {}"), "either inside grants"),
+        (named("one", r#"grants = '{"read":false,"read":true}'"#), "repeated"),
+        (named("missing", ""), "No such file"),
+        (named("one", "").repeat(2), "same token"),
+        (format!("token-file = 'DIR/one'\n{}", named("one", "")), "equals AEP_TOKEN"),
+        (format!("{HS256}public-key-file = 'DIR/one'"), "exactly one"),
+        (format!("{HS256}revoked-subs = 'ann'"), "list of strings"),
+        (HS256.replace("/secret", "/one"), "at least 32 bytes"),
+        (HS256.replace("secret-file", "public-key-file"), "PUBLIC KEY"),
+        (HS256.replace("audience", "#"), "audience must be set"),
+    ] {
+        files.config(&config);
+        for argument in ["check-config", "--port=0"] {
+            let (status, text) = run(&files, &[argument]);
+            assert!(status == 2 && text.contains(message) && !text.contains("secret-one"), "{config}: {status} {text}");
+        }
+    }
+}
+
+#[test]
+fn a_malformed_grant_invalidates_the_whole_token() {
+    let server = Guarded::start(&format!("{HS256}default-grants = {{ inspect = true }}"));
+    assert_eq!([signed(json!({})), granting(json!({}))].map(|token| server.status(&token, "GET /metrics")), [200, 403]);
+    for grants in [
+        json!(null),
+        json!(true),
+        json!({"inspect": "true"}),
+        json!({"inspect": true, "raed": true}),
+        json!({"inspect": true, "read": [{"session": "s"}]}),
+        json!({"inspect": true, "read": [{"filter": null}]}),
+        json!({"inspect": true, "read": [{"capture": "meta"}]}),
+        json!({"inspect": true, "read": [{"capture": null}]}),
+        json!({"inspect": true, "publish": [{"capture": ["none", "meta"]}]}),
+        json!({"inspect": true, "publish": [{"session": []}]}),
+        json!({"inspect": true, "command": {"session": "s"}}),
+        json!({"inspect": true, "tenant": ""}),
+    ] {
+        assert_eq!(server.status(&granting(grants.clone()), "GET /metrics"), 401, "{grants}");
+    }
+}
+
+#[test]
+fn a_signed_token_passes_inspection_and_works() {
+    let server = Guarded::start(HS256);
+    let run = |arguments: &[&str]| run(&server.files, arguments);
+    let grants = json!({"read": [{"filter": {"session": "s".repeat(2000)}}]}).to_string();
+    let (_, token) = run(&["token", "sign", "--sub", "ann", "--grants", &grants]);
+    assert_eq!(server.status(token.trim(), "GET /stream"), 200, "{token}");
+    for (arguments, status, message) in [
+        (&["token", "inspect", &token][..], 0, "valid: expires in"),
+        (&["token", "inspect", &signed(json!({"exp": 1}))], 1, "token-expired"),
+        (&["token", "inspect", "a.b.c"], 1, "not a JWT"),
+        (&["token", "sign", "--sub", "ann", "--grants", r#"{"raed":true}"#], 1, "raed: unknown grant"),
+    ] {
+        let outcome = run(arguments);
+        assert!(outcome.0 == status && outcome.1.contains(message), "{outcome:?}");
+    }
+    // The client commands send a JWT that is longer than AEP_TOKEN may be.
+    if cfg!(feature = "client") {
+        let file = server.files.0.join("jwt");
+        std::fs::write(&file, token).unwrap();
+        let outcome = run(&[
+            "roster",
+            "--port",
+            &server.relay.address().port().to_string(),
+            "--token-file",
+            file.to_str().unwrap(),
+        ]);
+        assert_eq!(outcome.0, 0, "{outcome:?}");
+    }
+}
+
+#[test]
+fn the_documented_recipes_work_together() {
+    let blocks = include_str!("../../docs/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
+    let config: String = blocks.filter(|block| block.starts_with("[[auth.token]]")).collect();
+    let (files, names) = (Files::new(), ["coder", "dashboard", "approver"]);
+    for name in names {
+        std::fs::write(files.0.join(format!("{name}.token")), name).unwrap();
+    }
+    let server = Guarded::with(files, &config.replace("/etc/aep-relay", "DIR"), |_| {});
+    let [mut coder, mut dashboard, mut approver] = names.map(|name| server.socket(name, name));
+    for frame in [r#"{"type":"subscribe"}"#, r#"{"type":"roster"}"#] {
+        coder.text(frame);
+        coder.expect_error("unauthorized");
+    }
+    dashboard.subscribe("x", "");
+    approver.subscribe("x", "");
+    coder.text(event("s1", 1).agent("coder").kind("attention.requested").capture("full").build());
+    assert_eq!([&dashboard.json()["capture"], &approver.json()["capture"]], ["metadata", "full"]);
+    let answer = command("control.attention.respond", "s1").build();
+    dashboard.text(&answer);
+    dashboard.expect_error("unauthorized");
+    approver.text(&answer);
+    coder.expect(&[answer]);
+}
