@@ -36,9 +36,10 @@ const FIGURE: &str = "server_cpu_us_per_delivery";
 const TITLE: &str = "Server CPU per delivery";
 const SUBTITLE: &str = "relative to the bare loop, which only writes to sockets";
 /// Servers in the order of their bars.
-const SERVERS: [(&str, &str); 5] = [
+const SERVERS: [(&str, &str); 6] = [
     ("bare", "bare loop"),
     ("relay", "aep-relay"),
+    ("bun", "Bun"),
     ("nats", "nats-server"),
     ("nchan", "nginx + nchan"),
     ("reference", "reference relay"),

@@ -90,6 +90,25 @@ fn every_scenario_finds_the_relay_sound() {
     assert!(figures["lost"].is_null(), "what was not to come cannot be lost: {figures:#}");
 }
 
+#[test]
+fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
+    if Certificate::unavailable() {
+        return;
+    }
+    let relay = Relay::start(|options| {
+        options.tls(Certificate::shared());
+    });
+    for (scheme, publishing) in [("https", "http"), ("wss", "ws")] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
+        command.args("fanout --consumers 4 --binding mix --events 600 --batch 300 --patience 20s --json".split(' '));
+        command.args(["--publish", publishing, "--target", &format!("{scheme}://{}", relay.address())]);
+        let (_, _, stderr) = run(command.env_remove("AEP_TOKEN").env_remove("AEP_TLS_CA"));
+        assert!(stderr.contains("invalid peer certificate"), "{stderr}");
+        let (status, report, stderr) = run(command.env("AEP_TLS_CA", Certificate::ca()));
+        assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &2400.into()), "{stderr}");
+    }
+}
+
 /// Text and page of a run, which is sound.
 fn told(arguments: &[&str], relay: &Relay) -> [String; 2] {
     let path = std::env::temp_dir().join(format!("aep-load-{}-{}.html", std::process::id(), arguments[0]));

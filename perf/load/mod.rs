@@ -25,6 +25,7 @@ mod scenario;
 mod shared;
 mod span;
 mod target;
+mod transport;
 
 use std::io::Write as _;
 use std::process::ExitCode;

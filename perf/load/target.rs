@@ -22,6 +22,7 @@ use super::decode::websocket::{WebSocket, push_text};
 use super::event::session::publishing_session;
 use super::event::session_name;
 use super::failure::Failure;
+use super::transport::{TlsClient, Transport};
 
 /// How long the server may take to answer before the load.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,6 +36,7 @@ const VERSION_HEADER: &str = "AEP-Version: 0.1\r\n";
 pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) address: ListenAddress,
+    pub(crate) tls: Option<TlsClient>,
     /// `host:port`, as written; through a socket in the file system, this machine.
     authority: String,
     token: Option<String>,
@@ -93,6 +95,7 @@ impl Target {
             return Ok(Self {
                 kind,
                 address: ListenAddress::Unix(path.into()),
+                tls: None,
                 authority: "localhost".to_owned(),
                 token,
                 others: Vec::new(),
@@ -102,17 +105,31 @@ impl Target {
         if url.contains(',') {
             return Err(usage("this scenario tests a single server; give one URL".into()));
         }
-        let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("nats://")).unwrap_or(url);
-        let authority = rest.trim_end_matches('/').to_owned();
-        if authority.contains('/') {
-            return Err(usage(format!("{url} is not http://HOST:PORT or unix:/PATH")));
+        let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+        let is_secure = matches!(scheme, "https" | "wss");
+        let mut authority = rest.trim_end_matches('/').to_owned();
+        if authority.contains('/') || !(is_secure || matches!(scheme, "http" | "ws" | "nats")) {
+            return Err(usage(format!("{url} is not http://HOST:PORT, https://HOST:PORT or unix:/PATH")));
         }
+        if is_secure && (!authority.contains(':') || authority.ends_with(']')) {
+            authority.push_str(":443");
+        }
+        let host = authority.rsplit_once(':').map_or("", |(host, _)| host);
+        let tls = is_secure.then(|| TlsClient::new(host)).transpose().map_err(usage)?;
         let address = authority
             .to_socket_addrs()
             .map_err(|error| usage(format!("cannot resolve {url} as http://HOST:PORT: {error}")))?
             .next()
             .ok_or_else(|| usage(format!("{url} has no address")))?;
-        Ok(Self { kind, address: address.into(), authority, token, others: Vec::new(), assigned: AtomicUsize::new(0) })
+        Ok(Self {
+            kind,
+            address: address.into(),
+            tls,
+            authority,
+            token,
+            others: Vec::new(),
+            assigned: AtomicUsize::new(0),
+        })
     }
 
     /// A connection that blocks.
@@ -253,8 +270,9 @@ impl Target {
 
     fn exchange(&self, request: &'static str, bytes: &[u8], expected: &str) -> Result<String, Failure> {
         let absent = |error| self.absent(error);
-        let mut stream = self.connect()?;
+        let stream = self.connect()?;
         stream.set_read_timeout(Some(PREFLIGHT_TIMEOUT)).map_err(absent)?;
+        let mut stream = Transport::new(stream, self.tls.as_ref()).map_err(absent)?;
         stream.write_all(bytes).map_err(absent)?;
         let mut answer = Vec::new();
         stream.take(1 << 20).read_to_end(&mut answer).map_err(absent)?;

@@ -10,6 +10,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use crate::load::decode::{Decoder, Hear};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
+use crate::load::transport::Transport;
 
 /// Receive buffer of a consumer that stops reading: small, so that the server feels it soon.
 const STALLED_RECEIVE_BYTES: usize = 4096;
@@ -17,7 +18,7 @@ const STALLED_RECEIVE_BYTES: usize = 4096;
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Link {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Transport,
     pub(super) decoder: Decoder,
     /// Bytes to send, and how many of them are gone.
     pub(crate) out: Vec<u8>,
@@ -49,13 +50,14 @@ impl Link {
     ) -> io::Result<Self> {
         let mut stream = connect(&target.address, stalls)?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
+        let stream = Transport::new(stream, target.tls.as_ref())?;
         Ok(Self { stream, decoder, out, sent: 0, open: false })
     }
 
     /// What it was begun for can begin.
     pub(crate) fn mark_open(&mut self) {
         if !std::mem::replace(&mut self.open, true) {
-            acknowledge_alike(&self.stream);
+            acknowledge_alike(self.stream.socket());
         }
     }
 

@@ -11,6 +11,7 @@ use crate::load::decode::http::{Body, HeadReader};
 use crate::load::decode::{Decoder, Fault, Said};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
+use crate::load::transport::Transport;
 
 /// Bytes of answers read at a time.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -18,7 +19,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// One publisher.
 #[derive(Debug)]
 pub(crate) struct Publisher {
-    stream: TcpStream,
+    stream: Transport,
     /// Index of its server among the targets.
     pub(crate) server: usize,
     answers: Answers,
@@ -84,7 +85,7 @@ impl Publisher {
         let mut stream = TcpStream::from_std(stream);
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE).map_err(local)?;
         Ok(Self {
-            stream,
+            stream: Transport::new(stream, target.tls.as_ref()).map_err(local)?,
             server: token.0,
             answers,
             out,

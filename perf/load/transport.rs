@@ -1,0 +1,108 @@
+//! A connection to the server under test, with or without TLS.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::sync::Arc;
+
+use mio::net::TcpStream;
+use rustls::client::Resumption;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
+
+/// What is needed to open TLS connections to one server.
+#[derive(Debug, Clone)]
+pub(crate) struct TlsClient {
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+}
+
+impl TlsClient {
+    /// Trusts the CAs in the file that `AEP_TLS_CA` names, or else the system's.
+    pub(crate) fn new(host: &str) -> Result<Self, String> {
+        let certificates = match std::env::var_os("AEP_TLS_CA").filter(|path| !path.is_empty()) {
+            Some(path) => CertificateDer::pem_file_iter(path)
+                .and_then(Iterator::collect)
+                .map_err(|error| format!("cannot read AEP_TLS_CA: {error}"))?,
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates);
+        #[expect(deprecated, reason = "selects ring, the only provider that is built")]
+        let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        // Each connection stands for a different client, so each makes a full handshake.
+        config.resumption = Resumption::disabled();
+        let name = host.trim_matches(['[', ']']).to_owned().try_into().map_err(|error| format!("{host}: {error}"))?;
+        Ok(Self { config: Arc::new(config), name })
+    }
+}
+
+/// Behaves like its socket: a short read means that nothing more has arrived. Reading also advances the handshake and
+/// writes pending records, so call it after every readiness event.
+#[derive(Debug)]
+pub(crate) struct Transport<S = TcpStream> {
+    socket: S,
+    tls: Option<Box<ClientConnection>>,
+}
+
+impl<S> Transport<S> {
+    pub(crate) fn new(socket: S, tls: Option<&TlsClient>) -> io::Result<Self> {
+        let tls = tls.map(|tls| ClientConnection::new(Arc::clone(&tls.config), tls.name.clone()).map(Box::new));
+        Ok(Self { socket, tls: tls.transpose().map_err(io::Error::other)? })
+    }
+
+    pub(crate) const fn socket(&self) -> &S {
+        &self.socket
+    }
+}
+
+impl<S: Read + Write> Read for Transport<S> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.socket.read(into) };
+        let mut filled = 0;
+        while filled < into.len() {
+            match tls.reader().read(&mut into[filled..]) {
+                Ok(count @ 1..) => filled += count,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    transmit(tls, &mut self.socket)?;
+                    match tls.read_tls(&mut self.socket) {
+                        Ok(_) => drop(tls.process_new_packets().map_err(io::Error::other)?),
+                        Err(_) if filled > 0 => break,
+                        Err(error) => return Err(error),
+                    }
+                }
+                // The end, with or without `close_notify`. The delivery check notices missing events.
+                Ok(_) | Err(_) => break,
+            }
+        }
+        Ok(filled)
+    }
+}
+
+impl<S: Write> Write for Transport<S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.socket.write(bytes) };
+        transmit(tls, &mut self.socket)?;
+        if tls.wants_write() && !tls.is_handshaking() {
+            return Err(ErrorKind::WouldBlock.into());
+        }
+        tls.set_buffer_limit(None);
+        tls.writer().write_all(bytes)?;
+        transmit(tls, &mut self.socket).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.tls.as_mut().map_or(Ok(()), |tls| transmit(tls, &mut self.socket))
+    }
+}
+
+/// Writes pending records until the socket is full.
+fn transmit(tls: &mut ClientConnection, socket: &mut impl Write) -> io::Result<()> {
+    while tls.wants_write() {
+        match tls.write_tls(socket) {
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::NotConnected) => break,
+            Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
