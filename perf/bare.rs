@@ -8,10 +8,14 @@
 //!
 //! A consumer that reads too slowly has its remainder copied, without bound: load it with a window.
 
+#[cfg_attr(target_os = "linux", path = "../src/engine/socket/ring.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "../src/engine/socket/no_ring.rs")]
+mod ring;
 mod socket;
 
 use std::io::{self, Read as _, Write as _};
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -19,6 +23,7 @@ use memchr::memmem;
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
+use ring::SendRing;
 use socket::{BareSocket, field, push_text, upgrade};
 
 /// Baseline server for fan-out benchmarks. Writes each event to every consumer without parsing it.
@@ -37,6 +42,9 @@ struct Arguments {
     /// Keep all events in memory for replay through `/stream?from=all`
     #[arg(long)]
     keep: bool,
+    /// Submit the sends in batches through io_uring, instead of one system call each
+    #[arg(long, conflicts_with = "keep")]
+    ring: bool,
 }
 
 const LISTENER: Token = Token(usize::MAX);
@@ -75,6 +83,7 @@ struct Frames {
 struct Bare {
     arguments: Arguments,
     poll: Poll,
+    ring: Option<SendRing>,
     connections: Vec<Option<Connection>>,
     /// Consumers by binding: indices of connections.
     consumers: Vec<usize>,
@@ -104,6 +113,7 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
     writeln!(stdout, "aep-bare on http://{}", listener.local_addr()?)?;
     stdout.flush()?;
     let mut bare = Bare {
+        ring: arguments.ring.then(|| SendRing::new()?.enable()).transpose()?,
         arguments,
         poll,
         connections: Vec::new(),
@@ -249,7 +259,35 @@ impl Bare {
         accepted
     }
 
+    /// Writes to all consumers through the ring.
+    fn submit_to_all(&mut self, frames: &Frames) {
+        let Some(ring) = &mut self.ring else { return };
+        let (mut indices, mut sends, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        for &index in &self.consumers {
+            let Some(connection) = &mut self.connections[index] else { continue };
+            let bytes = if connection.role == Role::WebSocket { &frames.websocket } else { &frames.event_stream };
+            if connection.socket.flush().unwrap_or(false) {
+                indices.push(index);
+                sends.push((connection.socket.stream.as_raw_fd(), &bytes[..]));
+            } else {
+                connection.socket.write(bytes);
+            }
+        }
+        ring.send_all(&sends, &mut results);
+        for ((index, (_, bytes)), taken) in indices.into_iter().zip(sends).zip(results) {
+            let rest = &bytes[usize::try_from(taken).unwrap_or(0)..];
+            if !rest.is_empty()
+                && let Some(connection) = &mut self.connections[index]
+            {
+                connection.socket.write(rest);
+            }
+        }
+    }
+
     fn write_to_all(&mut self, frames: &Frames) {
+        if self.ring.is_some() {
+            return self.submit_to_all(frames);
+        }
         if self.arguments.keep {
             self.kept.extend_from_slice(&frames.event_stream);
         }

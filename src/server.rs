@@ -9,6 +9,7 @@ mod auth;
 mod cluster;
 mod devices;
 mod ending;
+mod io_uring;
 mod manager;
 mod preflight;
 mod reload;
@@ -197,7 +198,8 @@ fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<B
     let port = given.next().map_or(Port::At(config.address()), Port::Given);
     let (limits, is_watched) = (config.limits.clone(), config.admin.is_some());
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
-    let bound = bound.with_listeners(given)?;
+    let mut bound = bound.with_listeners(given)?;
+    io_uring::choose(&mut bound, config.io_uring);
     if let Some(warning) = config.container_warning().filter(|_| !is_given) {
         tracing::warn!("{warning}");
     }

@@ -35,6 +35,7 @@
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
 //! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
+//! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
 //! | Mail from other threads | `mailbox/post.rs` |
 
 mod blocks;
@@ -76,6 +77,7 @@ use self::core::{Core, Parts};
 use self::mailbox::{Inbox, Mailbox};
 use self::process::Process;
 use self::service::{CoreId, Mail, Service, Undone};
+use self::socket::ring::SendRing;
 use crate::base::listen_address::ListenAddress;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
@@ -201,6 +203,8 @@ pub struct Bound<M> {
     address: ListenAddress,
     process: Arc<Process>,
     resources: Vec<Resources<M>>,
+    /// One for each core, or none.
+    rings: Vec<SendRing>,
     poster: Poster<M>,
     metrics: Metrics,
     is_watched: bool,
@@ -234,6 +238,15 @@ impl<M: Mail> Bound<M> {
         Ok(self)
     }
 
+    /// Makes the cores write to consumers through io_uring. A seccomp filter may kill the process for this call.
+    ///
+    /// # Errors
+    /// io_uring is unavailable or forbidden. The cores then use `send`.
+    pub fn use_io_uring(&mut self) -> Result<(), Error> {
+        self.rings = self.resources.iter().map(|_| SendRing::new()).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
     /// Requires TLS on TCP connections if there is a `config`.
     pub(crate) fn with_tls(self, config: Option<Arc<rustls::ServerConfig>>) -> Self {
         if let Some(config) = config {
@@ -262,7 +275,7 @@ impl<M: Mail> Bound<M> {
         self,
         mut service: impl FnMut(CoreId) -> S,
     ) -> Result<Engine, StartError> {
-        let Self { address, process, resources, metrics, is_watched, .. } = self;
+        let Self { address, process, resources, mut rings, metrics, is_watched, .. } = self;
         let cores = resources.len();
         let (to, incoming): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
         process.entrances.get_or_init(|| to.clone());
@@ -276,7 +289,10 @@ impl<M: Mail> Bound<M> {
             let parts = Parts { core, poll, listeners, process, mailbox, migration, metrics, clock, is_watched };
             ready.push(Core::new(parts, service(core)).map_err(StartError::Core)?);
         }
-        let spawn = |(index, core)| thread::spawn(format!("core-{index}"), move || run(core));
+        let spawn = |(index, core)| {
+            let ring = rings.pop();
+            thread::spawn(format!("core-{index}"), move || run(core, ring))
+        };
         let threads = ready.into_iter().enumerate().map(spawn).collect::<Result<Vec<_>, Error>>();
         let threads = threads.map_err(|error| StartError::Thread(cores, error))?;
         Ok(Engine { address, process, threads })
@@ -311,7 +327,15 @@ impl Engine {
         let resources = resources
             .map(|((poll, listener), mailbox)| Resources { poll, listeners: vec![listener], mailbox })
             .collect();
-        Ok(Bound { address, process, resources, poster, metrics: metrics.clone(), is_watched: config.is_watched })
+        Ok(Bound {
+            address,
+            process,
+            resources,
+            rings: Vec::new(),
+            poster,
+            metrics: metrics.clone(),
+            is_watched: config.is_watched,
+        })
     }
 
     /// Where it listens.
@@ -336,7 +360,7 @@ impl Engine {
 }
 
 /// A core's thread.
-fn run<S: Service>(core: Core<S>) -> Outcome {
+fn run<S: Service>(core: Core<S>, ring: Option<SendRing>) -> Outcome {
     // As a panic, since its message is waited for before the end; the log's lines are not.
-    core.run().unwrap_or_else(|error| panic!("cannot poll for socket events: {error}"))
+    core.run(ring).unwrap_or_else(|error| panic!("cannot poll for socket events: {error}"))
 }

@@ -5,10 +5,13 @@
 //! Interest is registered once, for both directions and edge-triggered, and never changed: who stops reading just does
 //! not read and remembers that it could.
 
+#[cfg_attr(not(target_os = "linux"), path = "socket/no_ring.rs")]
+pub(super) mod ring;
 pub(super) mod tls;
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +57,10 @@ impl Socket {
             _ => None,
         };
         Ok(Self { tls, ..Self::new(stream) })
+    }
+
+    pub(super) fn descriptor(&self) -> RawFd {
+        self.stream.as_raw_fd()
     }
 
     pub(super) fn tls(&self) -> Option<&TlsSession> {

@@ -117,10 +117,15 @@ impl WriteQueue {
         backlog.chain(slices).map(move |part| part.get(std::mem::take(&mut sent)..).unwrap_or_default())
     }
 
+    /// Returns the unsent bytes of the first piece.
+    pub(super) fn first_part<'a>(&'a self, blocks: &'a Blocks) -> &'a [u8] {
+        self.front(blocks).get(self.sent as usize..).unwrap_or_default()
+    }
+
     /// Returns up to `bytes_max` unsent bytes as one slice. They are copied into `scratch` if they span several parts.
     pub(super) fn contiguous<'a>(&'a self, blocks: &'a Blocks, bytes_max: usize, scratch: &'a mut Vec<u8>) -> &'a [u8] {
         let len = self.bytes.min(bytes_max);
-        if let Some(whole) = self.front(blocks).get(self.sent as usize..self.sent as usize + len) {
+        if let Some(whole) = self.first_part(blocks).get(..len) {
             return whole;
         }
         scratch.clear();

@@ -136,6 +136,8 @@ pub struct Config {
     /// The `[auth]` table. Even an empty one turns authentication on.
     pub(crate) auth: Option<AuthSettings>,
     pub(crate) clients: ClientLimits,
+    /// Whether to use io_uring; `None` for `auto`.
+    pub(crate) io_uring: Option<bool>,
     listed: Vec<ListedSetting>,
     /// Bytes that the bounds should not exceed together.
     memory: usize,
@@ -301,6 +303,7 @@ impl Config {
             admin,
             admin_token,
             cluster: table::cluster::resolve(&settings)?,
+            io_uring: io_uring(&settings)?,
             tls: table::tls::resolve(&settings)?,
             snapshot: settings.path("snapshot")?,
             cores,
@@ -511,6 +514,13 @@ fn push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigError> {
     settings.parsed("push-url", PUSH_URL_ACCEPTED, |text| {
         (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
     })
+}
+
+fn io_uring(settings: &Settings<'_>) -> Result<Option<bool>, ConfigError> {
+    let parse = |text: &str| {
+        if text.eq_ignore_ascii_case("auto") { Some(None) } else { setting::value::parse_switch(text).map(Some) }
+    };
+    Ok(settings.parsed("io-uring", "auto, on or off", parse)?.flatten())
 }
 
 fn bundle_id(text: &str) -> Option<String> {

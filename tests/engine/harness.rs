@@ -63,12 +63,18 @@ pub fn of_network(address: &ListenAddress) -> SocketAddr {
     *address
 }
 
-/// Starts it.
+/// Starts the engine. It uses io_uring where that is available, unless `TEST_IO_URING` is `off`.
 pub fn run<S: Service + Send + 'static>(
-    bound: Bound<S::Mail>,
+    mut bound: Bound<S::Mail>,
     metrics: &Metrics,
     service: impl FnMut(CoreId) -> S,
 ) -> Server {
+    // Closing a ring interrupts the thread that created it, which would fail a test's blocking read with EINTR.
+    if let Ok("on") | Err(_) = std::env::var("TEST_IO_URING").as_deref()
+        && let Err(error) = std::thread::scope(|scope| scope.spawn(|| bound.use_io_uring()).join().unwrap())
+    {
+        assert!(std::env::var_os("TEST_IO_URING").is_none(), "TEST_IO_URING is on, but: {error}");
+    }
     let engine = bound.start(service).unwrap();
     let address = of_network(engine.address());
     Server { address, engine: Some(engine), metrics: metrics.clone(), cuts: Arc::default() }

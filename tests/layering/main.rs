@@ -85,6 +85,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/metrics/process.rs",
             "ops/shutdown.rs",
             "server.rs",
+            "server/io_uring.rs",
             "server/preflight.rs",
             "server/snapshot.rs",
             "store/backup.rs",

@@ -1,5 +1,7 @@
 //! What is particular to TLS. `TEST_TLS=1` runs the other suites over TLS.
 
+mod send_modes;
+
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};

@@ -92,6 +92,7 @@ impl Options {
         }
         let cores = std::env::var("TEST_CORES").unwrap_or_else(|_| "2".to_owned());
         command.env("AEP_PORT", "0").env("AEP_CORES", cores);
+        command.envs(std::env::var_os("TEST_IO_URING").map(|mode| ("AEP_IO_URING", mode)));
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         let port = self.port.as_ref().map(|port| OwnedFd::from(port.try_clone().unwrap()));
         command.stdin(port.map_or_else(Stdio::null, Stdio::from)).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -7,10 +7,14 @@
 //!   stays on its list, in order, and the next turn begins without sleeping.
 //! - A socket that did not take everything is full; nothing more is tried before its next edge.
 
+pub(in crate::engine) mod batch;
+
+use std::io;
 use std::time::Duration;
 
 use tracing::debug;
 
+use self::batch::SendBatch;
 use crate::engine::connection::course::Phase;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, Half};
@@ -37,8 +41,8 @@ struct Flush {
 }
 
 impl Connections {
-    /// Writes what is ready. What stays on the lists is written in the next turn.
-    pub(in crate::engine) fn flush(&mut self, means: &mut Means) {
+    /// Writes what is ready, to consumers through `batch` if there is one. The rest is written in the next turn.
+    pub(in crate::engine) fn flush(&mut self, means: &mut Means, mut batch: Option<&mut SendBatch>) {
         let mut flush = Flush { calls: CALLS_MAX, bytes: BYTES_MAX };
         // Those that come back to the end of a list wait for the next flush.
         let (answers, consumers) = self.lists.flushes();
@@ -47,9 +51,23 @@ impl Connections {
         while nth < answers + consumers && flush.has_budget() {
             let next = if nth < answers { self.lists.next_answer() } else { self.lists.next_consumer() };
             if let Some(mut conn) = next.and_then(|id| self.find(id, means)) {
-                flush.write(&mut conn);
+                if let Some(batch) = &mut batch
+                    && nth >= answers
+                    && batch.stage(&mut conn)
+                {
+                    flush.calls -= 1;
+                    flush.bytes = flush.bytes.saturating_sub(conn.queue.bytes());
+                    if batch.is_full() {
+                        batch.submit(self, means);
+                    }
+                } else {
+                    flush.write(&mut conn);
+                }
             }
             nth += 1;
+        }
+        if let Some(batch) = batch {
+            batch.submit(self, means);
         }
         self.waits.end_flush(nth.saturating_sub(answers));
     }
@@ -146,13 +164,15 @@ impl Flush {
         means.trails.note_written(of.id, sent);
         match result {
             Ok(()) => after_write(of, sent),
-            Err(error) => {
-                debug!(slot = of.id.slot, %error, "write failed");
-                let has_left = conn.flags.peer_ended;
-                of.end(if has_left { Ending::Peer } else { Ending::SocketError });
-            }
+            Err(error) => fail(of, &error),
         }
     }
+}
+
+/// Ends a connection whose write failed.
+fn fail(of: &mut ConnectionMut<'_>, error: &io::Error) {
+    debug!(slot = of.id.slot, %error, "write failed");
+    of.end(if of.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
 }
 
 /// Accounts for records that a TLS session produced itself, such as handshake replies, and schedules their write.
@@ -166,6 +186,7 @@ pub(in crate::engine) fn count_ciphertext(of: &mut ConnectionMut<'_>) {
 }
 
 /// Continues whatever waited for a write, after the socket has taken `sent` bytes.
+#[inline(always)]
 fn after_write(of: &mut ConnectionMut<'_>, sent: usize) {
     if let Some(tls) = of.conn.socket.tls_mut()
         && matches!(of.conn.course.phase(), Phase::Finishing(_))

@@ -22,11 +22,12 @@ use std::time::Duration;
 use mio::event::Event;
 use mio::net::TcpListener;
 use mio::{Events, Poll};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
+use crate::engine::connections::flush::batch::SendBatch;
 use crate::engine::connections::means::{LookAt, Means};
 use crate::engine::connections::outbox::{Context, end_turn};
 use crate::engine::connections::output::Output;
@@ -40,6 +41,7 @@ use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
 use crate::engine::process::Process;
 use crate::engine::service::{CoreId, Service, Work};
+use crate::engine::socket::ring::SendRing;
 use crate::engine::token;
 use crate::ops::metrics::CoreMetrics;
 
@@ -68,6 +70,8 @@ pub(in crate::engine) struct Core<S: Service> {
     acceptance: Acceptance,
     expiry: Expiry,
     intake: Intake,
+    /// `Some` if consumers are written through io_uring.
+    batch: Option<SendBatch>,
     /// Some once the process drains.
     drain: Option<Drain>,
     /// Reloads that this core has followed.
@@ -101,6 +105,7 @@ impl<S: Service> Core<S> {
             acceptance: Acceptance::new(acceptor, migration),
             expiry: Expiry::default(),
             intake: Intake::new(),
+            batch: None,
             drain: None,
             reloads: 0,
             turn_began: None,
@@ -111,7 +116,11 @@ impl<S: Service> Core<S> {
     ///
     /// # Errors
     /// The poll failed: this core can do nothing any more.
-    pub(in crate::engine) fn run(mut self) -> io::Result<Outcome> {
+    pub(in crate::engine) fn run(mut self, ring: Option<SendRing>) -> io::Result<Outcome> {
+        match ring.map(SendRing::enable).transpose() {
+            Ok(ring) => self.batch = ring.map(SendBatch::new),
+            Err(error) => warn!("writing with send after all: cannot enable io_uring: {error}"),
+        }
         let mut events = Events::with_capacity(EVENTS_MAX);
         self.read_clock(None);
         loop {
@@ -139,7 +148,7 @@ impl<S: Service> Core<S> {
         self.hosted.exchange_mail();
         self.hosted.remove_ended();
         let Context { connections, means, .. } = self.hosted.context_mut();
-        connections.flush(means);
+        connections.flush(means, self.batch.as_mut());
         self.expiry.judge_late(&mut self.hosted);
         self.hosted.tell_drained();
         self.hosted.cut_backlogs();

@@ -129,6 +129,14 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Own("COUNT"),
     },
     SettingRow {
+        flag: "io-uring",
+        chapter: "Listening",
+        help: "Write to many consumers with one system call where io_uring is available: auto, on or off. Under a seccomp filter, only on tries it",
+        default: Some("default auto"),
+        reloadable: false,
+        kind: SettingKind::Own("MODE"),
+    },
+    SettingRow {
         flag: "max-connections",
         chapter: "Listening",
         help: "Maximum open connections. Further clients get 503",

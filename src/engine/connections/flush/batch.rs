@@ -1,0 +1,129 @@
+//! Writes many consumers' queues with one io_uring submission.
+//!
+//! A batch is staged, submitted and settled within one flush, and nothing else touches its connections in between. It
+//! takes only queues that fit into one small send; for larger ones the system call is not what costs.
+
+use std::io;
+use std::ops::Range;
+use std::os::fd::RawFd;
+
+use super::{after_write, fail};
+use crate::engine::connection::course::Phase;
+use crate::engine::connection::membership::OnList;
+use crate::engine::connections::means::Means;
+use crate::engine::connections::{ConnectionMut, Connections};
+use crate::engine::service::ConnId;
+use crate::engine::socket::ring::SendRing;
+use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
+
+/// A batch is submitted once it has copied or encrypted this much, while the bytes are still in the cache.
+const STAGED_BYTES_MAX: usize = 128 << 10;
+/// The largest plaintext queue of several parts that is copied into one send.
+const JOINED_BYTES_MAX: usize = 4 << 10;
+
+/// A core's ring and the sends that wait for it.
+#[derive(Debug)]
+pub(in crate::engine) struct SendBatch {
+    ring: SendRing,
+    sends: Vec<StagedSend>,
+    /// Ciphertext and joined parts, in the first `staged_bytes` bytes.
+    staged: Vec<u8>,
+    staged_bytes: usize,
+    joined: Vec<u8>,
+    results: Vec<i32>,
+}
+
+/// A send of a connection's whole queue.
+#[derive(Debug)]
+struct StagedSend {
+    id: ConnId,
+    socket: RawFd,
+    /// Where its bytes are staged; `None` if they are sent straight from the queue.
+    staged: Option<Range<usize>>,
+}
+
+impl SendBatch {
+    pub(in crate::engine) fn new(ring: SendRing) -> Self {
+        let staged = vec![0; STAGED_BYTES_MAX + PLAINTEXT_BYTES_MAX + OVERHEAD_BYTES_MAX];
+        Self { ring, sends: Vec::new(), staged, staged_bytes: 0, joined: Vec::new(), results: Vec::new() }
+    }
+
+    /// Returns whether the batch must be submitted before more is staged.
+    pub(super) const fn is_full(&self) -> bool {
+        self.staged_bytes >= STAGED_BYTES_MAX
+    }
+
+    /// Adds a connection's queue to the batch. Returns false if the caller must write it instead.
+    pub(super) fn stage(&mut self, of: &mut ConnectionMut<'_>) -> bool {
+        let (conn, blocks) = (&mut *of.conn, of.means.output.blocks());
+        if !conn.membership.leave(OnList::Flush) {
+            // A stale entry. Its connection may be in the batch already.
+            return true;
+        }
+        let len = conn.queue.bytes();
+        let is_ready = conn.flags.writable && conn.course.phase() != Phase::Over && conn.queue.encrypted() == 0;
+        if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
+            return false;
+        }
+        let (start, free) = (self.staged_bytes, &mut self.staged[self.staged_bytes..]);
+        if let Some(tls) = conn.socket.tls_mut() {
+            match tls.encrypt(conn.queue.contiguous(blocks, len, &mut self.joined), free) {
+                Ok(encrypted) => self.staged_bytes += encrypted,
+                Err(error) => {
+                    fail(of, &error);
+                    return true;
+                }
+            }
+        } else if conn.queue.first_part(blocks).len() < len {
+            if len > JOINED_BYTES_MAX {
+                return false;
+            }
+            free[..len].copy_from_slice(conn.queue.contiguous(blocks, len, &mut self.joined));
+            self.staged_bytes += len;
+        }
+        let staged = (self.staged_bytes > start).then_some(start..self.staged_bytes);
+        self.sends.push(StagedSend { id: of.id, socket: conn.socket.descriptor(), staged });
+        true
+    }
+
+    /// Sends everything that is staged, and advances each queue by what its socket took.
+    pub(super) fn submit(&mut self, connections: &mut Connections, means: &mut Means) {
+        if self.sends.is_empty() {
+            return;
+        }
+        let blocks = &*means.output.blocks();
+        let bytes = |send: &StagedSend| match &send.staged {
+            Some(range) => &self.staged[range.clone()],
+            None => connections.get(send.id).map_or(&[][..], |conn| conn.queue.first_part(blocks)),
+        };
+        let sends: Vec<_> = self.sends.iter().map(|send| (send.socket, bytes(send))).collect();
+        self.ring.send_all(&sends, &mut self.results);
+        for (send, &result) in self.sends.drain(..).zip(&self.results) {
+            let Some(mut conn) = connections.find(send.id, means) else { continue };
+            let staged = &self.staged[send.staged.unwrap_or_default()];
+            match usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result)) {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => fail(&mut conn, &error),
+                taken => settle(&mut conn, staged, taken.unwrap_or(0)),
+            }
+        }
+        self.staged_bytes = 0;
+    }
+}
+
+/// Accounts for a send of which the socket took `taken` bytes.
+fn settle(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
+    let (conn, means) = (&mut *of.conn, &mut *of.means);
+    let backlog_before = conn.queue.backlog_bytes();
+    let done = if conn.socket.tls().is_some() { conn.queue.bytes() } else { taken };
+    conn.queue.advance(means.output.blocks(), done);
+    if let Some(tls) = conn.socket.tls_mut().filter(|_| taken < staged.len()) {
+        tls.keep(&staged[taken..]);
+        conn.queue.set_encrypted(staged.len() - taken);
+    }
+    conn.flags.writable = conn.queue.is_empty();
+    means.count_backlog(conn, backlog_before);
+    means.metrics.writes.increment();
+    means.metrics.bytes_out.add(taken as u64);
+    means.trails.note_written(of.id, taken);
+    after_write(of, taken);
+}

@@ -1,0 +1,28 @@
+//! Decides whether the cores write through io_uring, and logs the choice.
+
+use tracing::{info, warn};
+
+use crate::engine::Bound;
+use crate::engine::service::Mail;
+
+/// Applies `AEP_IO_URING`, where `None` stands for `auto`.
+pub(super) fn choose<M: Mail>(engine: &mut Bound<M>, setting: Option<bool>) {
+    match setting {
+        Some(false) => info!("writing with send: AEP_IO_URING is off"),
+        None if may_be_filtered() => {
+            info!("writing with send: a seccomp filter may forbid io_uring; if it does not, set AEP_IO_URING=on");
+        }
+        _ => match engine.use_io_uring() {
+            Ok(()) => info!("writing with io_uring"),
+            Err(error) if setting.is_none() => info!("writing with send: io_uring is unavailable: {error}"),
+            Err(error) => warn!("writing with send: AEP_IO_URING is on, but io_uring is unavailable: {error}"),
+        },
+    }
+}
+
+/// Returns whether a seccomp filter may apply. A process cannot read its filter, and the filter can answer any probe,
+/// including the `fork` for one, by killing it.
+fn may_be_filtered() -> bool {
+    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return cfg!(target_os = "linux") };
+    status.lines().filter_map(|line| line.strip_prefix("Seccomp:")).any(|mode| mode.trim() != "0")
+}

@@ -1,0 +1,65 @@
+//! The four ways in which bytes reach a socket: with `send` or io_uring, with or without TLS.
+
+use std::time::Duration;
+
+use crate::support::*;
+
+#[test]
+fn short_writes_and_resets_lose_nothing_for_other_consumers() {
+    for (mode, tls) in [("on", false), ("off", false), ("on", true), ("off", true)] {
+        if tls && Certificate::unavailable() {
+            return;
+        }
+        let relay = Relay::start(|options| {
+            options.env("AEP_IO_URING", mode).env("AEP_CORES", 1);
+            if tls {
+                options.tls(Certificate::shared());
+            }
+        });
+        let mut stalled = Sse::narrow(&relay, &[]);
+        let mut leaving: Vec<Sse> = (0..10).map(|_| Sse::open(&relay, "/stream")).collect();
+        let mut reader = Ws::consumer(&relay, "{}");
+        let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(20_000));
+        let events: Vec<String> = (1..=40).map(|seq| event("s", seq).severity("notice").data(&data).build()).collect();
+        for event in &events {
+            if let Some(consumer) = leaving.pop() {
+                socket2::SockRef::from(consumer.stream()).set_linger(Some(Duration::ZERO)).unwrap();
+            }
+            relay.publish(&[event]);
+            reader.expect(&[event]);
+        }
+        wait_until("the stalled consumer's socket is full", || relay.metric("lagging", "") > 0);
+        stalled.expect(&events);
+        assert_eq!(relay.count("subscribers"), 2, "io_uring {mode}, TLS {tls}");
+    }
+}
+
+/// Python that installs a seccomp filter with the action in its first argument for `io_uring_setup` (425), and then
+/// becomes the relay.
+const FILTER: &str = r#"
+import ctypes, os, struct, sys
+rules = [(0x20, 0, 0, 0), (0x15, 0, 1, 425), (6, 0, 0, int(sys.argv[1])), (6, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+prctl = ctypes.CDLL(None).prctl
+assert prctl(38, 1, 0, 0, 0) == 0 and prctl(22, 2, struct.pack("HP", len(rules), ctypes.addressof(code))) == 0
+os.execv(sys.argv[2], sys.argv[2:])
+"#;
+
+#[test]
+fn a_seccomp_filter_that_forbids_io_uring_leads_to_send() {
+    const KILL: u32 = 0x8000_0000;
+    const EPERM: u32 = 0x0005_0001;
+    if std::process::Command::new("python3").arg("--version").output().is_err() {
+        assert!(std::env::var("AEP_INTEROP").as_deref() != Ok("require"), "python3 is required");
+        return eprintln!("skipped: python3 is not installed");
+    }
+    for (mode, action, reason) in [("auto", KILL, "a seccomp filter"), ("on", EPERM, "AEP_IO_URING is on, but")] {
+        let relay = Relay::start(|options| {
+            options.env("AEP_IO_URING", mode).before(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
+        });
+        wait_until("the choice is logged", || relay.stderr().contains(&format!("writing with send: {reason}")));
+        let (mut consumer, events) = (Sse::open(&relay, "/stream"), [event("s", 1).build()]);
+        relay.publish(&events);
+        consumer.expect(&events);
+    }
+}
