@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::ClusterContext;
+use super::nats::RETRY_DELAY;
 use super::record::{self, ClusterNote, ParsedRecord, RecordLine, RecordTopic};
 use crate::base::segment_pool::{CHUNK_BYTES, PoolBudget, SegmentPool};
 use crate::engine::service::CoreId;
@@ -20,6 +21,8 @@ use crate::relay::mail::cluster::{ClusterMail, ColdRequest};
 use crate::relay::mail::page::{HistorySource, ReplayPhase};
 use crate::relay::owner::cold;
 
+/// NATS may place a consumer on a server that has just failed or is still rejoining. Each attempt gets a new one.
+const READ_ATTEMPTS: u32 = 4;
 /// How long an unused session stays cached.
 const CACHE_TIME: Duration = Duration::from_secs(30);
 /// How long after a page a half-read session is safe from eviction. Two large replays would otherwise reload each
@@ -123,7 +126,14 @@ impl HistoryCache {
 
     /// Loads a session's records up to `sequence` into the cache.
     async fn load(&mut self, name: Arc<str>, base: u64, sequence: u64) -> Result<(), String> {
-        let records = read_records(&self.context, &name, sequence, self.share).await?;
+        let mut attempts = 1;
+        let records = loop {
+            match read_records(&self.context, &name, sequence, self.share).await {
+                Err(_) if attempts < READ_ATTEMPTS => attempts += 1,
+                result => break result?,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
         self.context.metrics.cluster_cold_reads.add(u64::from(!records.is_empty()));
         let mut directory = Directory::new(SegmentPool::new(PoolBudget::new(self.share)), u32::MAX as usize, 1);
         for (sequence, payload) in records {

@@ -78,6 +78,12 @@ impl NatsStream {
         let found = this.ensure().await?.config;
         this.config.num_replicas = settings.replicas.unwrap_or(found.num_replicas);
         compare(&found, &this.config).map_err(OpenFailure::Permanent)?;
+        if found.num_replicas > 1 && !this.client.is_server_compatible(2, 10, 0) {
+            tracing::warn!(
+                "replicas on nats-server 2.9 can diverge after a leader change, and replays can then miss events without \
+                 notice; use a current nats-server"
+            );
+        }
         Ok(this)
     }
 
