@@ -104,10 +104,10 @@ fn a_refused_upload_can_be_read_while_it_goes_on() {
 fn content_that_was_not_asked_for_is_read_past() {
     let server = start(1);
     let mut client = server.client();
-    client.send("POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 300000\r\n\r\n");
+    client.send("GET /now HTTP/1.1\r\nHost: x\r\nContent-Length: 300000\r\n\r\n");
     client.send(vec![b'x'; 300_000]);
     client.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(client.answer().0, 403);
+    assert_eq!(client.answer().0, 200);
     assert_eq!(client.answer(), (200, b"now".to_vec()));
 }
 

@@ -14,4 +14,5 @@ module.exports = [
     languageOptions: { sourceType: "script", globals: globals.browser },
     rules: { ...js.configs.recommended.rules, eqeqeq: "error", "no-var": "error", "prefer-const": "error" },
   },
+  { files: ["**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin }, rules: js.configs.recommended.rules },
 ];

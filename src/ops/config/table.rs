@@ -187,7 +187,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer-bytes",
         chapter: "Replay",
-        help: "Total memory for replay buffers. The minimum is four times --max-body per core, and the default grows to meet it",
+        help: "Total memory for replay buffers. The minimum is four times --max-body per core, and the default is raised if it is below that minimum",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -199,7 +199,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-from",
         chapter: "Replay",
-        help: "Maximum resume positions in one subscription. More are refused",
+        help: "Maximum resume positions in one subscription. A request with more is refused",
         default: Some("default: --max-sessions"),
         reloadable: true,
         kind: SettingKind::CountLike {
@@ -290,7 +290,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-subscriptions",
         chapter: "Streams and WebSockets",
-        help: "Maximum subscriptions per WebSocket. More are refused",
+        help: "Maximum subscriptions per WebSocket. Further subscriptions are refused",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.subscriptions_per_connection_max, most: COUNT_MAX },
@@ -323,7 +323,7 @@ const TABLE: &[SettingRow] = &[
         flag: "queue-bytes",
         chapter: "Memory",
         help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
-        default: Some("default: the minimum, the largest allowed message plus 64 KiB"),
+        default: Some("default: the largest allowed message plus 64 KiB (also the minimum)"),
         reloadable: false,
         kind: SettingKind::Memory {
             bound: |limits| &mut limits.write_queue_bytes_max,
@@ -386,7 +386,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "drain-time",
         chapter: "Operation",
-        help: "Timeout for a graceful shutdown (drain). After it, the relay exits with status 1",
+        help: "Timeout for a graceful shutdown (drain). If it takes longer, the relay exits with status 1",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.drain_time, range: TIMES },
