@@ -162,12 +162,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 
     /// The protocol that knows the path refuses the request.
     pub(super) fn refuse(&self, path: &str, refused: Refused) -> Option<Response> {
-        self.knowing(path).map(|which| self.refusal(which, refused))
+        self.knowing(path).map(|which| refusal(self, which, refused))
     }
 
     /// The protocol that the connection belongs to refuses its request.
     pub(super) fn refuse_of(&self, conn: ConnId, fault: HttpFault) -> Option<Response> {
-        self.belongs.get(conn).map(|which| self.refusal(*which, Refused::Fault(fault)))
+        self.belongs.get(conn).map(|which| refusal(self, *which, Refused::Fault(fault)))
     }
 
     /// Writes a refusal in the format of the protocol that owns the path or, without a path, the connection.
@@ -177,14 +177,6 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
             Some(Which::Second) => self.second.access_refusal(refused),
             Some(Which::Third) => self.third.access_refusal(refused),
             None => access_response(refused),
-        }
-    }
-
-    fn refusal(&self, which: Which, refused: Refused) -> Response {
-        match which {
-            Which::First => self.first.refusal(refused),
-            Which::Second => self.second.refusal(refused),
-            Which::Third => self.third.refusal(refused),
         }
     }
 
@@ -411,5 +403,17 @@ fn dispatch<P: Protocol>(
     match principal {
         Some(principal) => protocol.on_scoped_request(out, conn, endpoint, request, principal),
         None => protocol.on_request(out, conn, endpoint, request),
+    }
+}
+
+fn refusal<A: Protocol, B: Protocol, C: Protocol>(
+    all: &Protocols<A, B, C>,
+    which: Which,
+    refused: Refused,
+) -> Response {
+    match which {
+        Which::First => all.first.refusal(refused),
+        Which::Second => all.second.refusal(refused),
+        Which::Third => all.third.refusal(refused),
     }
 }

@@ -17,6 +17,9 @@ use crate::limits::TOKEN_BYTES_MAX;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 
+/// The log target of allowed commands.
+pub(crate) const AUDIT_TARGET: &str = "aep_relay::audit";
+
 /// The longest JWT that is accepted.
 pub(crate) const JWT_BYTES_MAX: usize = 16 << 10;
 

@@ -61,7 +61,7 @@ use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
 use crate::ops::machine::Machine;
 use crate::ops::origins::{Origins, is_origin};
-use crate::ops::scoped::{AuthSettings, ClientLimits, KeySource};
+use crate::ops::scoped::{AuthSettings, ClientLimits};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
 use command::scope::SettingScope;
 use setting::{Setting, Settings};
@@ -366,10 +366,6 @@ impl Config {
         warnings.extend(self.tls.identity.as_ref().and_then(TlsIdentity::expired));
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
             warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());
-        }
-        let keys = self.auth.as_ref().and_then(|auth| Some(&auth.jwt.as_ref()?.keys));
-        if matches!(keys, Some(KeySource::Jwks(url)) if url.starts_with("http:")) {
-            warnings.push("jwks-url does not use HTTPS: anyone who can alter that traffic can forge tokens".to_owned());
         }
         let connections = self.machine.connections(self.cores);
         if self.limits.connections_max > connections {

@@ -137,24 +137,25 @@ pub fn left_out() -> u64 {
 struct Stderr;
 
 /// Takes a line of that level that `tracing` formats, whole in one call.
-struct Line(Level);
+/// The flag marks a line of the audit target.
+struct Line(Level, bool);
 
 impl<'a> MakeWriter<'a> for Stderr {
     type Writer = Line;
 
     fn make_writer(&'a self) -> Line {
-        Line(Level::INFO)
+        Line(Level::INFO, false)
     }
 
     fn make_writer_for(&'a self, meta: &Metadata<'_>) -> Line {
-        Line(*meta.level())
+        Line(*meta.level(), meta.target() == super::auth::AUDIT_TARGET)
     }
 }
 
 impl io::Write for Line {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(lines) = LINES.get()
-            && let Some(gap) = allowance::of(self.0).admit(line.len(), allowance::now())
+            && let Some(gap) = allowance::of(self.0, self.1).admit(line.len(), allowance::now())
         {
             if gap > 0 {
                 let notice =

@@ -106,11 +106,11 @@ impl EventRate {
         charged.map(drop).map_err(|paid_at| self.opens_at(paid_at))
     }
 
-    /// Charges one event unconditionally. Returns how long the next one has to wait, if it does.
+    /// Charges one event unconditionally. Returns the time until which it has to wait, if it does.
     pub(crate) fn charge(&self, now: Now) -> Option<Deadline> {
         let charge = |paid_at| Some(self.after(paid_at, 1, now));
         let (Ok(before) | Err(before)) = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
-        Some(self.opens_at(self.after(before, 1, now))).filter(|at| !at.is_due(now))
+        Some(self.opens_at(before)).filter(|at| !at.is_due(now))
     }
 
     /// Returns whether the state equals that of a new limiter.
@@ -146,7 +146,7 @@ mod tests {
         let rate = EventRate::new(10);
         assert_eq!(rate.try_charge(50, Now(1000)), Ok(()));
         assert_eq!(rate.try_charge(1, Now(1000)), Err(Deadline(5100)));
-        assert_eq!(rate.charge(Now(5100)), Some(Deadline(5200)));
-        assert!(!rate.is_rested(Now(6099)) && rate.is_rested(Now(6100)));
+        assert_eq!([rate.charge(Now(5100)), rate.charge(Now(5100))], [None, Some(Deadline(5200))]);
+        assert!(!rate.is_rested(Now(6199)) && rate.is_rested(Now(6200)));
     }
 }

@@ -32,7 +32,7 @@ pub mod shared;
 mod simulation;
 pub(crate) mod stream;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
@@ -104,6 +104,8 @@ pub struct Relay {
     commands: Sent,
     /// Large messages of WebSockets, first to last.
     messages: VecDeque<LargeMessage>,
+    /// Events that wait for their principal's rate, at most one per WebSocket.
+    throttled: BTreeMap<ConnId, LargeMessage>,
     /// WebSockets not read on until there is room for events again.
     parked: Vec<ConnId>,
     /// `None` for a lone relay.
@@ -131,6 +133,7 @@ impl Relay {
             sent: Sent::new(),
             commands: Sent::new(),
             messages: VecDeque::new(),
+            throttled: BTreeMap::new(),
             parked: Vec::new(),
             principals: ByConn::default(),
             cluster: None,
@@ -314,8 +317,7 @@ impl Protocol for Relay {
         if self.parties.get(conn).is_some_and(|party| party.hello.is_none()) {
             socket::refuse_hello(out.outbox(), conn, socket::TOO_LATE);
         } else {
-            // The WebSocket has waited for its event rate, and now waits for capacity like any publisher.
-            self.parked.push(conn);
+            self.messages.extend(self.throttled.remove(&conn));
         }
     }
 
@@ -331,6 +333,7 @@ impl Protocol for Relay {
         self.lists.forget(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.parties.on_gone(conn);
+        self.throttled.remove(&conn);
         self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_gone(conn);
@@ -338,6 +341,7 @@ impl Protocol for Relay {
     }
 
     fn on_drain(&mut self, _out: &mut dyn Post<RelayMail>) {
+        self.messages.extend(std::mem::take(&mut self.throttled).into_values());
         if let Some(cluster) = &mut self.cluster {
             cluster.on_drain();
         }
@@ -404,6 +408,7 @@ impl Protocol for Relay {
             && self.lists.is_idle()
             && self.parties.is_idle()
             && self.messages.is_empty()
+            && self.throttled.is_empty()
             && self.sent.is_empty()
             && self.commands.is_empty()
             && self.cluster.as_ref().is_none_or(|cluster| cluster.is_idle())

@@ -56,7 +56,7 @@ pub(crate) fn recover_with_state(
     for row in state.ended {
         let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
         let book = &mut cores[core_of(&row.name)].owner.desk().book;
-        book.remember_end(row.name.into(), end, deadline(row.ended_at_ms + ENDED_KEPT_MS, time));
+        book.remember_end(row.name.into(), None, end, deadline(row.ended_at_ms + ENDED_KEPT_MS, time));
     }
     let states: HashMap<_, _> = state.sessions.into_iter().map(|row| (row.session, row)).collect();
     let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();

@@ -48,6 +48,48 @@ fn the_event_rate_refuses_posts_and_slows_websockets() {
     let (mut ws, sent, start) = (server.socket(&user("bob"), "a"), events("s", 15), now());
     sent.iter().for_each(|event| ws.text(event));
     ws.sync();
-    assert!(now() - start >= 0.5);
+    assert!(now() - start >= 0.45);
     assert_eq!(server.replay(&user("bob"), r#"[{"session":"s"}]"#), sent);
+}
+
+#[test]
+fn more_connections_do_not_raise_the_event_rate() {
+    let server = Guarded::start(&format!("principal-rate = 10\n{HS256}"));
+    let mut stream = server.stream(&user("bob"), &[]);
+    let mut sockets: Vec<_> = (0..20).map(|_| server.socket(&user("ann"), "a")).collect();
+    let start = now();
+    sockets.iter_mut().for_each(|ws| ws.text(event("s", 1).build()));
+    (0..20).for_each(|_| drop(stream.event()));
+    assert!(now() - start >= 0.95);
+}
+
+#[test]
+fn a_drain_publishes_the_event_that_waits_for_the_rate() {
+    let server = Guarded::start(&format!("principal-rate = 1\n{HS256}"));
+    server.publish(&vec![event("s", 1).build(); 100]);
+    let (mut stream, mut ws, held) =
+        (server.stream(&user("bob"), &[]), server.socket(&user("ann"), "a"), event("s", 2).build());
+    // Both frames arrive in one read, so the pong shows that the relay has the event.
+    ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
+    assert_eq!(ws.json()["type"], "pong");
+    server.relay.signal("TERM");
+    stream.expect(&[held]);
+}
+
+#[test]
+fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
+    let server = Guarded::start(HS256);
+    let (mut reader, mut approver) =
+        (server.socket(&user(&"r".repeat(250)), "a"), server.socket(&granting(json!({"command": true})), "b"));
+    let cancel = command("control.cancel", &"s".repeat(100)).build();
+    for _ in 0..3000 {
+        reader.text(&cancel);
+        reader.expect_error("unauthorized");
+    }
+    for _ in 0..50 {
+        approver.text(&cancel);
+        approver.expect_error("no-route");
+    }
+    wait_until("every allowed command is logged", || server.relay.stderr().matches("allowed=true").count() == 50);
+    assert!(server.relay.stderr().matches("allowed=false").count() < 3000, "the log's limit was not reached");
 }

@@ -54,4 +54,8 @@ fn a_tenant_sees_and_changes_only_its_own_data() {
     ] {
         assert_eq!(server.status(token, line), status, "{line}");
     }
+    let letter = get(&red, "dlq")["records"][0]["id"].clone();
+    assert_eq!(server.status(&red, &format!("POST /aep/api/dlq/{}/redrive", letter.as_str().unwrap())), 202);
+    server.ask(&blue, "POST /aep/events?session_id=blue", &envelope("session.closed", "end", json!({})));
+    assert_eq!([&blue, &red].map(|token| server.status(token, "GET /aep/events?session_id=blue")), [410, 404]);
 }

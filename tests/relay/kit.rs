@@ -13,6 +13,8 @@ const ALERTS: &str = include_str!("../../src/kit/alerts.yaml");
 
 /// Metrics of the relay's own that the dashboard leaves out, and why.
 const LEFT_OUT: &[(&str, &str)] = &[
+    ("aep_relay_jwks_fetches_total", "only relays with a jwks-url fetch keys"),
+    ("aep_relay_jwks_failures_total", "each failure is logged as a warning"),
     ("aep_relay_admin_actions_total", "the log says what was asked for"),
     ("aep_relay_bytes_in_total", "its new name is there"),
     ("aep_relay_bytes_out_total", "its new name is there"),

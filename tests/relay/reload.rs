@@ -291,10 +291,14 @@ fn what_a_reload_changes_is_tested_documented_and_told_by_the_check() {
     let reloadable: BTreeSet<&str> =
         checked.lines().filter(|line| line.ends_with(" reload")).filter_map(|line| line.split(' ').next()).collect();
     let tested = BOUNDS.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
-    assert_eq!(reloadable, tested.collect());
+    // `tls.rs` tests the certificate, and `tests/auth` the `[auth]` table.
+    assert_eq!(reloadable, tested.chain(["tls-cert", "tls-key", "tls-ca"]).collect());
     let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md")).unwrap();
     let table = readme.split_once("## Reload\n").unwrap().1.split_once("\n## ").unwrap().0;
-    let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
+    let rows = table
+        .lines()
+        .filter(|line| !line.contains("[auth]"))
+        .filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
     let told: BTreeSet<&str> = rows.flat_map(|cell| cell.split("`, `")).map(|name| name.trim_matches('`')).collect();
     assert_eq!(told, reloadable.into_iter().filter(|name| *name != "token").collect());
 }

@@ -69,9 +69,15 @@ fn every_flag_names_its_variable_and_its_true_default() {
     }
 }
 
+/// Returns whether an error quotes the setting's value. The TLS files are only read as a pair, a cluster URL may hold
+/// a password, and any text is a user name.
+fn is_quoted_in_errors(flag: &str) -> bool {
+    !["tls-cert", "tls-key", "cluster-url", "cluster-user"].contains(&flag)
+}
+
 #[test]
 fn every_setting_is_read_from_its_flag_and_its_variable_and_refused_under_that_name() {
-    for (flag, variable, _) in documented() {
+    for (flag, variable, _) in documented().into_iter().filter(|(flag, ..)| is_quoted_in_errors(flag)) {
         let flag = format!("--{flag}");
         let nonsense = "a=b\n=c/";
         let by_flag = refused(&[&format!("{flag}={nonsense}")], &[(&variable, "ignored")]);
@@ -174,7 +180,10 @@ fn every_count_and_size_is_at_least_one() {
     for (flag, variable, default) in documented() {
         let number =
             default.strip_prefix("default ").is_some_and(|value| value.starts_with(|c: char| c.is_ascii_digit()));
-        if number && !["port", "host", "session-idle-time", "drain-spread", "subscription-expiry"].contains(&&*flag) {
+        if number
+            && !["port", "host", "session-idle-time", "drain-spread", "subscription-expiry", "cluster-isolation-time"]
+                .contains(&&*flag)
+        {
             for value in ["0", "-1", "+1", "1 1", "99999999999999999999"] {
                 assert!(resolve_with(&[], &[(&variable, value)]).is_err(), "{variable}={value}");
             }
@@ -418,7 +427,7 @@ fn a_flag_wins_over_a_variable_and_that_over_the_file() {
 
 #[test]
 fn every_setting_is_read_from_the_file_and_refused_with_its_line() {
-    for (flag, ..) in documented().into_iter().filter(|(flag, ..)| flag != "config") {
+    for (flag, ..) in documented().into_iter().filter(|(flag, ..)| flag != "config" && is_quoted_in_errors(flag)) {
         let file = TomlFile::holding(&flag, &format!("\n{flag} = \"a=b\\n=c/\""));
         let line = refused(&[], &[("AEP_CONFIG", file.path())]);
         assert!(line.starts_with(&format!("{}:2: {flag} is \"a=b\\n=c/\"", file.path())), "{line}");

@@ -13,8 +13,8 @@ use crate::base::shared_token_bucket::SharedTokenBucket;
 use crate::base::time::{Now, whole_ms};
 use crate::limits::{LOG_BURST_BYTES, LOG_BYTES_PER_SECOND};
 
-/// Those of all levels, by [`index`].
-static ALLOWANCES: LazyLock<[Allowance; 5]> = LazyLock::new(|| std::array::from_fn(|_| Allowance::new()));
+/// One for each level, and one for the audit target.
+static ALLOWANCES: LazyLock<[Allowance; 6]> = LazyLock::new(|| std::array::from_fn(|_| Allowance::new()));
 
 /// When this process first logged.
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -28,10 +28,11 @@ pub(super) struct Allowance {
     left_out: AtomicU64,
 }
 
-/// That of a level.
-pub(super) fn of(level: Level) -> &'static Allowance {
-    let [error, warn, info, debug, trace] = &*ALLOWANCES;
+/// Returns the allowance of the audit target, or else that of the level.
+pub(super) fn of(level: Level, is_audit: bool) -> &'static Allowance {
+    let [error, warn, info, debug, trace, audit] = &*ALLOWANCES;
     match level {
+        _ if is_audit => audit,
         Level::ERROR => error,
         Level::WARN => warn,
         Level::INFO => info,

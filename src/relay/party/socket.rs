@@ -9,8 +9,10 @@ use std::sync::Arc;
 use tracing::{debug, info};
 
 use crate::base::excerpt::excerpt;
+use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebSocketClose};
 use crate::limits::CONNECTION_BYTES;
+use crate::ops::auth::AUDIT_TARGET;
 use crate::ops::metrics::CommandOutcome;
 use crate::protocol::binding::Binding;
 use crate::protocol::principal::Principal;
@@ -21,7 +23,7 @@ use crate::wire::websocket::close::CloseCode;
 use crate::relay::Relay;
 use crate::relay::error::Code;
 use crate::relay::event::Batch;
-use crate::relay::event::{EventFault, Scope, SlicedParse};
+use crate::relay::event::{Event, EventFault, Scope, SlicedParse};
 use crate::relay::exchange::cluster;
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
@@ -120,6 +122,9 @@ impl Relay {
                 refuse(&mut self.reader, out.outbox(), conn, Code::NotGranted, &error);
             }
             Ok(event) => {
+                if let Some(at) = principal.and_then(|principal| principal.rate.as_ref()?.charge(out.out().now())) {
+                    return throttle(self, out.outbox(), conn, text, at);
+                }
                 let claim = self.parties.publish(conn, &event);
                 let bytes = event.raw().len();
                 self.ingest.push_live(&self.shared, event, claim);
@@ -127,12 +132,7 @@ impl Relay {
                 self.tell_undone(out.outbox());
                 let room = self.room(out);
                 self.lapse_claims(out, conn);
-                let goes_on = self.allowances.goes_on(room, conn, bytes, out.out().now());
-                if let Some(at) = principal.and_then(|principal| principal.rate.as_ref()?.charge(out.out().now())) {
-                    out.outbox().arm(conn, at);
-                    return Flow::Park;
-                }
-                if !goes_on {
+                if !self.allowances.goes_on(room, conn, bytes, out.out().now()) {
                     self.parked.push(conn);
                     return Flow::Park;
                 }
@@ -170,15 +170,7 @@ impl Relay {
         let event = batch.event(0);
         let allowed = principal.is_none_or(|principal| ActivityGrants::of(principal).command.allows(&event));
         if self.shared.limits.logs_commands {
-            info!(
-                conn = %ConnName(out.core(), conn),
-                principal = principal.map_or("AEP_TOKEN", |principal| &principal.name),
-                command = excerpt(event.kind()),
-                session = event.session().map(excerpt),
-                id = excerpt(event.id()),
-                allowed,
-                "command received"
-            );
+            log_command(ConnName(out.core(), conn), &event, principal, allowed);
         }
         if !self.shared.control || !allowed {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
@@ -259,6 +251,30 @@ impl Relay {
                 self.lists.ask(conn, Asker::Roster(id), grants.cloned());
             }
         }
+    }
+}
+
+/// Holds back a permitted event, and its connection, until the principal's rate allows the event.
+#[cold]
+fn throttle(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
+    if relay.parties.get(conn).is_some() {
+        // It has been checked and charged, so it needs no principal any more.
+        relay
+            .throttled
+            .insert(conn, LargeMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None });
+        out.arm(conn, until);
+    }
+    Flow::Park
+}
+
+/// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
+fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>, allowed: bool) {
+    let principal = principal.map_or("AEP_TOKEN", |principal| &principal.name);
+    let (command, session, id) = (excerpt(event.kind()), event.session().map(excerpt), excerpt(event.id()));
+    if allowed {
+        info!(target: AUDIT_TARGET, %conn, principal, command, session, id, allowed, "command received");
+    } else {
+        info!(%conn, principal, command, session, id, allowed, "command received");
     }
 }
 

@@ -438,10 +438,24 @@ pub(super) fn end_access(consumers: &mut Consumers, out: &mut dyn Outbox, conn: 
 }
 
 /// Holds back a gap notice until the subscription receives an event of the session.
-pub(super) fn defer_gap(consumers: &mut Consumers, sub: SubRef, session: &str, earliest: Position) {
-    let subscription = consumers.subscriptions.get_mut(sub);
-    if subscription.is_some_and(|subscription| subscription.judge_later(session, PendingGap::Before(earliest))) {
-        consumers.shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
+/// If the notice exceeds a memory limit, the consumer is disconnected, so that it resumes and misses no gap.
+pub(super) fn defer_gap(
+    consumers: &mut Consumers,
+    out: &mut dyn Outbox,
+    sub: SubRef,
+    session: &str,
+    earliest: Position,
+) {
+    let Consumers { subscriptions, shared, metrics, .. } = consumers;
+    let Some(conn) = subscriptions.get(sub).map(Subscription::conn) else { return };
+    let is_open = subscriptions.consumer(conn).is_some_and(|consumer| !consumer.has_ended());
+    let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
+    if waiting.judge_later(session, PendingGap::Before(earliest)) {
+        shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
+        shared.remember(metrics, 0, subscription::charge_gap(waiting, session));
+        if shared.remembers_too_much(0) || waiting.weight().own > shared.limits.connection_remembered_bytes_max() {
+            consumers.cut(out, conn);
+        }
     }
 }
 

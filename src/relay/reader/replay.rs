@@ -315,7 +315,7 @@ impl<'a> PageDelivery<'a> {
         if self.grants.as_ref().is_none_or(|grants| grants.reveals(session, None)) {
             self.consumers.announce_exhausted(self.out, sub, session, earliest);
         } else {
-            defer_gap(self.consumers, sub, session, earliest);
+            defer_gap(self.consumers, self.out, sub, session, earliest);
         }
     }
 

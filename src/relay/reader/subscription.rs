@@ -394,3 +394,10 @@ pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) ->
     };
     FIXED + named + positions + replay
 }
+
+/// Adds a deferred gap notice to a subscription's weight, for as long as the subscription lasts. Returns its size.
+pub(super) fn charge_gap(subscription: &mut Subscription, session: &str) -> usize {
+    let bytes = footprint::table_entry::<(Arc<str>, PendingGap)>() + footprint::text(session.len());
+    subscription.weight.own += bytes;
+    bytes
+}

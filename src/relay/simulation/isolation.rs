@@ -151,3 +151,23 @@ fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
         .candidates(&Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(), &mut found);
     assert_eq!(found.iter().map(|id| classes.class(*id).unwrap().members().len()).collect::<Vec<_>>(), [4]);
 }
+
+#[test]
+fn a_deferred_gap_notice_counts_against_the_memory_limit() {
+    let other = "o".repeat(2000);
+    let from = query(&format!(r#"[{{"session":"{other}0","seq":0}}]"#));
+    let outcome = |remembered_bytes_max| {
+        let mut random = Random(0);
+        let mut machine =
+            relays(1, &Limits { buffer_events_max: 1, remembered_bytes_max, ..Limits::default() }, &mut random);
+        machine.connect(0, publish([2, 4].map(|seq| event("x", &other, seq)).join("\n").into()));
+        machine.rest(&mut random);
+        let at = machine.connect(0, Ask::new(&format!("GET /stream?from={from}"), "").by(&principal("n", FILTERS[1])));
+        machine.rest(&mut random);
+        let socket = machine.socket(at).unwrap();
+        (socket.answers.iter().any(|answer| answer.status == 503), socket.is_closing())
+    };
+    let mut outcomes: Vec<_> = (1000..20_000).step_by(1000).chain([1 << 30]).map(outcome).collect();
+    outcomes.dedup();
+    assert_eq!(outcomes, [(true, false), (false, true), (false, false)], "refused, then disconnected, then served");
+}

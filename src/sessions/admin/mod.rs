@@ -94,6 +94,8 @@ enum AskedFor {
     Redrive { claim: LetterClaim, to_all: bool },
     /// To be deleted.
     Drop(LetterClaim),
+    /// To check its tenant before it is claimed for a redrive (with the `to_all` flag) or for deletion.
+    Ownership(Option<bool>),
 }
 
 /// The administrator's requests of one core.
@@ -176,8 +178,11 @@ impl Admin {
         to_all: bool,
         tenant: Option<&str>,
     ) -> Result<(), Response> {
-        let claim = self.claim(id)?;
-        self.ask(conn, AskedFor::Redrive { claim, to_all }, Question::DeadLetter(id.to_owned()), tenant);
+        let why = match tenant {
+            Some(_) => AskedFor::Ownership(Some(to_all)),
+            None => AskedFor::Redrive { claim: self.claim(id)?, to_all },
+        };
+        self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -191,8 +196,8 @@ impl Admin {
 
     /// Deletes a dead letter, unless it belongs to another tenant than the given one.
     pub(crate) fn drop_within(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) -> Result<(), Response> {
-        let claim = self.claim(id)?;
-        self.ask(conn, AskedFor::Drop(claim), Question::DeadLetter(id.to_owned()), tenant);
+        let why = if tenant.is_some() { AskedFor::Ownership(None) } else { AskedFor::Drop(self.claim(id)?) };
+        self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
 
@@ -218,6 +223,14 @@ impl Admin {
         };
         rows.retain(|row| tenant.is_none() || row.tenant == tenant);
         match asked {
+            AskedFor::Ownership(redrive) => {
+                let begun = match (rows.first(), redrive) {
+                    (None, _) => Err(unknown()),
+                    (Some(letter), Some(to_all)) => self.redrive_to(conn, &letter.id, to_all, None),
+                    (Some(letter), None) => self.drop_dead_letter(conn, &letter.id),
+                };
+                begun.err().map(|refusal| (conn, refusal))
+            }
             AskedFor::Count(Some(page)) => {
                 self.page_dead_letters(conn, page, Some(count));
                 None

@@ -72,8 +72,8 @@ impl AuthReader<'_> {
             [false, false, true] => KeySource::Secret(self.file(node, "secret-file")?),
             _ => return Err(self.error(node, "set exactly one of jwks-url, public-key-file and secret-file")),
         };
-        if matches!(&keys, KeySource::Jwks(url) if !url.starts_with("https://") && !url.starts_with("http://")) {
-            return Err(self.error(node, "jwks-url must begin with https:// or http://"));
+        if matches!(&keys, KeySource::Jwks(url) if !is_protected(url)) {
+            return Err(self.error(node, "jwks-url must use https://, or http:// with localhost, 127.0.0.1 or [::1]"));
         }
         let switch =
             |on: &TomlNode<'_>| on.get_ref().as_bool().ok_or_else(|| self.error(on, "devices must be true or false"));
@@ -133,6 +133,17 @@ impl AuthReader<'_> {
     }
 }
 
+/// Returns whether the network cannot alter the keys that the URL serves.
+fn is_protected(url: &str) -> bool {
+    let is_local = |origin| {
+        let port = url.strip_prefix(origin).and_then(|rest| rest.split('/').next());
+        port.is_some_and(|port| {
+            port.is_empty() || port.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok())
+        })
+    };
+    url.starts_with("https://") || ["http://localhost", "http://127.0.0.1", "http://[::1]"].into_iter().any(is_local)
+}
+
 /// Returns grants as JSON. They are written as a TOML table, or as a string that already holds JSON.
 fn grants_json(grants: &DeValue<'_>) -> String {
     grants.as_str().map_or_else(|| to_json(grants), str::to_owned)
@@ -155,5 +166,22 @@ fn to_json(value: &DeValue<'_>) -> String {
                 table.iter().map(|(key, value)| format!("{}:{}", quoted(key.get_ref()), to_json(value.get_ref())));
             format!("{{{}}}", members.collect::<Vec<_>>().join(","))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_protected;
+
+    #[test]
+    fn plain_http_is_accepted_only_on_loopback() {
+        assert!(
+            ["https://a.example/keys", "http://localhost/keys", "http://[::1]:80/keys"].into_iter().all(is_protected)
+        );
+        assert!(
+            !["http://a.example", "http://localhost.example", "http://127.0.0.1:1@a.example/"]
+                .into_iter()
+                .any(is_protected)
+        );
     }
 }

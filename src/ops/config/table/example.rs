@@ -68,6 +68,7 @@ impl SettingRow {
             SettingKind::Own(UNIX) => "unix:/run/aep-relay/relay.sock".to_owned(),
             SettingKind::Own("ADDRESS") => "127.0.0.1:8788".to_owned(),
             SettingKind::Own("BYTES") => "4GiB".to_owned(),
+            SettingKind::Own("NETWORKS") => "10.0.0.0/8".to_owned(),
             SettingKind::Own("HOSTS") => "relay.example".to_owned(),
             SettingKind::Own("URL") => "http://127.0.0.1:8088".to_owned(),
             SettingKind::Own(placeholder) => placeholder.to_owned(),

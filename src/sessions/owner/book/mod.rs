@@ -73,8 +73,8 @@ pub struct SessionBook {
     shared: Arc<SessionsShared>,
     sessions: Slab<SessionRef, OpenSession>,
     names: HashMap<Arc<str>, SessionRef>,
-    /// How sessions ended, and until when that is remembered.
-    ended: AgedMap<(SessionEnd, Deadline)>,
+    /// How sessions ended, until when that is remembered, and their tenant if it is known.
+    ended: AgedMap<(SessionEnd, Deadline, Option<Arc<str>>)>,
     dormant: DormantIndex,
     busy: BusySessions,
     /// Messages for streams, in order, until the next flush.
@@ -142,7 +142,13 @@ impl SessionBook {
             return SessionStanding::Ended(SessionEnd::Left);
         }
         match self.ended.get(&wanted.name) {
-            Some((end, until)) if !until.is_due(now) => SessionStanding::Ended(*end),
+            Some((end, until, tenant)) if !until.is_due(now) => {
+                match (end, tenant.as_ref().zip(wanted.tenant.as_ref())) {
+                    (SessionEnd::Closed, Some((own, asked))) if own != asked => SessionStanding::Foreign,
+                    (SessionEnd::Left, Some((own, asked))) if own != asked => SessionStanding::Unknown,
+                    _ => SessionStanding::Ended(*end),
+                }
+            }
             _ => SessionStanding::Unknown,
         }
     }
@@ -183,22 +189,22 @@ impl SessionBook {
         ended.stage = SessionStage::Ending;
         if !self.dormant.remove(session, ended) {
             self.shared.end_session();
-            let (name, is_local) = (Arc::clone(&ended.name), ended.is_local());
+            let (name, tenant, is_local) = (Arc::clone(&ended.name), ended.tenant.clone(), ended.is_local());
             self.names.remove(&name);
             if !is_local {
-                self.remember_end(name, end, now.after(REMEMBERED_TIME));
+                self.remember_end(name, tenant, end, now.after(REMEMBERED_TIME));
             }
         }
         self.review(session);
     }
 
     /// Remembers how a session ended, so that requests for it get 410.
-    pub(crate) fn remember_end(&mut self, name: Arc<str>, end: SessionEnd, until: Deadline) {
+    pub(crate) fn remember_end(&mut self, name: Arc<str>, tenant: Option<Arc<str>>, end: SessionEnd, until: Deadline) {
         self.ended.remove(&name);
         if self.ended.len() >= self.shared.limits.open_sessions_max.div_ceil(self.shared.owners.cores()) {
             self.ended.pop_oldest();
         }
-        self.ended.insert(name, (end, until));
+        self.ended.insert(name, (end, until, tenant));
     }
 
     pub(crate) const fn busy(&self) -> &BusySessions {

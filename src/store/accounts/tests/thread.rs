@@ -126,7 +126,7 @@ fn a_directory_has_the_accounts_of_one_relay_which_the_commands_may_change() {
     let site = Site::sqlite();
     let running = Running::of(&site.config);
     let refused = OpenAccounts::open(&site.config).unwrap_err().to_string();
-    assert!(refused.ends_with("is in use by the process that serves on 127.0.0.1:8787"), "{refused}");
+    assert!(refused.contains("is in use by the process that serves on 127.0.0.1:8787"), "{refused}");
     let (_, secret) = {
         let mut accounts = site.administer();
         let ada = accounts.add_account("ada").unwrap().unwrap();
