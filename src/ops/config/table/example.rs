@@ -70,6 +70,7 @@ impl SettingRow {
             SettingKind::Own("BYTES") => "4GiB".to_owned(),
             SettingKind::Own("NETWORKS") => "10.0.0.0/8".to_owned(),
             SettingKind::Own("HOSTS") => "relay.example".to_owned(),
+            SettingKind::Own("URL") if self.flag == "cluster-url" => "nats://127.0.0.1:4222".to_owned(),
             SettingKind::Own("URL") => "http://127.0.0.1:8088".to_owned(),
             SettingKind::Own(placeholder) => placeholder.to_owned(),
         };
@@ -93,7 +94,10 @@ mod tests {
             let (flag, value) = line[1..].split_once(" = ").unwrap();
             assert_eq!(flag, row.flag);
             // Such a file does not exist here.
-            if !flag.ends_with("-file") && !flag.starts_with("tls-") {
+            if !flag.ends_with("-file")
+                && !flag.starts_with("tls-")
+                && (cfg!(feature = "cluster") || flag != "cluster-url")
+            {
                 let flag = format!("--{flag}={}", value.trim_matches('"'));
                 let written = CommandLine::parse(["aep-relay", &flag]).unwrap();
                 Config::resolve(&written, &|_| None, machine).unwrap_or_else(|error| panic!("{error}"));
