@@ -152,7 +152,9 @@ fn a_person_watches_from_the_first_event_to_a_command() {
         (1..=5000).map(|seq| event("many", seq).data(&format!(r#"{{"name":"{seq}"}}"#)).build()).collect();
     relay.publish(&many);
     page.wait_for("#log .says", "5000");
-    assert_eq!(page.evaluate("document.querySelector('#log').childElementCount"), 500);
+    // A slow browser skips rows, down to 20 per frame.
+    let rows = page.evaluate("document.querySelector('#log').childElementCount").as_u64().unwrap();
+    assert!((20..=500).contains(&rows), "{rows} rows");
     assert_eq!(page.complaints(), Vec::<String>::new());
 }
 

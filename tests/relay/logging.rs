@@ -167,7 +167,7 @@ fn each_end_and_each_refusal_says_who_and_why_and_nothing_that_is_secret() {
     refused.expect_refusal(404, "not-found");
     line(&relay, &["connection closed", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""]);
     let mut emitter = Ws::hello(&relay, "emitter", r#"coder \"7\"\n"#);
-    emitter.text(r#"{"type":"subscribe","id":"s","filter":{"colour":"private"}}"#);
+    emitter.text(r#"{"type":"subscribe","id":"s","filter":{"data":"private"}}"#);
     line(&relay, &["DEBUG", "message refused", "conn=", "code=\"invalid-filter\""]);
     emitter.close();
     line(&relay, &["connection closed", "kind=\"websocket\"", r#"agent="coder \"7\"\n""#]);

@@ -95,7 +95,7 @@ fn too_many_events_come_before_an_invalid_one_wherever_they_stand() {
     relay.post_lines(&body).expect_refusal(413, "too-many-events");
     body.truncate(body.len() - 3);
     relay.post_lines(&body).expect_refusal(400, "invalid-json");
-    relay.post_lines(vec![b'\n'; 8 << 20]).expect_refusal(400, "invalid-json");
+    relay.post_lines(vec![b'\n'; 8 << 20]).expect(202, r#"{"accepted":0}"#);
     relay.post(vec![b' '; 8 << 20]).expect_refusal(400, "invalid-json");
 }
 

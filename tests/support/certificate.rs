@@ -31,6 +31,7 @@ impl Certificate {
     pub const P256: &str = "ec -pkeyopt ec_paramgen_curve:prime256v1";
 
     /// Returns whether `openssl` is missing, in which case the test is skipped.
+    #[allow(clippy::print_stderr, reason = "a skipped test says so")]
     pub fn unavailable() -> bool {
         let is_missing = Command::new("openssl").arg("version").output().is_err();
         if is_missing {

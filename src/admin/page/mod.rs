@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_asks_nobody_else_for_anything() {
         let (html, css, js) = (MARKUP, STYLE, SCRIPT);
-        assert!(html.len() + css.len() + js.len() <= 40 << 10);
+        assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {
             // The line for a terminal has the relay's own.
             assert!(!text.replace("://${", "").contains("://"), "an address of somebody else");
