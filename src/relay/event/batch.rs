@@ -54,6 +54,7 @@ impl Batch {
     /// # Panics
     /// If `index` is not below [`Batch::len`].
     #[must_use]
+    #[inline]
     pub fn event(&self, index: usize) -> Event<'_> {
         let event = &self.events[index];
         Event {

@@ -22,11 +22,12 @@ const CATEGORIES: [&str; 13] = [
 
 /// The scope of events of this type; nothing if it breaks the type grammar.
 pub(super) fn scope_of(kind: &str) -> Option<Scope> {
-    let (first, rest) = kind.split_once('.')?;
+    let dot = kind.bytes().position(|byte| byte == b'.')?;
+    let (first, rest) = (kind.get(..dot)?, kind.get(dot + 1..)?);
     if first == "x" {
         return vendor_scope_of(rest);
     }
-    if !CATEGORIES.contains(&first) || !rest.split('.').all(is_token) {
+    if !CATEGORIES.contains(&first) || !are_tokens(rest) {
         return None;
     }
     Some(match (first, rest) {
@@ -41,7 +42,7 @@ pub(super) fn scope_of(kind: &str) -> Option<Scope> {
 fn vendor_scope_of(rest: &str) -> Option<Scope> {
     let (vendor, tokens) = rest.split_once('.')?;
     let (category, name) = tokens.split_once('.')?;
-    if !is_vendor(vendor) || !is_token(category) || !name.split('.').all(is_token) {
+    if !is_vendor(vendor) || !are_tokens(category) || !are_tokens(name) {
         return None;
     }
     Some(if category == "control" { Scope::Command } else { Scope::Session })
@@ -49,11 +50,20 @@ fn vendor_scope_of(rest: &str) -> Option<Scope> {
 
 /// Returns whether a type consists of two or more dotted tokens, whatever its category.
 pub(super) fn is_dotted_name(kind: &str) -> bool {
-    kind.contains('.') && kind.split('.').all(is_token)
+    kind.contains('.') && are_tokens(kind)
 }
 
-fn is_token(token: &str) -> bool {
-    !token.is_empty() && token.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+/// Returns whether the text is one or more tokens of `a-z0-9_`, joined by dots.
+fn are_tokens(text: &str) -> bool {
+    let mut in_token = false;
+    for byte in text.bytes() {
+        in_token = match byte {
+            b'a'..=b'z' | b'0'..=b'9' | b'_' => true,
+            b'.' if in_token => false,
+            _ => return false,
+        };
+    }
+    in_token
 }
 
 fn is_vendor(vendor: &str) -> bool {

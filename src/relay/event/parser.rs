@@ -215,24 +215,25 @@ impl CoreAttributes {
     #[inline(always)]
     fn named(name: &str) -> Option<Self> {
         // One match over all names: every member of every event comes here, and a second look costs admission 2 %.
-        Some(match name {
-            "id" => Self::Text(Attribute::Id),
-            "type" => Self::Text(Attribute::Type),
-            "source" => Self::Text(Attribute::Source),
-            "agent" => Self::Text(Attribute::Agent),
-            "session" => Self::Text(Attribute::Session),
-            "run" => Self::Text(Attribute::Run),
-            "step" => Self::Text(Attribute::Step),
-            "subject" => Self::Text(Attribute::Subject),
-            "cause" => Self::Text(Attribute::Cause),
-            "aep" => Self::Aep,
-            "time" => Self::Time,
-            "traceparent" => Self::Traceparent,
-            "seq" => Self::Seq,
-            "epoch" => Self::Epoch,
-            "severity" => Self::Severity,
-            "capture" => Self::Capture,
-            "data" => Self::Data,
+        // Byte patterns compile to inline comparisons. String patterns can become a `memcmp` call each.
+        Some(match name.as_bytes() {
+            b"id" => Self::Text(Attribute::Id),
+            b"type" => Self::Text(Attribute::Type),
+            b"source" => Self::Text(Attribute::Source),
+            b"agent" => Self::Text(Attribute::Agent),
+            b"session" => Self::Text(Attribute::Session),
+            b"run" => Self::Text(Attribute::Run),
+            b"step" => Self::Text(Attribute::Step),
+            b"subject" => Self::Text(Attribute::Subject),
+            b"cause" => Self::Text(Attribute::Cause),
+            b"aep" => Self::Aep,
+            b"time" => Self::Time,
+            b"traceparent" => Self::Traceparent,
+            b"seq" => Self::Seq,
+            b"epoch" => Self::Epoch,
+            b"severity" => Self::Severity,
+            b"capture" => Self::Capture,
+            b"data" => Self::Data,
             _ => return None,
         })
     }

@@ -325,7 +325,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// A string from its opening quote to behind its closing one. Answers whether it holds escapes.
-    #[inline]
+    #[inline(always)]
     fn string(&mut self) -> Result<bool, Halt> {
         let start = self.place.at;
         let mut escaped = false;
