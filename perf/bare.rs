@@ -10,6 +10,7 @@
 
 #[cfg_attr(target_os = "linux", path = "../src/engine/socket/ring.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "../src/engine/socket/no_ring.rs")]
+#[cfg_attr(test, allow(clippy::unwrap_used, reason = "its unit test reports by panicking"))]
 mod ring;
 mod socket;
 

@@ -10,7 +10,7 @@ serve({
   tls: cert ? { cert: file(cert), key: file(key) } : undefined,
   /**
    * @param {Request} request
-   * @param {import("bun").Server} server
+   * @param {import("bun").Server<undefined>} server
    * @returns {Promise<Response | undefined>}
    */
   async fetch(request, server) {
