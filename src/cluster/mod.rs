@@ -78,7 +78,7 @@ impl ClusterThread {
     ) -> Result<Self, String> {
         vitals.set_cluster(ClusterStatus::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("cannot start its event loop: {error}"))?;
+        let runtime = runtime.map_err(|error| format!("cannot start the cluster thread's event loop: {error}"))?;
         let instance = getrandom::u64().map_err(|error| format!("cannot get a random number: {error}"))?;
         let stream = runtime.block_on(NatsStream::open(&settings))?;
         // The cores bound this channel: events by `queued`, other requests by one for each connection.

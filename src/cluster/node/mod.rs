@@ -306,7 +306,10 @@ impl ClusterNode {
                 (self.idle_ticks, self.round_trip) = (Some(0), sent.elapsed());
                 self.view.beats += 1;
                 for (instance, id) in self.view.members.count_silence() {
-                    tracing::warn!(relay = id, "a relay in the cluster stopped responding, so its agents' claims end");
+                    tracing::warn!(
+                        relay = id,
+                        "a relay in the cluster stopped responding, so commands cannot reach its agents"
+                    );
                     self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance }, None);
                 }
             }

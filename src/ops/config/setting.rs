@@ -223,7 +223,7 @@ impl<'a> Settings<'a> {
         // `aep`.
         let linked = |setting: Setting| setting.name == variable_of(flag) && setting.value.starts_with("tcp://");
         let accepted = if self.given(flag).is_some_and(linked) {
-            "0 to 65535 (0 takes any free port); Kubernetes sets such a value for a Service named aep: set AEP_PORT in the \
+            "0 to 65535 (0 takes any free port); Kubernetes sets a tcp:// value for a Service named aep: set AEP_PORT in the \
              container's env, or set enableServiceLinks: false, or rename the Service"
         } else {
             "0 to 65535 (0 takes any free port)"
