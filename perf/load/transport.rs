@@ -65,7 +65,7 @@ impl<S: Read + Write> Read for Transport<S> {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     transmit(tls, &mut self.socket)?;
                     match tls.read_tls(&mut self.socket) {
-                        Ok(_) => drop(tls.process_new_packets().map_err(io::Error::other)?),
+                        Ok(_) => _ = tls.process_new_packets().map_err(io::Error::other)?,
                         Err(_) if filled > 0 => break,
                         Err(error) => return Err(error),
                     }
