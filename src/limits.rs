@@ -421,12 +421,12 @@ impl Limits {
         let mut budget = MemoryBudget {
             items: vec![
                 ("replay buffers", self.replay_bytes_max),
-                ("delivery blocks", self.delivery_bytes_max.saturating_mul(cores)),
+                ("events being delivered", self.delivery_bytes_max.saturating_mul(cores)),
                 ("backlogs of slow consumers", self.backlog_bytes_max),
                 ("requests and messages being received", self.receiving_bytes_max.saturating_add(lent)),
                 ("events on their way between cores", on_their_way.saturating_mul(cores)),
                 ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
-                ("hellos, subscriptions and claims", self.remembered_bytes_max),
+                ("hello messages, subscriptions and session claims", self.remembered_bytes_max),
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
             ],
         };
@@ -513,9 +513,9 @@ mod tests {
         assert_eq!(budget.total_bytes(), (4 + 2 * 3 + 2 + (1 + 2) + 2 * 2 + 17 + 5 + (8 + 2)) << 20);
         assert_eq!(
             budget.to_string(),
-            "at most 51 MiB: replay buffers 4 MiB, delivery blocks 6 MiB, backlogs of slow consumers 2 MiB, \
+            "at most 51 MiB: replay buffers 4 MiB, events being delivered 6 MiB, backlogs of slow consumers 2 MiB, \
              requests and messages being received 3 MiB, events on their way between cores 4 MiB, connections 17 MiB, \
-             hellos, subscriptions and claims 5 MiB, the process itself 10 MiB"
+             hello messages, subscriptions and session claims 5 MiB, the process itself 10 MiB"
         );
     }
 

@@ -348,7 +348,7 @@ impl Running {
         stdout.flush();
         match outcome {
             Outcome::Drained => {
-                tracing::info!("drained");
+                tracing::info!("all connections drained; exiting");
                 if is_saved { ExitCode::SUCCESS } else { ExitCode::FAILURE }
             }
             Outcome::TimedOut => {

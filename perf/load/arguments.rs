@@ -40,8 +40,9 @@ pub(crate) struct Arguments {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct Common {
-    /// Server to test: http://HOST:PORT, https://HOST:PORT (AEP_TLS_CA names a private CA) or unix:/PATH. For a cluster, separate the URLs with commas; connections are
-    /// spread over them, and a consumer moves to the next one each time it reconnects
+    /// Server to test: http://HOST:PORT, https://HOST:PORT or unix:/PATH. To trust a private CA, set AEP_TLS_CA to its
+    /// PEM file. For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves
+    /// to the next URL each time it reconnects
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:8787")]
     pub(crate) target: String,
     /// Type of server to test

@@ -122,7 +122,7 @@ impl<'a> Rig<'a> {
         let ended = match watched {
             Err(failure) => Some(failure),
             Ok(()) if open < wanted => {
-                Some(Failure::Stuck(format!("only {open} of {wanted} subscriptions were answered")))
+                Some(Failure::Stuck(format!("the server confirmed only {open} of {wanted} subscriptions")))
             }
             Ok(()) if replay && !resumes && !self.shared.is_settled() => self.nobody_left(),
             Ok(()) => None,
@@ -198,7 +198,7 @@ impl<'a> Rig<'a> {
                 self.shared.fail(failure);
             }
             publishing.join().unwrap_or_else(|_| {
-                let died = std::io::Error::other("it panicked");
+                let died = std::io::Error::other("the thread panicked");
                 (Err(Failure::Local("the publishing thread", died)), Duration::ZERO)
             })
         });

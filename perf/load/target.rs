@@ -120,7 +120,7 @@ impl Target {
             .to_socket_addrs()
             .map_err(|error| usage(format!("cannot resolve {url} as http://HOST:PORT: {error}")))?
             .next()
-            .ok_or_else(|| usage(format!("{url} has no address")))?;
+            .ok_or_else(|| usage(format!("{url} does not resolve to an IP address")))?;
         Ok(Self {
             kind,
             address: address.into(),

@@ -164,7 +164,7 @@ fn parse<T: DeserializeOwned>(body: Vec<u8>, members: &str) -> Result<T, Respons
     let mut body = if body.trim_ascii().is_empty() { b"{}".to_vec() } else { body };
     let is_object = body.trim_ascii().starts_with(b"{");
     let parsed = simd_json::from_slice(&mut body).ok().filter(|_| is_object);
-    parsed.ok_or_else(|| refused(format!("body: must be a JSON object with only {members}")))
+    parsed.ok_or_else(|| refused(format!("body: must be a JSON object with only these fields: {members}")))
 }
 
 /// Describes an operation for the log. Returns `None` if it changes nothing.

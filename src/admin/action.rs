@@ -90,7 +90,7 @@ impl Action {
                 let kind = word("kind").map(|kind| kind_of(&kind)).transpose()?;
                 let text = word("q").filter(|text| !text.is_empty());
                 if kind.is_none() && text.is_none() {
-                    return Err(refused("kind or q: set at least one to select the connections"));
+                    return Err(refused("body: set kind or q (search text) to select the connections to close"));
                 }
                 let max = members.member("max").map_or(Some(usize::MAX), |max| max.text.parse().ok());
                 let max = max.filter(|max| *max > 0).ok_or_else(|| refused("max: must be a positive integer"))?;

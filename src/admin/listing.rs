@@ -95,7 +95,7 @@ impl CoreList {
         if let Some(after) = text(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
             (listing.core, listing.from) =
-                place.ok_or_else(|| refused("after: must be the value of next from the previous page"))?;
+                place.ok_or_else(|| refused("after: must be the value of the next field in the previous response"))?;
         }
         Ok(listing)
     }

@@ -20,14 +20,14 @@ impl TokenGrants {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let object = json::scan(text.as_bytes()).map_err(|fault| fault.to_string())?.root;
         if object.kind != Kind::Object {
-            return Err("the grants must be an object".to_owned());
+            return Err("the grants must be an object that maps grant names, such as read, to values".to_owned());
         }
         let (mut activity, mut inspect, mut tenants) = (ActivityGrants::default(), false, TenantGrant::NONE);
         let mut seen = BTreeSet::new();
         for member in object.members() {
             let value = member.value;
             let parsed = match member.name {
-                name if !seen.insert(name) => Err("is repeated".to_owned()),
+                name if !seen.insert(name) => Err("this grant is repeated".to_owned()),
                 "publish" => GrantList::parse_filters(value).map(|list| activity.publish = list),
                 "read" => GrantList::parse_read(value).map(|list| activity.read = list),
                 "command" => GrantList::parse_filters(value).map(|list| activity.command = list),

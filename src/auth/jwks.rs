@@ -23,7 +23,7 @@ pub(crate) fn fetch(url: &str) -> Result<Vec<JwtKey>, Box<dyn Error>> {
     }
     let mut response = Agent::from(config.build()).get(url).call()?;
     if response.status() != 200 {
-        return Err(format!("the provider responded with status {}", response.status()).into());
+        return Err(format!("the identity provider responded with HTTP status {}", response.status()).into());
     }
     Ok(keys::from_jwks(&mut response.body_mut().with_config().limit(BYTES_MAX).read_to_vec()?)?)
 }

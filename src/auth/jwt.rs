@@ -32,7 +32,7 @@ impl TokenFault {
     pub(crate) const fn reason(self) -> &'static str {
         match self {
             Self::Invalid(reason) | Self::Unavailable(reason) => reason,
-            Self::UnknownKey => "the JWT's key is unknown",
+            Self::UnknownKey => "the JWT's key is unknown: no configured key matches its kid header",
         }
     }
 }
@@ -82,13 +82,13 @@ pub(super) fn verify(token: &[u8], settings: &JwtSettings, keys: &[JwtKey]) -> R
         };
         return Err(TokenFault::Invalid(match error.kind() {
             ErrorKind::InvalidSignature | ErrorKind::InvalidAlgorithm => {
-                fault = TokenFault::Invalid("the JWT's signature or algorithm does not match the key");
+                fault = TokenFault::Invalid("the JWT's signature or algorithm does not match the configured key");
                 continue;
             }
             ErrorKind::MissingRequiredClaim(_) => "the JWT must have the claims exp, iss and aud",
-            ErrorKind::InvalidIssuer => "the JWT's issuer is wrong",
-            ErrorKind::InvalidAudience => "the JWT's audience is wrong",
-            ErrorKind::ImmatureSignature => "the JWT is not valid yet",
+            ErrorKind::InvalidIssuer => "the JWT's issuer (iss) differs from the configured issuer",
+            ErrorKind::InvalidAudience => "the JWT's audience (aud) does not include the configured audience",
+            ErrorKind::ImmatureSignature => "the JWT is not valid yet: its nbf claim is in the future",
             _ => MALFORMED.reason(),
         }));
     }
@@ -97,14 +97,15 @@ pub(super) fn verify(token: &[u8], settings: &JwtSettings, keys: &[JwtKey]) -> R
 
 fn content(token: &[u8], claims: JwtClaims, key: &JwtKey) -> Result<VerifiedJwt, TokenFault> {
     if claims.sub.as_deref().is_some_and(|subject| !is_name(subject)) {
-        return Err(TokenFault::Invalid("the JWT's sub must have 1 to 256 bytes without control characters"));
+        return Err(TokenFault::Invalid("the JWT's sub claim must be 1 to 256 bytes long, without control characters"));
     }
     // The grants are read from the original text, in which `null` and repeated members are still visible.
     let payload = part(token, 1).ok_or(MALFORMED)?;
     let grants = match json::scan(&payload).map_err(|_| MALFORMED)?.root.member("aep") {
-        Some(claim) => {
-            Some(TokenGrants::parse(claim.text).map_err(|_| TokenFault::Invalid("the JWT's grants are malformed"))?)
-        }
+        Some(claim) => Some(
+            TokenGrants::parse(claim.text)
+                .map_err(|_| TokenFault::Invalid("the JWT's grants are malformed; check its aep claim"))?,
+        ),
         None if claims.aep.is_some() => return Err(MALFORMED),
         None => None,
     };

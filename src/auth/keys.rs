@@ -92,8 +92,9 @@ struct JwksEntry {
 /// Reads the public signing keys of a JWK set. Other entries, including symmetric keys, are skipped.
 pub(super) fn from_jwks(json: &mut [u8]) -> Result<Vec<JwtKey>, &'static str> {
     // The scanner limits the nesting depth, which deserializing does not.
-    crate::wire::json::scan(json).map_err(|_| "the response is not JSON")?;
-    let set: JwksDocument = simd_json::from_slice(json).map_err(|_| "the response is not a JWK set")?;
+    crate::wire::json::scan(json).map_err(|_| "the identity provider's response is not JSON")?;
+    let set: JwksDocument =
+        simd_json::from_slice(json).map_err(|_| "the identity provider's response is not a JWK set")?;
     let entries = set.keys.into_iter().filter_map(|entry| simd_json::serde::from_owned_value(entry).ok());
     let keys: Vec<_> = entries.filter_map(from_jwk).collect();
     if (1..=KEYS_MAX).contains(&keys.len()) {

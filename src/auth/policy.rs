@@ -51,14 +51,16 @@ impl AccessPolicy {
         for token in &settings.tokens {
             let error = |problem: &str| format!("auth.token {:?}: {problem}", token.name);
             if !is_name(&token.name) {
-                return Err(error("name must have 1 to 256 bytes without control characters"));
+                return Err(error("name must be 1 to 256 bytes long, without control characters"));
             }
             let grants = TokenGrants::parse(&token.grants).map_err(|problem| error(&problem))?;
             let name = Arc::from(format!("token:{}", token.name));
             let principal = Arc::new(grants.principal(Arc::clone(&name), usage.rate_of(name)));
             let scoped = ScopedToken { principal, expires_ms: u64::MAX, grants, proof: TokenProof::Named(token.hash) };
             if named.insert(token.hash, Arc::new(scoped)).is_some() {
-                return Err(error("another entry has the same token; give each entry its own"));
+                return Err(error(
+                    "another [[auth.token]] entry has the same token; use a different token for each entry",
+                ));
             }
         }
         let jwt = settings.jwt.as_ref().map(JwtPolicy::new).transpose();
@@ -102,7 +104,7 @@ impl AccessPolicy {
 
     /// Verifies a JWT. This is too slow for an event loop.
     pub(crate) fn verify(&self, token: &[u8], usage: &ClientUsage) -> Result<Arc<ScopedToken>, TokenFault> {
-        let policy = self.jwt.as_ref().ok_or(TokenFault::Invalid("JWTs are not configured"))?;
+        let policy = self.jwt.as_ref().ok_or(TokenFault::Invalid("this relay is not configured to accept JWTs"))?;
         let jwt = jwt::verify(token, &policy.settings, &policy.keys)?;
         let (expires_ms, grants) = (jwt.expires_ms, jwt.grants.as_ref().unwrap_or(&policy.default_grants).clone());
         let account = jwt.subject.clone().filter(|_| policy.settings.devices).map(|name| {

@@ -115,14 +115,14 @@ impl KeyFetcher {
         self.metrics.jwks_fetches.increment();
         let interval = match jwks::fetch(url) {
             Ok(keys) => {
-                let log = |_: &_| info!(keys = keys.len(), "loaded new keys from jwks-url");
+                let log = |_: &_| info!(keys = keys.len(), "loaded new JWT verification keys from jwks-url");
                 self.authority.update(|policy| policy.with_keys(url, &keys).inspect(log));
                 REFRESH_INTERVAL
             }
             Err(error) => {
                 self.metrics.jwks_failures.increment();
                 let keys = self.authority.policy().keys().len();
-                warn!(keys, %error, "cannot fetch jwks-url; the last keys stay in use");
+                warn!(keys, %error, "cannot fetch jwks-url; JWTs are verified with the previously fetched keys");
                 RETRY_INTERVAL
             }
         };

@@ -69,7 +69,9 @@ fn utf8(bytes: &[u8]) -> io::Result<String> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| undecodable("the text starts as UTF-16 but is damaged"))
+    text.ok()
+        .filter(|_| rest.is_empty())
+        .ok_or_else(|| undecodable("the text has a UTF-16 byte order mark but is not valid UTF-16"))
 }
 
 fn undecodable(reason: &str) -> io::Error {

@@ -38,7 +38,11 @@ pub(super) fn run(command: &JwtCommand, config: &Config, out: &mut dyn Write) ->
         JwtCommand::Sign { subject, grants, lifetime } => {
             let Some(JwtSettings { issuer, audience, keys: KeySource::Secret(secret), .. }) = policy.jwt_settings()
             else {
-                return Err("token sign needs --config with a secret-file in [auth.jwt]".into());
+                return Err(
+                    "cannot sign a token without a secret; pass --config with a file that sets secret-file in \
+                     [auth.jwt]"
+                        .into(),
+                );
             };
             grants.as_deref().map(TokenGrants::parse).transpose().map_err(|problem| format!("--grants: {problem}"))?;
             let aep = grants.clone().map(|grants| simd_json::to_owned_value(&mut grants.into_bytes())).transpose()?;
@@ -65,7 +69,10 @@ fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn 
         }
     }
     if policy.jwt_settings().is_none() {
-        return Ok(writeln!(out, "not verified: pass --config with an [auth.jwt] table")?);
+        return Ok(writeln!(
+            out,
+            "the token was not verified; to verify it, pass --config with a file that has an [auth.jwt] table"
+        )?);
     }
     if let Some(url) = policy.jwks_url() {
         let keys = jwks::fetch(url).map_err(|error| format!("cannot fetch jwks-url: {error}"))?;
@@ -78,7 +85,7 @@ fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn 
 fn verify(policy: &AccessPolicy, token: &[u8], now: Duration) -> Result<Duration, String> {
     let refusal = |reason| format!("the relay would refuse this token: {reason}");
     if !jwt::is_jwt(token) {
-        return Err(refusal("a JWT must have three parts and at most 16 KiB"));
+        return Err(refusal("a JWT must have three dot-separated parts and be at most 16 KiB long"));
     }
     let token = policy.verify(token, &ClientUsage::default()).map_err(|fault| refusal(fault.reason()))?;
     policy.check(&token, whole_ms(now)).map_err(|lapse| refusal(lapse.word()))?;

@@ -142,7 +142,8 @@ impl UncheckedRequest {
     /// The refusal: 403, 400 or 404.
     pub fn check(&self, bearer: &Bearer) -> Result<AccountQuestion, Response> {
         if !self.endpoint.permits(bearer) {
-            let detail = "this API key is not allowed here; use a user token, or a key with the required scope";
+            let detail =
+                "this API key does not permit this request; use a user token, or a key with the required scope";
             return Err(Refusal::new(AccountCode::Forbidden, detail).response(Vec::new()));
         }
         let user = bearer.user;

@@ -354,7 +354,11 @@ impl Config {
         let mut warnings: Vec<String> =
             self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
         if self.data_dir.starts_with("~") {
-            warnings.push(format!("AEP_DATA_DIR is the existing directory ./{}; to use the home directory, stop the relay and move it there", self.data_dir.display()));
+            warnings.push(format!(
+                "AEP_DATA_DIR refers to the existing directory ./{}, so ~ was not expanded; to use the home \
+                 directory, stop the relay and move the data there",
+                self.data_dir.display()
+            ));
         }
         if !self.address().is_local() && self.full_access().is_none() {
             warnings.push(format!(
@@ -384,7 +388,8 @@ impl Config {
         let budget = self.budget();
         if budget.total_bytes() > self.memory {
             warnings.push(format!(
-                "AEP_MEMORY is {} MiB, but the other limits allow {budget}; lower them or raise AEP_MEMORY",
+                "AEP_MEMORY is {} MiB, but the other limits let the relay use more ({budget}); lower those limits \
+                 or raise AEP_MEMORY",
                 self.memory >> 20
             ));
         }

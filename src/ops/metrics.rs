@@ -74,13 +74,13 @@ table! {
     tls_certificate_expiry_seconds: Gauge,
     /// Connections closed, by reason.
     endings: Counters<Ending>,
-    /// Requests answered, by endpoint and status class.
+    /// Requests answered, by endpoint and HTTP status class, such as 2xx.
     requests: Counters<RequestLabels>,
     /// Time from receiving a complete publish request to queueing its 202 response.
     publish_seconds: Histogram,
-    /// Time from a core having data for a consumer to writing it to the socket.
+    /// Time from when data for a consumer is ready on a core until it is written to the consumer's socket.
     delivery_seconds: Histogram,
-    /// Connections with a full socket and more queued bytes than the size in the label.
+    /// Connections whose socket send buffer is full and whose queue exceeds the size in the `over` label.
     lagging: Gauges<LaggingOver>,
     /// Bytes read from sockets.
     bytes_in: Counter,
@@ -110,7 +110,7 @@ table! {
     events_nonconforming: Counter,
     /// Events and batches rejected, by code.
     rejected: Counters<RejectionCode>,
-    /// Events whose source and id the session's buffer already held.
+    /// Duplicate events: the session's replay buffer already held an event with the same source and id.
     duplicates: Counter,
     /// Events queued for delivery, counted once per consumer.
     deliveries: Counter,
@@ -180,23 +180,23 @@ table! {
     push_queue: Gauge,
     /// Relays in the cluster, as this relay sees it. 0 without a cluster.
     cluster_members: Gauge,
-    /// Whole seconds that this relay's oldest pending write has waited to come back from the cluster's stream.
+    /// Age in whole seconds of the oldest write that this relay has not yet read back from the cluster's NATS stream.
     cluster_lag_seconds: Gauge,
-    /// Records in the cluster's stream that this relay has yet to read.
+    /// Records in the cluster's NATS stream that this relay has yet to read.
     cluster_lag_records: Gauge,
-    /// Bytes of events waiting to be stored in the cluster's stream.
+    /// Bytes of events waiting to be stored in the cluster's NATS stream.
     cluster_queue_bytes: Gauge,
-    /// Records read from the cluster's stream.
+    /// Records read from the cluster's NATS stream.
     cluster_records: Counter,
-    /// Invalid records and lines skipped in the cluster's stream.
+    /// Invalid records and lines skipped in the cluster's NATS stream.
     cluster_rejected: Counter,
-    /// Times that the cluster's stream lost records that this relay depended on.
+    /// Times that records needed by this relay were missing from the cluster's NATS stream.
     cluster_gaps: Counter,
-    /// Sessions whose history was loaded from the cluster's stream for a resume.
+    /// Sessions whose history was loaded from the cluster's NATS stream so that a consumer could resume.
     cluster_cold_reads: Counter,
-    /// Attempts to fetch the identity provider's keys.
+    /// Attempts to fetch the identity provider's JWT verification keys from jwks-url.
     jwks_fetches: Counter,
-    /// Failed attempts to fetch the identity provider's keys.
+    /// Failed attempts to fetch the identity provider's JWT verification keys from jwks-url.
     jwks_failures: Counter,
     /// Actions requested through the admin API, by action and outcome.
     admin_actions: Counters<AdminLabels>,

@@ -32,10 +32,13 @@ pub(crate) struct TlsIdentity {
 impl TlsIdentity {
     /// Checks that `key` belongs to the first certificate of `chain`.
     pub(crate) fn new(chain: Vec<CertificateDer<'static>>, key: Arc<dyn SigningKey>) -> Result<Self, String> {
-        let unusable = |error: &dyn std::fmt::Display| format!("the first certificate cannot be used ({error})");
+        let unusable =
+            |error: &dyn std::fmt::Display| format!("the first certificate in the file cannot be used ({error})");
         let key = CertifiedKey::new(chain, key);
         key.keys_match().map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => "the first certificate does not match the key in AEP_TLS_KEY".into(),
+            rustls::Error::InconsistentKeys(_) => {
+                "the first certificate in the file does not match the key in AEP_TLS_KEY".into()
+            }
             error => unusable(&error),
         })?;
         let first = key.end_entity_cert().map_err(|error| unusable(&error))?;
@@ -63,7 +66,9 @@ pub(crate) fn parse_certificates(text: &str) -> Result<Vec<CertificateDer<'stati
 /// Parses the first private key of a PEM file.
 pub(crate) fn parse_key(text: &str) -> Result<Arc<dyn SigningKey>, &'static str> {
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
-        _ if text.contains("ENCRYPTED") => "the key has a passphrase, which `openssl pkey` can remove",
+        _ if text.contains("ENCRYPTED") => {
+            "the private key has a passphrase; remove the passphrase with `openssl pkey`"
+        }
         pem::Error::NoItemsFound => "the file contains no private key",
         _ => DAMAGED,
     })?;

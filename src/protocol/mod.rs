@@ -352,7 +352,9 @@ pub trait Protocol {
         _request: &Request<'_>,
         _principal: &Arc<Principal>,
     ) -> Verdict {
-        Verdict::Respond(self.access_refusal(AccessRefusal::NotGranted("this path does not accept scoped tokens")))
+        Verdict::Respond(
+            self.access_refusal(AccessRefusal::NotGranted("this path does not accept named tokens or JWTs")),
+        )
     }
 
     /// Writes the response for an [`AccessRefusal`] in the protocol's error format.
@@ -485,5 +487,5 @@ pub enum AccessRefusal {
 }
 
 impl AccessRefusal {
-    pub(crate) const NO_INSPECT: Self = Self::NotGranted("the token lacks the inspect grant");
+    pub(crate) const NO_INSPECT: Self = Self::NotGranted("the token lacks the inspect grant, which this path requires");
 }

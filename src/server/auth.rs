@@ -28,7 +28,8 @@ pub(super) fn apply(link: &AuthLink, config: &Config, metrics: Arc<CoreMetrics>)
     let policy = AccessPolicy::new(config.auth.as_ref(), &link.authority.usage)?;
     if policy.jwt_settings().is_some() && link.verifier.get().is_none() {
         let queue = VerifyQueue::start(Arc::clone(&link.authority), metrics);
-        let _was_unset = link.verifier.set(queue.map_err(|error| format!("cannot start the JWT threads: {error}"))?);
+        let _was_unset =
+            link.verifier.set(queue.map_err(|error| format!("cannot start the JWT verification threads: {error}"))?);
     }
     link.authority.update(|previous| Some(policy.succeeding(previous)));
     Ok(())

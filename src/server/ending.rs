@@ -63,7 +63,10 @@ impl Ending {
 
     fn stop(&self) {
         if !self.engine.is_draining() {
-            tracing::info!(connections = self.metrics.sum(CoreMetrics::open_connections), "draining");
+            tracing::info!(
+                connections = self.metrics.sum(CoreMetrics::open_connections),
+                "shutting down: draining connections"
+            );
         }
         // From now on the service manager counts the time that it gives a process to end.
         manager::stopping();

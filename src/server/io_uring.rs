@@ -8,14 +8,17 @@ use crate::engine::service::Mail;
 /// Applies `AEP_IO_URING`, where `None` stands for `auto`.
 pub(super) fn choose<M: Mail>(engine: &mut Bound<M>, setting: Option<bool>) {
     match setting {
-        Some(false) => info!("writing with send: AEP_IO_URING is off"),
+        Some(false) => info!("socket writes use send(): AEP_IO_URING is off"),
         None if may_be_filtered() => {
-            info!("writing with send: a seccomp filter may forbid io_uring; if it does not, set AEP_IO_URING=on");
+            info!(
+                "socket writes use send(): a seccomp filter is active and may forbid io_uring; if the filter \
+                 allows io_uring, set AEP_IO_URING=on"
+            );
         }
         _ => match engine.use_io_uring() {
-            Ok(()) => info!("writing with io_uring"),
-            Err(error) if setting.is_none() => info!("writing with send: io_uring is unavailable: {error}"),
-            Err(error) => warn!("writing with send: AEP_IO_URING is on, but io_uring is unavailable: {error}"),
+            Ok(()) => info!("socket writes use io_uring"),
+            Err(error) if setting.is_none() => info!("socket writes use send(): io_uring is unavailable: {error}"),
+            Err(error) => warn!("socket writes use send(): AEP_IO_URING is on, but io_uring is unavailable: {error}"),
         },
     }
 }

@@ -45,7 +45,8 @@ pub(super) fn admin_settings(config: &Config, sockets: &[TcpListener]) -> Result
     let Some(mut admin) = config.admin.clone() else {
         if !sockets.is_empty() {
             tracing::warn!(
-                "the admin socket from the service manager is not served; set AEP_ADMIN or disable the socket"
+                "the service manager passed an admin socket, but the admin listener is disabled; set AEP_ADMIN or \
+                 disable the socket"
             );
         }
         return Ok(None);

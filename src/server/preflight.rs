@@ -24,7 +24,7 @@ pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
     if let Some(path) = &config.snapshot {
         let checked = check_file(config, path, fs::FileType::is_file);
         checked
-            .map_err(|error| unusable("AEP_SNAPSHOT", path, &error, "name a regular file in a writable directory"))?;
+            .map_err(|error| unusable("AEP_SNAPSHOT", path, &error, "choose a regular file in a writable directory"))?;
     }
     Ok(warning)
 }
@@ -35,7 +35,7 @@ pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
     for (setting, address) in [("AEP_LISTEN", config.address())].into_iter().chain(admin) {
         let ListenAddress::Unix(path) = address else { continue };
         let checked = SocketAddr::from_pathname(&path).and_then(|_| check_file(config, &path, FileTypeExt::is_socket));
-        checked.map_err(|error| unusable(setting, &path, &error, "name a socket in a writable directory"))?;
+        checked.map_err(|error| unusable(setting, &path, &error, "choose a socket path in a writable directory"))?;
     }
     Ok(())
 }
@@ -52,7 +52,7 @@ fn check_data_directory(config: &Config) -> Result<(), String> {
     let is_missing = |path: &Path| fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let existing = directory.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."));
     check_writable(existing)
-        .map_err(|error| unusable("AEP_DATA_DIR", directory, &error, "name a writable directory"))?;
+        .map_err(|error| unusable("AEP_DATA_DIR", directory, &error, "choose a writable directory"))?;
     for path in databases(config).map(|name| directory.join(name)).filter(|path| !is_missing(path)) {
         let opened = File::options().read(true).write(true).open(&path);
         opened.map_err(|error| unusable("AEP_DATA_DIR", &path, &error, "check the file's owner and permissions"))?;
@@ -67,7 +67,7 @@ fn check_file(config: &Config, path: &Path, is_expected: fn(&fs::FileType) -> bo
     let is_created_at_startup =
         |path: &Path| databases(config).next().is_some() && data_directory.starts_with(path) && !path.exists();
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") || is_created_at_startup(&path) {
-        return Err(io::Error::other("it is a directory"));
+        return Err(io::Error::other("the path is a directory"));
     }
     if fs::metadata(&path).is_ok_and(|found| !is_expected(&found.file_type())) {
         return Err(io::Error::other("the path exists but has the wrong file type"));

@@ -78,8 +78,10 @@ impl Reloading {
             Err(error) => error.to_string(),
         };
         match outcome {
-            ReloadOutcome::Applied => tracing::info!("reloaded: {said}"),
-            ReloadOutcome::Refused => said.lines().for_each(|line| tracing::error!("not reloaded: {line}")),
+            ReloadOutcome::Applied => tracing::info!("configuration reloaded: {said}"),
+            ReloadOutcome::Refused => {
+                said.lines().for_each(|line| tracing::error!("configuration not reloaded: {line}"))
+            }
         }
         self.note(outcome, &said);
         reloaded

@@ -36,7 +36,10 @@ pub(super) fn load(path: &Path, relays: &mut [Relay]) {
         Ok(SnapshotCounts { sessions, events }) => {
             info!(sessions, events, "snapshot restored");
             if let Err(error) = fs::rename(path, beside(path, "read")) {
-                warn!(%error, "cannot rename the snapshot; after a crash, its old events would be loaded again");
+                warn!(
+                    %error,
+                    "cannot rename the snapshot after loading it; after a crash, its old events would be loaded again"
+                );
             }
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -97,7 +97,10 @@ pub(super) fn granted_tenant<'a>(
     }
     let TenantGrant::Listed(tenants) = &principal.tenants else { return Ok(None) };
     let tenant = match target.first("tenant_id") {
-        Some(named) => named.ok().and_then(|named| tenants.get(&*named)).ok_or("tenant_id: not granted by the token"),
+        Some(named) => named
+            .ok()
+            .and_then(|named| tenants.get(&*named))
+            .ok_or("tenant_id: the token does not grant access to this tenant"),
         None if tenants.len() > 1 => Err("tenant_id: required, because the token grants several tenants"),
         None => tenants.first().ok_or("the token has no tenant grant"),
     };

@@ -42,9 +42,9 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
         })?;
     }
     let renamed = names.iter().try_for_each(|name| fs::rename(partial(name), target.join(name)));
-    renamed
-        .and_then(|()| File::open(target)?.sync_all())
-        .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use it", target.display()))?;
+    renamed.and_then(|()| File::open(target)?.sync_all()).map_err(|error| {
+        format!("cannot finish the backup in {}: {error}; do not use this backup", target.display())
+    })?;
     Ok(names.iter().map(|name| target.join(name)).collect())
 }
 

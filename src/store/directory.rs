@@ -145,7 +145,7 @@ impl DataDirectory {
             Err(StoreError::Directory(path.to_owned(), io::Error::other(why)))
         };
         if self.lock.metadata().map_err(|error| StoreError::Directory(self.path.clone(), error))?.nlink() == 0 {
-            return removed(&self.path, "its lock file has been removed");
+            return removed(&self.path, "the lock file has been removed");
         }
         match self.watched.iter().find(|(path, opened)| identity(path) != Some(*opened)) {
             Some((path, _)) => removed(path, "the file has been removed or replaced"),

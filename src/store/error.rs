@@ -49,7 +49,7 @@ impl fmt::Display for StoreError {
             }
             Self::File(path, error) => write!(f, "cannot use {}: {error}", path.display()),
             Self::Accounts(why) => write!(f, "cannot use the account database: {why}"),
-            Self::Thread(error) => write!(f, "cannot start a thread for the store: {error}"),
+            Self::Thread(error) => write!(f, "cannot start a thread for the databases or push notifications: {error}"),
         }
     }
 }

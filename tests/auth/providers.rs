@@ -154,7 +154,7 @@ fn a_failing_provider_neither_delays_nor_invalidates_known_keys() {
     drop(stalled);
     assert_eq!(waiting.response().status, 401);
     assert_eq!((server.status(text(&made["valid"]["RS256"]), "GET /stream"), failures()), (200, 1));
-    wait_until("the failure is logged", || server.relay.stderr().contains("the last keys stay in use"));
+    wait_until("the failure is logged", || server.relay.stderr().contains("verified with the previously fetched keys"));
 }
 
 #[test]

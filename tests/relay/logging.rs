@@ -89,9 +89,13 @@ fn what_was_left_out_is_told_once_somebody_reads_and_the_last_lines_come_out() {
     let mut relay = Relay::start(chatty);
     log_more_than_fits(&relay);
     relay.read_stderr();
-    wait_until("the gap is told", || relay.stderr().contains(" left out of the log: it was not read fast enough\n"));
+    wait_until("the gap is told", || {
+        relay.stderr().contains(" left out of the log: standard error was not read fast enough\n")
+    });
     assert_eq!(relay.term().code(), Some(0));
-    wait_until("the last line comes", || relay.stderr().ends_with(" INFO aep_relay::server: drained\n"));
+    wait_until("the last line comes", || {
+        relay.stderr().ends_with(" INFO aep_relay::server: all connections drained; exiting\n")
+    });
 }
 
 #[test]
@@ -209,7 +213,7 @@ fn a_log_of_objects_tells_the_start_the_signal_and_one_drain() {
     });
     let _stream = Sse::open(&relay, "/stream");
     assert_eq!(relay.term().code(), Some(0));
-    wait_until("the last line comes", || relay.stderr().contains("\"drained\""));
+    wait_until("the last line comes", || relay.stderr().contains("\"all connections drained; exiting\""));
     let lines: Vec<Value> = relay.stderr().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
     let messages: Vec<&str> = lines.iter().map(|line| line["message"].as_str().unwrap()).collect();
     let of = |message: &str| {
@@ -222,8 +226,8 @@ fn a_log_of_objects_tells_the_start_the_signal_and_one_drain() {
     assert_eq!((&start["cores"], &start["connections_max"]), (&json!(2), &json!(77)));
     assert_eq!(start["features"], "metrics");
     assert_eq!(of("SIGTERM received")["level"], "INFO");
-    assert_eq!(of("draining")["connections"], 1);
-    assert_eq!(messages.last(), Some(&"drained"));
+    assert_eq!(of("shutting down: draining connections")["connections"], 1);
+    assert_eq!(messages.last(), Some(&"all connections drained; exiting"));
 }
 
 #[test]

@@ -210,7 +210,10 @@ fn a_wrong_file_or_one_that_needs_a_restart_changes_nothing() {
         ("max-batch = 1\nmax-boddy = 5", ":2: unknown setting max-boddy; did you mean max-body?"),
         ("max-batch = 1\nheartbeat = 0", ":2: heartbeat is \"0\"; accepted: seconds, from 1 to 25"),
         ("max-batch = 1\ntoken-file = \"/nowhere\"", ":2: token-file is \"/nowhere\": "),
-        ("max-batch = 1\nmax-body = \"1GiB\"", "not reloaded: buffer-bytes, which needs a restart, is "),
+        (
+            "max-batch = 1\nmax-body = \"1GiB\"",
+            "not reloaded: buffer-bytes (which cannot change without a restart) is ",
+        ),
         ("max-batch = 1\nmax-connections = 7", "not reloaded: max-connections was changed, which needs a restart"),
         (
             "max-batch = 1\ndata-dir = \"x\"\nsessions = true",

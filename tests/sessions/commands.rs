@@ -112,7 +112,9 @@ fn a_dead_letter_is_redriven_by_a_relay_and_dropped_by_anybody() {
     assert_eq!(told(&directory, &["drop", ids[1]]), "");
     assert_eq!(self::ids(&told(&directory, &["list"])), ids[2..]);
     server.kill();
-    assert!(refused("sesame", &directory, &["redrive", ids[2]]).starts_with("no relay runs on the data directory"));
+    assert!(
+        refused("sesame", &directory, &["redrive", ids[2]]).starts_with("no relay is running on this data directory")
+    );
     assert_eq!(told(&directory, &["drop", ids[2]]), "");
     assert_eq!(self::ids(&told(&directory, &["list"])), Vec::<&str>::new());
     server.crash();
@@ -122,7 +124,7 @@ fn a_dead_letter_is_redriven_by_a_relay_and_dropped_by_anybody() {
 #[test]
 fn who_may_not_is_told_by_whom() {
     let (server, _) = with_dead_letters(&[]);
-    let answers = format!("the relay on http://{} answers 401 Unauthorized: ", server.address());
+    let answers = format!("the relay at http://{} returned status 401 Unauthorized: ", server.address());
     for verb in [&["list"][..], &["show", "dl_0"], &["redrive", "dl_0"], &["drop", "dl_0"]] {
         assert!(refused("open", server.directory(), verb).starts_with(&answers), "{verb:?}");
     }
@@ -169,7 +171,7 @@ fn a_directory_whose_process_does_not_answer_is_said_to_be_so() {
     // Nobody listens there.
     lock.write_all(b"127.0.0.1:1\n").unwrap();
     let line = refused("", &directory, &["list"]);
-    assert!(line.starts_with("the relay on http://127.0.0.1:1 does not answer: "), "{line}");
+    assert!(line.starts_with("cannot reach the relay at http://127.0.0.1:1: "), "{line}");
 }
 
 #[test]

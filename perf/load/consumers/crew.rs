@@ -231,7 +231,9 @@ impl Crew {
                     self.shared.fail(if was_open {
                         Failure::Stuck(format!("a consumer could not resume: {why}"))
                     } else {
-                        Failure::Stranger(format!("a subscription ended before it was confirmed ({why})"))
+                        Failure::Stranger(format!(
+                            "the connection closed before the server confirmed a subscription ({why})"
+                        ))
                     });
                     return;
                 }

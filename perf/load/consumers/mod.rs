@@ -182,7 +182,7 @@ impl Fleet {
             match crew.join() {
                 Ok(share) => seen.add(&share),
                 Err(_) => {
-                    self.shared.fail(Failure::Local("a consumer thread", std::io::Error::other("it panicked")));
+                    self.shared.fail(Failure::Local("a consumer thread", std::io::Error::other("the thread panicked")));
                 }
             }
         }

@@ -80,7 +80,7 @@ impl EventStream {
             return Ok(State::Refusal(head.status, body, Vec::new()));
         }
         if !head.field("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
-            return Err(Fault::new("a response that is not an SSE stream"));
+            return Err(Fault::new("the response is not an SSE stream"));
         }
         if self.messages.dialect == Dialect::Any {
             on(Said::Open);
@@ -148,14 +148,14 @@ impl Messages {
 
     fn bounded(&self) -> Result<(), Fault> {
         if self.pending.len() > MESSAGE_BYTES_MAX {
-            return Err(Fault::new("an oversized SSE message"));
+            return Err(Fault::new("an SSE message is too large"));
         }
         Ok(())
     }
 
     /// Handles one message, its blank line included.
     fn on_message(&mut self, message: &[u8], on: Hear<'_>) -> Result<(), Fault> {
-        let strange = || Fault::new(format!("an unrecognized SSE message: {}", beginning(message)));
+        let strange = || Fault::new(format!("received an unrecognized SSE message: {}", beginning(message)));
         let mut fields = Fields::default();
         let (mut is_comment, is_relay) = (false, self.dialect != Dialect::Any);
         self.joined.clear();

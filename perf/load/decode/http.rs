@@ -19,14 +19,14 @@ pub(crate) struct Head {
 
 impl Head {
     fn parse(bytes: &[u8]) -> Result<Self, Fault> {
-        let text = std::str::from_utf8(bytes).map_err(|_| Fault::new("response headers that are not UTF-8"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_| Fault::new("the response headers are not UTF-8"))?;
         let mut lines = text.split("\r\n");
         let status = lines
             .next()
             .and_then(|line| line.strip_prefix("HTTP/1."))
             .and_then(|line| line.get(2..5))
             .and_then(|code| code.parse().ok())
-            .ok_or_else(|| Fault::new("a response that is not HTTP"))?;
+            .ok_or_else(|| Fault::new("the response is not HTTP"))?;
         let fields = lines
             .filter_map(|line| line.split_once(':'))
             .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
@@ -45,7 +45,9 @@ impl Head {
             return Ok(Body::Chunked(Chunked { line: Vec::new(), left: 0, place: Place::Size }));
         }
         match self.field("content-length") {
-            Some(length) => length.parse().map(Body::Length).map_err(|_| Fault::new("a bad Content-Length")),
+            Some(length) => {
+                length.parse().map(Body::Length).map_err(|_| Fault::new("the response has an invalid Content-Length"))
+            }
             None => Ok(Body::UntilClose),
         }
     }
@@ -62,7 +64,7 @@ impl HeadReader {
         self.0.extend_from_slice(input);
         let Some(end) = memmem::find(&self.0, b"\r\n\r\n") else {
             if self.0.len() > HEAD_BYTES_MAX {
-                return Err(Fault::new("oversized response headers"));
+                return Err(Fault::new("the response headers are too large"));
             }
             return Ok(None);
         };
@@ -149,7 +151,7 @@ impl Chunked {
                     let content = clamp(self.left.saturating_sub(2), taken.len());
                     let (piece, end) = taken.split_at(content);
                     if !is_end(end, self.left - content as u64) {
-                        return Err(Fault::new("a chunk whose size differs from its declared length"));
+                        return Err(Fault::new("an HTTP chunk's size differs from its declared length"));
                     }
                     self.left -= taken.len() as u64;
                     if self.left == 0 {
@@ -165,7 +167,7 @@ impl Chunked {
                         self.line.extend_from_slice(input);
                         *input = &[];
                         if self.line.len() > SIZE_LINE_BYTES_MAX {
-                            return Err(Fault::new("an oversized chunk header"));
+                            return Err(Fault::new("an HTTP chunk header is too large"));
                         }
                         return Ok(&[]);
                     };
@@ -186,7 +188,7 @@ impl Chunked {
     }
 
     fn on_line(&mut self, line: &[u8]) -> Result<(), Fault> {
-        let line = line.strip_suffix(b"\r\n").ok_or_else(|| Fault::new("a chunk line without CR LF"))?;
+        let line = line.strip_suffix(b"\r\n").ok_or_else(|| Fault::new("an HTTP chunk line does not end in CR LF"))?;
         if self.place == Place::Trailer {
             if line.is_empty() {
                 self.place = Place::End;
@@ -199,7 +201,7 @@ impl Chunked {
             .filter(|digits| !digits.starts_with('+'))
             .and_then(|digits| u64::from_str_radix(digits, 16).ok())
             .filter(|&size| size < u64::MAX - 2)
-            .ok_or_else(|| Fault::new("a bad chunk size"))?;
+            .ok_or_else(|| Fault::new("an HTTP chunk size is invalid"))?;
         (self.place, self.left) = if size == 0 { (Place::Trailer, 0) } else { (Place::Data, size + 2) };
         Ok(())
     }

@@ -35,12 +35,12 @@ fn operations(input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<usize, 
                 .next()
                 .and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<usize>().ok())
                 .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
-                .ok_or_else(|| Fault::new("a MSG without a length"))?;
+                .ok_or_else(|| Fault::new("a NATS MSG line has no length"))?;
             // Payload and its CRLF.
             let Some(payload) = rest.get(behind..behind + bytes) else { return Ok(used) };
             let Some(end) = rest.get(behind + bytes..behind + bytes + 2) else { return Ok(used) };
             if end != b"\r\n" {
-                return Err(Fault::new("a MSG whose size differs from its declared length"));
+                return Err(Fault::new("a NATS message's size differs from its declared length"));
             }
             on(Said::Event(payload, None));
             used += behind + bytes + 2;
@@ -52,7 +52,7 @@ fn operations(input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<usize, 
             b"PONG" => on(Said::Open),
             _ if line.starts_with(b"INFO ") || line == b"+OK" => {}
             _ if line.starts_with(b"-ERR") => on(Said::Refused(0, beginning(line))),
-            _ => return Err(Fault::new(format!("not the NATS protocol: {}", beginning(line)))),
+            _ => return Err(Fault::new(format!("received a line that is not the NATS protocol: {}", beginning(line)))),
         }
         used += behind;
     }

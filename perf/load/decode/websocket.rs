@@ -55,7 +55,7 @@ impl WebSocket {
                 return Ok(());
             }
             if head.field("sec-websocket-accept") != Some(accept) {
-                return Err(Fault::new("a wrong Sec-WebSocket-Accept"));
+                return Err(Fault::new("the response has a wrong Sec-WebSocket-Accept header"));
             }
             self.accept = None;
             rest = behind;
@@ -86,17 +86,17 @@ fn frames(input: &[u8], awaited: &mut Option<usize>, reply: &mut Vec<u8>, on: He
         let bytes = usize::try_from(bytes)
             .ok()
             .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
-            .ok_or_else(|| Fault::new("an oversized frame"))?;
+            .ok_or_else(|| Fault::new("a WebSocket frame is too large"))?;
         let start = usize::try_from(cursor.position()).unwrap_or(usize::MAX);
         let Some(payload) = rest.get(start..start.saturating_add(bytes)) else { return Ok(used) };
         if header.mask.is_some() || !header.is_final {
-            return Err(Fault::new("a masked or fragmented frame"));
+            return Err(Fault::new("received a masked or fragmented WebSocket frame"));
         }
         if header.rsv1 || header.rsv2 || header.rsv3 {
-            return Err(Fault::new("a frame with reserved bits"));
+            return Err(Fault::new("a WebSocket frame has reserved bits set"));
         }
         if matches!(header.opcode, OpCode::Control(_)) && bytes > CONTROL_BYTES_MAX {
-            return Err(Fault::new("an oversized control frame"));
+            return Err(Fault::new("a WebSocket control frame is too large"));
         }
         match header.opcode {
             OpCode::Data(Data::Text) => match awaited {
@@ -109,7 +109,7 @@ fn frames(input: &[u8], awaited: &mut Option<usize>, reply: &mut Vec<u8>, on: He
                 on(Said::Goodbye(&beginning(payload.get(2..).unwrap_or_default())));
                 push_frame(reply, OpCode::Control(Control::Close), payload.get(..2).unwrap_or_default());
             }
-            other => return Err(Fault::new(format!("an unexpected {other} frame"))),
+            other => return Err(Fault::new(format!("received an unexpected {other} frame"))),
         }
         used += start + bytes;
     }
@@ -121,7 +121,7 @@ fn on_text(text: &[u8], awaited: &mut usize, on: Hear<'_>) -> Result<(), Fault> 
         on(Said::Event(text, None));
         return Ok(());
     }
-    let strange = || Fault::new(format!("an unrecognized WebSocket message: {}", beginning(text)));
+    let strange = || Fault::new(format!("received an unrecognized WebSocket message: {}", beginning(text)));
     let frame: serde_json::Value = serde_json::from_slice(text).map_err(|_| strange())?;
     match frame["type"].as_str().unwrap_or_default() {
         // The reference relay sends `ping` as a heartbeat and needs no reply.

@@ -233,7 +233,7 @@ impl Reader {
             };
         };
         if sum(event) != Some(u64::from(crc32fast::hash(summed(event)))) {
-            return Received::Damaged("its checksum is wrong");
+            return Received::Damaged("the event's checksum is wrong");
         }
         if labels.is_some_and(|labels| !self.is_labelled(event, mark, labels)) {
             return Received::Damaged("the SSE id: or event: line does not match the event");

@@ -16,7 +16,7 @@ const UNITS: [(&str, &str); 8] = [
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 8] = [
+const WORDING: [(&str, &str); 15] = [
     ("p99_9", "p99.9"),
     ("_with_to_without", ", with / without"),
     ("shed_announced", "dropped with notice"),
@@ -25,6 +25,13 @@ const WORDING: [(&str, &str); 8] = [
     ("cut_by_server", "disconnected by server"),
     ("latencies", "latency samples"),
     ("answer_", "response time "),
+    ("generator_share", "aep-load cpu share"),
+    ("generator_busiest_thread_share", "aep-load busiest thread cpu share"),
+    ("generator_lag", "aep-load send delay"),
+    ("share_held", "share while idle"),
+    ("opening", "connection setup"),
+    ("registering", "registration time"),
+    ("accounts_wrong", "accounts with a wrong device list"),
 ];
 /// Larger units, by the one that a figure has: from how much on each is taken, in that one. Largest first.
 const LARGER: [(&str, &[(f64, &str)]); 2] =
@@ -148,7 +155,7 @@ mod tests {
             ("server_cpu_us_per_delivery", ("server cpu per delivery", "µs")),
             ("server_cpu_us_per_event_without", ("server cpu per event without", "µs")),
             ("server_cpu_share", ("server cpu share", "processors")),
-            ("generator_share", ("generator share", "of all processors")),
+            ("generator_share", ("aep-load cpu share", "of all processors")),
             ("p99_with_to_without", ("p99, with / without", "×")),
         ] {
             let figure = figure(name, 1.0);

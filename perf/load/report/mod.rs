@@ -210,7 +210,8 @@ impl Report {
             self.figure("generator_lag_p99_us", lag);
             if !latency.is_empty() && lag > LAG_PART * p99_us(latency) {
                 self.notes.push(format!(
-                    "aep-load sent events late, which inflates the latencies: its own p99 lag was {}, of {} measured",
+                    "aep-load sent events late, which inflates the latencies: its p99 send delay was {}, and the \
+                     measured p99 latency was {}",
                     time(lag),
                     time(p99_us(latency))
                 ));
@@ -254,7 +255,7 @@ impl Report {
             self.figure(name, count as f64);
         }
         if pending > 0 && self.incomplete.is_none() {
-            self.fault(format!("{pending} left pending"));
+            self.fault(format!("{pending} tracked deliveries left pending"));
         }
         self.percentiles("ack", &seen.acknowledging);
     }

@@ -80,7 +80,7 @@ fn at_once<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -
     std::thread::scope(|scope| {
         let shares = all.chunks(all.len().div_ceil(AT_ONCE_MAX).max(1));
         let threads: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().try_for_each(&act))).collect();
-        let died = |_| Err(Failure::Local("a setup thread", std::io::Error::other("it panicked")));
+        let died = |_| Err(Failure::Local("a setup thread", std::io::Error::other("the thread panicked")));
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(died))
     })
 }

@@ -74,7 +74,8 @@ impl LinkFault {
     pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         if reason.to_string().contains("invalid peer certificate") {
             return Self::Away(format!(
-                "cannot verify {url}: {reason}; check the host name, or name the CA with --tls-ca"
+                "cannot verify the TLS certificate of {url}: {reason}; check the host name, or pass the CA file \
+                 with --tls-ca"
             ));
         }
         Self::Away(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))

@@ -30,7 +30,7 @@ impl LetterKeeper for StoredLetters {
     }
 
     fn redrive(&self, _: &str, _: bool) -> Result<(), Box<dyn Error>> {
-        Err("no relay runs on the data directory; start the relay, then redrive".into())
+        Err("no relay is running on this data directory; start the relay, then run redrive again".into())
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {

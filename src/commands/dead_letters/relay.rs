@@ -31,7 +31,7 @@ impl RunningRelay {
 
     fn ask(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
         let Self { agent, url, authorization } = self;
-        let silent = |error| format!("the relay on {url} does not answer: {error}");
+        let silent = |error| format!("cannot reach the relay at {url}: {error}");
         let request = Request::builder().method(method).uri(url.join(&format!("/aep/api/dlq{target}")));
         let mut answer = agent.run(request.header("authorization", authorization).body(())?).map_err(silent)?;
         let body = answer.body_mut().with_config().limit(u64::MAX).read_to_vec().map_err(silent)?;
@@ -43,7 +43,7 @@ impl RunningRelay {
         let message = value_at(&refusal, 0).and_then(|refusal| refusal.member("error")?.member("message")?.string());
         // What is refused before its path is looked at has another form.
         let why = message.unwrap_or_else(|| (&*refusal).into());
-        let message = format!("the relay on {url} answers {status}: {why}");
+        let message = format!("the relay at {url} returned status {status}: {why}");
         Err(if matches!(status.as_u16(), 404 | 409) { LetterRefused(message).into() } else { message.into() })
     }
 }

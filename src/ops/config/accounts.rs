@@ -125,7 +125,7 @@ fn expiry() -> Arg {
         .long("expires-in")
         .value_name("DURATION")
         .value_parser(duration)
-        .help("Lifetime in seconds or with a unit, such as 12h or 30d [default: no expiry]")
+        .help("Time until the credential expires, in seconds or with a unit, such as 12h or 30d [default: no expiry]")
 }
 
 const AFTER_HELP: &str = "Account commands open the database in --data-dir, or the PostgreSQL database in \

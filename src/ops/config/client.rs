@@ -265,7 +265,9 @@ pub(super) fn commands() -> [Command; 5] {
         command("roster", "List connected agents and the commands they accept", "Example:\n  aep-relay roster"),
         base("check", "Test a relay end to end, for use in monitoring").after_help(CHECK_HELP).args([
             url.clone(),
-            valued("url-flag", "URL", "Same as the URL argument").long("url").value_parser(RelayUrl::parse),
+            valued("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
+                .long("url")
+                .value_parser(RelayUrl::parse),
             milliseconds("warn", "Report WARNING if a step takes longer (milliseconds, or a duration such as 2s)"),
             milliseconds("critical", "Report CRITICAL if a step takes longer (milliseconds, or a duration such as 5s)"),
         ]),

@@ -111,7 +111,7 @@ pub(super) fn commands() -> [Command; 9] {
         command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token"),
         command("log", "Change a relay's log level temporarily", "debug --for 5m")
             .arg(filter.help("Log filter, such as debug or info,aep_relay::engine=trace"))
-            .arg(seconds("for", "How long the filter applies, at most 1h [default: 10m]")),
+            .arg(seconds("for", "How long to use this log filter before reverting, at most 1h [default: 10m]")),
     ]
 }
 

@@ -68,7 +68,7 @@ impl Config {
             needs_restart.push("cluster-password-file");
         }
         if new.limits.tls != self.limits.tls {
-            needs_restart.push("whether TLS is on");
+            needs_restart.push("the use of TLS");
         }
         if !needs_restart.is_empty() {
             return Err(ReloadError::NeedsRestart(needs_restart));
@@ -97,7 +97,8 @@ fn running(listed: &[ListedSetting], mut limits: Limits) -> HashMap<&'static str
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
     let kept = rows().filter(|row| !row.reloadable && is_default(row.flag));
     let setting = |row: &SettingRow| {
-        let (name, value) = (format!("{}, which needs a restart,", row.flag), row.value_in(&mut limits)?);
+        let (name, value) =
+            (format!("{} (which cannot change without a restart)", row.flag), row.value_in(&mut limits)?);
         Some((row.flag, Setting { name, source: Source::Default, value }))
     };
     kept.filter_map(setting).collect()
@@ -106,7 +107,8 @@ fn running(listed: &[ListedSetting], mut limits: Limits) -> HashMap<&'static str
 /// Refuses a reload that would turn authentication off.
 fn check_stays_closed(old: &Config, new: &Config) -> Result<(), ReloadError> {
     if old.auth.is_some() && new.full_access().is_none() {
-        let problem = "removing [auth] would turn authentication off; keep an empty [auth] table, or restart";
+        let problem = "removing [auth] would turn authentication off; keep an empty [auth] table, or restart \
+                       the relay to run without authentication";
         return Err(ReloadError::Wrong(ConfigError::new(problem)));
     }
     if old.token.is_some() && new.full_access().is_none() {

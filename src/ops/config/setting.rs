@@ -207,7 +207,7 @@ impl<'a> Settings<'a> {
         let problem = match (path.strip_prefix("~"), (self.variable)("HOME").filter(|home| !home.is_empty())) {
             (Ok(rest), Some(home)) => return Ok(PathBuf::from(home).join(rest)),
             (Ok(_), None) => "~ cannot be expanded because HOME is not set",
-            (Err(_), _) => "~USER is not expanded",
+            (Err(_), _) => "paths that start with ~USER are not supported",
         };
         Err(ConfigError::unusable(setting, &problem, "an absolute path"))
     }

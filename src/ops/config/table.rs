@@ -131,7 +131,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "io-uring",
         chapter: "Listening",
-        help: "Write to many consumers with one system call where io_uring is available: auto, on or off. Under a seccomp filter, only on tries it",
+        help: "Use io_uring to write to many consumers with one system call: auto, on or off. With auto, the relay uses io_uring if it is available and no seccomp filter is active",
         default: Some("default auto"),
         reloadable: false,
         kind: SettingKind::Own("MODE"),
@@ -171,7 +171,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer",
         chapter: "Replay",
-        help: "Events kept per session for replay. The event with the lowest position is evicted first",
+        help: "Events kept per session for replay. The event with the lowest epoch and sequence number is evicted first",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.buffer_events_max, most: COUNT_MAX },
@@ -199,7 +199,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-from",
         chapter: "Replay",
-        help: "Maximum resume positions in one subscription. A request with more is refused",
+        help: "Maximum resume positions (one per session) in one subscription. A request with more is refused",
         default: Some("default: --max-sessions"),
         reloadable: true,
         kind: SettingKind::CountLike {
@@ -402,7 +402,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "retry-spread",
         chapter: "Operation",
-        help: "Clients disconnected gradually or by an operator are told to reconnect at a random moment within this time",
+        help: "Maximum random reconnect delay suggested to clients that an operator or a gradual shutdown disconnects",
         default: None,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.retry_spread, range: TIMES },
         reloadable: false,

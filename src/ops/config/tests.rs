@@ -365,7 +365,8 @@ fn bounds_that_are_set_stay_and_the_others_make_way() {
 
     let over = within("225MiB", &["--backlog-bytes=300MiB"]).warnings();
     assert!(
-        over.len() == 1 && over[0].contains("AEP_MEMORY is 225 MiB, but the other limits allow at most "),
+        over.len() == 1
+            && over[0].contains("AEP_MEMORY is 225 MiB, but the other limits let the relay use more (at most "),
         "{over:?}"
     );
     assert!(over[0].contains("backlogs of slow consumers 300 MiB"), "{over:?}");
@@ -474,7 +475,10 @@ fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
     assert_eq!(config.limits.body_bytes_max, 2 << 20);
     assert_eq!(config.limits.write_queue_bytes_max, (4 << 20) + FRAMING_BYTES);
     let raised = reloaded(&short, "max-body = \"2MiB\"", "max-body = \"3MiB\"").unwrap_err();
-    assert!(raised.starts_with("queue-bytes, which needs a restart, is \"2112KiB\"; accepted: bytes, "), "{raised}");
+    assert!(
+        raised.starts_with("queue-bytes (which cannot change without a restart) is \"2112KiB\"; accepted: bytes, "),
+        "{raised}"
+    );
     let unset = reloaded(&short, "session-max-open = 5", "").unwrap_err();
     assert_eq!(unset, "session-max-open was changed, which needs a restart");
     assert_eq!(reloaded(&short, "buffer = 10000", "").unwrap().1, Vec::<&str>::new(), "it is the default");

@@ -59,7 +59,7 @@ pub(super) fn check_distinct(
     let mut named = auth.iter().flat_map(|auth| &auth.tokens);
     match named.find(|named| unrestricted.into_iter().flatten().any(|token| token.hash() == named.hash)) {
         Some(named) => Err(ConfigError::new(format!(
-            "auth.token {:?} equals AEP_TOKEN or AEP_ADMIN_TOKEN; give it its own token",
+            "auth.token {:?} equals AEP_TOKEN or AEP_ADMIN_TOKEN; use a different token for this entry",
             named.name
         ))),
         None => Ok(()),

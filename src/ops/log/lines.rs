@@ -135,7 +135,7 @@ impl SharedLines {
         drop(state);
         if gap > 0 {
             let lines = if gap == 1 { "1 line was".to_owned() } else { format!("{gap} lines were") };
-            let notice = format!("{lines} left out of the log: it was not read fast enough");
+            let notice = format!("{lines} left out of the log: standard error was not read fast enough");
             taken.extend_from_slice(line(Level::WARN, &notice).as_bytes());
         }
     }
@@ -203,7 +203,7 @@ mod tests {
         let left_out = lines.left_out();
         assert_eq!(left_out, 8, "nothing comes behind a gap before it is told");
         assert_eq!(receiver.recv().unwrap(), b"first\n");
-        let notice = format!("{left_out} lines were left out of the log: it was not read fast enough\n");
+        let notice = format!("{left_out} lines were left out of the log: standard error was not read fast enough\n");
         assert_eq!(receiver.recv().unwrap(), [line.repeat(fit), notice.into_bytes()].concat());
         lines.push(b"again\n");
         assert_eq!(receiver.recv().unwrap(), b"again\n");

@@ -114,7 +114,7 @@ impl SessionFilter {
             }
         }
         if !rules.iter().any(|(member, _)| member.suffices()) {
-            return Err("a filter needs types, source, target or topic".into());
+            return Err("a filter needs at least one of types, source, target or topic".into());
         }
         rules.sort_unstable();
         rules.dedup();

@@ -65,7 +65,9 @@ impl AccountsDatabase {
             let done = usize::try_from(accounts.number(statements::SCHEMA_STEPS, &[])?).unwrap_or(usize::MAX);
             let known = statements::MIGRATIONS.len();
             if done > known {
-                let newer = format!("they have schema {done} and this version supports {known}; upgrade aep-relay");
+                let newer = format!(
+                    "the database has schema {done}, but this version supports only up to {known}; upgrade aep-relay"
+                );
                 return Err(SqlError::Failed(newer));
             }
             for (step, number) in statements::MIGRATIONS.iter().zip(1_i64..).skip(done) {

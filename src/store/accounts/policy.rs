@@ -27,7 +27,7 @@ impl VersionPolicy {
 /// Reads the minimum version from a policy file.
 pub(super) fn read(file: &Path) -> io::Result<ProtocolVersion> {
     let text = text::read(File::open(file)?, 64 << 10)?;
-    let rule = r#"it must be a JSON object with one member, such as {"minimumVersion":"1.0"}"#;
+    let rule = r#"the policy file must be a JSON object with one member, such as {"minimumVersion":"1.0"}"#;
     floor_of(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
 }
 

@@ -97,7 +97,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
             }
         }
         if let Err(error) = self.database.close() {
-            warn!("cannot checkpoint accounts.db: {error}; keep accounts.db-wal together with it");
+            warn!("cannot checkpoint accounts.db: {error}; keep accounts.db-wal, which holds the latest changes");
         }
     }
 

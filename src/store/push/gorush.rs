@@ -96,7 +96,7 @@ impl Gorush {
         match (status, response.body_mut().read_to_vec()) {
             (200..300, Ok(mut body)) => interpret(batch, &mut body),
             // 504: a proxy has passed the request on and timed out.
-            (200..300, Err(_)) | (504, _) => Err(PushFault::Unanswered(format!("{reason} without a result"))),
+            (200..300, Err(_)) | (504, _) => Err(PushFault::Unanswered(format!("{reason} but no delivery result"))),
             (400..500, _) if ![408, 429].contains(&status) => Err(refused(batch, reason)),
             _ => Err(PushFault::Unavailable(reason)),
         }
@@ -112,7 +112,10 @@ fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
     let foreign = |_| refused(batch, "the response is not from Gorush; check --push-url".to_owned());
     let response: GorushResponse = simd_json::from_slice(body).map_err(foreign)?;
     if response.counts == Some(0) {
-        return Err(refused(batch, format!("set {}.enabled in Gorush's configuration", batch.platform.word())));
+        return Err(refused(
+            batch,
+            format!("Gorush sent nothing; set {}.enabled in Gorush's configuration", batch.platform.word()),
+        ));
     }
     let failures: Vec<_> = response.logs.iter().flatten().filter(|entry| entry.kind == "failed-push").collect();
     let Some(first) = failures.first() else { return Ok(()) };

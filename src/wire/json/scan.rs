@@ -70,7 +70,7 @@ impl fmt::Display for JsonFault {
             }
             JsonFaultKind::Syntax(rule) => write!(f, "{rule} at byte {at}"),
             JsonFaultKind::Trailing => write!(f, "unexpected data after the JSON value at byte {at}"),
-            JsonFaultKind::TooLong => write!(f, "text longer than {} bytes", u32::MAX),
+            JsonFaultKind::TooLong => write!(f, "the JSON text is longer than {} bytes", u32::MAX),
         }
     }
 }

@@ -57,7 +57,7 @@ fn a_seccomp_filter_that_forbids_io_uring_leads_to_send() {
         let relay = Relay::start(|options| {
             options.env("AEP_IO_URING", mode).before(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
         });
-        wait_until("the choice is logged", || relay.stderr().contains(&format!("writing with send: {reason}")));
+        wait_until("the choice is logged", || relay.stderr().contains(&format!("socket writes use send(): {reason}")));
         let (mut consumer, events) = (Sse::open(&relay, "/stream"), [event("s", 1).build()]);
         relay.publish(&events);
         consumer.expect(&events);

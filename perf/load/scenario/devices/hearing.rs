@@ -36,7 +36,9 @@ impl Fleet<'_> {
                 self.trouble(format!("a device received an unexpected message: {beginning}"));
             }
             Said::Goodbye(reason) => self.trouble(format!("the server closed a connection: {reason}")),
-            Said::Refused(status, answer) => self.trouble(format!("refused with {status}: {answer}")),
+            Said::Refused(status, answer) => {
+                self.trouble(format!("a device's connection was refused with {status}: {answer}"))
+            }
             _ => {}
         }
     }

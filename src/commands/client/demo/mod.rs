@@ -97,7 +97,8 @@ impl SimulatedAgent {
         if self.run.is_none() {
             (self.run, self.remaining) = (Some(format!("run-{}", self.seq)), self.script);
         }
-        let event = *self.remaining.split_off_first().ok_or("the script does not finish its run")?;
+        let event =
+            *self.remaining.split_off_first().ok_or("the demo script ended before its simulated run finished")?;
         let (id, _) = self.emit(event, &[])?;
         match event.0 {
             "attention.requested" => self.question = Some(id),

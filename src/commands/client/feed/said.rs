@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::commands::client::facts::EventPlace;
 use crate::wire::json::{Value, integer, value_at};
 
-const TOKEN_LAPSED: &str = "the token has expired, or was revoked or narrowed";
+const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its grants";
 
 /// See the module.
 #[derive(Debug, PartialEq, Eq)]

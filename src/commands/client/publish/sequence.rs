@@ -26,7 +26,11 @@ pub(super) fn lock(session: &str) -> Result<OwnedFd, String> {
     loop {
         match try_lock(session) {
             Err(error) if matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::WouldBlock) => {}
-            result => return result.map_err(|error| format!("cannot lock session {session} to choose a seq: {error}")),
+            result => {
+                return result.map_err(|error| {
+                    format!("cannot lock session {session} to assign the next sequence number: {error}")
+                });
+            }
         }
         if Instant::now() >= deadline {
             return Err(format!(
@@ -58,7 +62,8 @@ fn try_lock(_session: &str) -> io::Result<OwnedFd> {
 
 /// Returns the position after the last event that the relay retains for `session`.
 pub(super) fn next_place(link: &RelayLink, session: &str) -> Result<EventPlace, LinkFault> {
-    let failed = |reason: &str| LinkFault::Away(format!("cannot read the session's last seq: {reason}; try again"));
+    let failed =
+        |reason: &str| LinkFault::Away(format!("cannot read the session's last sequence number: {reason}; try again"));
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
     let filter = encoded(&String::from_utf8_lossy(&filter.finish()));

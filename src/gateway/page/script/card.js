@@ -40,7 +40,7 @@ class QuestionCard {
     const text = asText(prompt) ?? JSON.stringify(prompt);
     heading.after(text ? el("pre", {}, revealed(text)) : el("p", { className: "dim" }, "The agent sent no prompt."));
     if (Array.isArray(data.respond_via) && !data.respond_via.includes("control"))
-      this.obstacle = "The agent does not take this answer through the relay. Answer in the agent's own interface.";
+      this.obstacle = "The agent does not accept answers to this question through the relay. Answer in the agent's own interface.";
     this.renderControls(data);
   }
 

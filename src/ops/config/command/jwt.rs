@@ -42,11 +42,18 @@ pub(super) fn extend(group: Command) -> Command {
     let option = |name, value, help| Arg::new(name).long(name).value_name(value).help(help);
     let duration = |text: &str| text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
     let sign = Command::new("sign")
-        .about("Print a JWT signed with the secret-file of [auth.jwt]")
-        .arg(option("sub", "NAME", "The token's holder, as logs and limits name it").required(true))
-        .arg(option("grants", "JSON", "What the token allows [default: the relay's default-grants]"))
+        .about("Print a JWT signed with the secret-file from the configuration's [auth.jwt] table")
         .arg(
-            option("expires-in", "DURATION", "Lifetime in seconds or with a unit")
+            option("sub", "NAME", "Name of the token's holder (the sub claim), used in logs and per-client limits")
+                .required(true),
+        )
+        .arg(option(
+            "grants",
+            "JSON",
+            "The token's permissions, as a JSON object [default: the relay's default-grants]",
+        ))
+        .arg(
+            option("expires-in", "DURATION", "Time until the token expires, in seconds or with a unit, such as 12h")
                 .default_value("1h")
                 .value_parser(duration),
         )

@@ -40,7 +40,8 @@ pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Op
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
     let reader = AuthReader { settings, path, text };
     let table = reader.table(auth, "[auth]", &["token", "jwt"])?;
-    let tokens = reader.list(table.get("token"), "write each token as [[auth.token]]")?;
+    let tokens = reader
+        .list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
     Ok(Some(AuthSettings {
         tokens: tokens.iter().map(|token| reader.token(token)).collect::<Result<_, _>>()?,
         jwt: table.get("jwt").map(|jwt| reader.jwt(jwt)).transpose()?.map(Arc::new),
@@ -56,11 +57,16 @@ impl AuthReader<'_> {
         }
         inline.remove("name");
         inline.remove("file");
-        let grants = match inline.remove("grants") {
-            None => grants_json(&DeValue::Table(inline)),
-            Some(grants) if inline.is_empty() => grants_json(grants.get_ref()),
-            Some(grants) => return Err(self.error(&grants, "write all grants either inside grants or beside name")),
-        };
+        let grants =
+            match inline.remove("grants") {
+                None => grants_json(&DeValue::Table(inline)),
+                Some(grants) if inline.is_empty() => grants_json(grants.get_ref()),
+                Some(grants) => return Err(self.error(
+                    &grants,
+                    "this token has both a grants key and separate keys such as read or publish; use only one of the \
+                 two forms",
+                )),
+            };
         Ok(NamedToken { name, hash: hash(token.as_bytes()), grants })
     }
 
@@ -91,8 +97,10 @@ impl AuthReader<'_> {
     }
 
     fn table<'n, 't>(&self, node: &'n TomlNode<'t>, name: &str, keys: &[&str]) -> Result<&'n DeTable<'t>, ConfigError> {
-        let table =
-            node.get_ref().as_table().ok_or_else(|| self.error(node, &format!("write this table as {name}")))?;
+        let table = node
+            .get_ref()
+            .as_table()
+            .ok_or_else(|| self.error(node, &format!("expected a TOML table; write it as {name}")))?;
         let Some((key, value)) = table.iter().find(|(key, _)| !keys.contains(&&**key.get_ref())) else {
             return Ok(table);
         };

@@ -8,16 +8,24 @@ use crate::ops::scoped::ClientLimits;
 const LIMIT_MAX: usize = 100_000_000;
 
 pub(super) const CLIENT_ROWS: &[SettingRow] = &[
-    limit("principal-connections", "Maximum streams and WebSockets per named token or JWT subject. More get 429"),
-    limit("address-connections", "Maximum streams and WebSockets per client address. More get 429"),
+    limit(
+        "principal-connections",
+        "Maximum streams and WebSockets per named token or JWT subject. Further connections get 429",
+    ),
+    limit("address-connections", "Maximum streams and WebSockets per client IP address. Further connections get 429"),
     limit(
         "principal-rate",
-        "Maximum events per second per named token or JWT subject. Above it, a POST gets 429 and a WebSocket is slowed",
+        "Maximum events published per second per named token or JWT subject. Above it, a POST gets 429 and a \
+         WebSocket is throttled",
     ),
     SettingRow {
         default: Some("default: none"),
         kind: SettingKind::Own("NETWORKS"),
-        ..limit("trusted-proxies", "Proxies whose X-Forwarded-For header is believed: addresses, CIDR networks or unix")
+        ..limit(
+            "trusted-proxies",
+            "Proxies whose X-Forwarded-For header is trusted: comma-separated IP addresses, CIDR networks, or \
+             unix for Unix socket peers",
+        )
     },
 ];
 

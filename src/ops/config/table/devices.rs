@@ -117,12 +117,14 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     seconds("device-sweep-interval", "How often expired resume tokens and calls are removed from memory", |limits| {
         &mut limits.devices.sweep_interval
     }),
-    seconds("device-record-time", "How long the relay tracks a call that has no final reply", |limits| {
-        &mut limits.devices.call_time
-    }),
+    seconds(
+        "device-record-time",
+        "How long the relay tracks a phone's call to a desktop while waiting for the final reply",
+        |limits| &mut limits.devices.call_time,
+    ),
     count(
         "device-max-records",
-        "Maximum open calls per phone. Above it, the relay stops tracking the oldest",
+        "Maximum unanswered calls per phone. Above it, the relay stops tracking the oldest call",
         |limits| &mut limits.devices.calls_max,
     ),
     seconds(
@@ -132,8 +134,8 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-flush-interval",
-        "Minimum time between two updates to one phone. The wait is longer after a large update: twice as long after \
-         one of twice --device-event-bytes",
+        "Minimum time between two updates to one phone. After a large update, the relay waits one interval for \
+         each --device-event-bytes of its size, rounded up",
         |limits| &mut limits.devices.flush_interval,
     ),
     bytes(
@@ -157,9 +159,11 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     count("device-max-devices", "Maximum devices per account. Adding another fails with status 409", |limits| {
         &mut limits.devices.devices_max
     }),
-    count("device-max-history", "Presence changes stored per device. Older ones are deleted", |limits| {
-        &mut limits.devices.history_max
-    }),
+    count(
+        "device-max-history",
+        "Presence changes (such as going online or offline) stored per device. Older ones are deleted",
+        |limits| &mut limits.devices.history_max,
+    ),
     seconds("device-drain-time", "How long shutdown waits for pending account database queries", |limits| {
         &mut limits.devices.drain_time
     }),

@@ -69,7 +69,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-grace-time",
         chapter: SESSIONS,
-        help: "Close a session after this long without a stream or a POST. Its tracked subscriptions remain",
+        help: "Close a session after this long without an open stream or a POST. Its tracked (at-least-once) \
+               subscriptions are kept",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_grace_time, range: TIMES },
@@ -77,7 +78,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-idle-time",
         chapter: SESSIONS,
-        help: "Time out a session after this long without an event; 0 disables it. Tracked subscriptions remain",
+        help: "Time out a session after this long without an event; 0 disables the timeout. Tracked \
+               (at-least-once) subscriptions are kept",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_idle_time, range: TIMES_OR_NEVER },
@@ -93,7 +95,8 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-expiry",
         chapter: SESSIONS,
-        help: "End a tracked subscription after this long without a client; 0 ends it when its session times out",
+        help: "End a tracked (at-least-once) subscription after this long without a client. With 0, the \
+               subscription ends when its session times out",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.subscription_expiry, range: EXPIRIES },

@@ -36,7 +36,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "tls-ca",
         chapter: "TLS",
-        help: "PEM file with the CA certificates that commands such as tail and top trust",
+        help: "PEM file with the CA certificates that client commands, such as tail and top, use to verify the relay",
         default: Some("default: the system's CAs"),
         reloadable: true,
         kind: SettingKind::Own("PATH"),
@@ -70,7 +70,11 @@ fn read<T>(
 ) -> Result<T, ConfigError> {
     // Other errors quote the value, which here could be a private key.
     if setting.value.contains("-----BEGIN") {
-        return Err(ConfigError::secret(&setting.name, "contains PEM text", "the path of a PEM file"));
+        return Err(ConfigError::secret(
+            &setting.name,
+            "contains PEM text instead of a file path",
+            "the path of a PEM file",
+        ));
     }
     let text = settings.read_file(setting, FILE_BYTES_MAX, accepted)?;
     parse(&text).map_err(|problem| ConfigError::unusable(setting, &problem, accepted))

@@ -14,7 +14,7 @@ use crate::wire::url::form_decode;
 pub(super) fn parse(url: &str) -> Result<(Vec<Config>, PostgresTls), String> {
     // The driver ends the password at the first `@`, so a password may contain `/` and `?`.
     let hosts_at = url.find('@').map(|at| at + 1).or_else(|| url.find("://").map(|at| at + 3));
-    let (login, rest) = url.split_at(hosts_at.ok_or("it must start with postgres://")?);
+    let (login, rest) = url.split_at(hosts_at.ok_or("the URL must start with postgres://")?);
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let database = location.find('/').map_or("", |at| &location[at..]);
 
@@ -47,11 +47,12 @@ fn per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> 
     let (names, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
     let count = names.len().max(addresses.len());
     if count == 0 {
-        return Err("it has no host; use postgres://USER:PASSWORD@HOST:PORT/DATABASE");
+        return Err("the URL has no host; use postgres://USER:PASSWORDit has no host; use \
+             postgres://USER:PASSWORD@HOST:PORT/DATABASEHOST:PORT/DATABASE");
     }
     let fits = |length| length == 0 || length == count;
     if !(fits(names.len()) && fits(addresses.len()) && (fits(ports.len()) || ports.len() == 1)) {
-        return Err("its lists of hosts, addresses and ports differ in length");
+        return Err("the URL's lists of hosts, addresses and ports differ in length");
     }
     let host = |index: usize| {
         let mut config = common.clone();
