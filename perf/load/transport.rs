@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mio::net::TcpStream;
 use rustls::client::Resumption;
+use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
@@ -28,7 +29,14 @@ impl TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
         #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-        let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut provider = ring::default_provider();
+        // The same order as browsers and OpenSSL.
+        provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+        let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| format!("cannot set up TLS: {error}"))?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         // Each connection stands for a different client, so each makes a full handshake.
         config.resumption = Resumption::disabled();
         let name = host.trim_matches(['[', ']']).to_owned().try_into().map_err(|error| format!("{host}: {error}"))?;

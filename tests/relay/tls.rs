@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ClientConnection, HandshakeKind, StreamOwned};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, NamedGroup, StreamOwned};
 
 use crate::support::*;
 
@@ -84,6 +84,9 @@ fn both_versions_negotiate_alpn_resume_and_end_with_close_notify() {
             let mut client = client(relay.address(), config.clone());
             expect_health(&mut client);
             assert_eq!(client.conn.handshake_kind(), Some(kind));
+            if kind == HandshakeKind::Full {
+                assert_eq!(client.conn.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
+            }
             assert_eq!(client.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
         }
     }
@@ -120,6 +123,30 @@ fn an_unfinished_handshake_times_out_and_a_finished_one_does_not() {
     }
     expect_health(&mut finished);
     assert_eq!(relay.metric("tls_handshake_failures", ""), 3);
+}
+
+#[test]
+fn a_backlog_of_handshakes_is_spread_over_many_iterations() {
+    const HANDSHAKES: usize = 400;
+    let Some(relay) = start(&[("AEP_CORES", "1")]) else { return };
+    let mut newcomers: Vec<_> = (0..HANDSHAKES).map(|_| client(relay.address(), Certificate::client(&TLS13))).collect();
+    let turns_before = relay.metric("turns", "");
+    relay.signal("STOP");
+    for newcomer in &mut newcomers {
+        newcomer.conn.write_tls(&mut newcomer.sock).unwrap();
+    }
+    relay.signal("CONT");
+    for newcomer in &newcomers {
+        assert_eq!(newcomer.sock.peek(&mut [0]).unwrap(), 1);
+    }
+    let turns = relay.metric("turns", "") - turns_before;
+    assert!(turns >= 20, "{HANDSHAKES} handshakes took only {turns} iterations");
+}
+
+#[test]
+fn the_memory_budget_includes_handshakes() {
+    let Some(relay) = start(&[("AEP_MAX_CONNECTIONS", "128"), ("AEP_LOG", "debug")]) else { return };
+    wait_until("the budget is logged", || relay.stderr().contains("TLS handshakes and sessions 3 MiB"));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
@@ -69,7 +70,10 @@ impl Certificate {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(Self::ca()).unwrap()).unwrap();
         #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-        let builder = ClientConfig::builder_with_protocol_versions(&[version]);
+        let mut provider = ring::default_provider();
+        // The same order as browsers and OpenSSL.
+        provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+        let builder = ClientConfig::builder_with_provider(provider.into()).with_protocol_versions(&[version]).unwrap();
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Arc::new(config)
