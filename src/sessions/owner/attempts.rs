@@ -1,5 +1,6 @@
 //! Tracked deliveries as time goes by: the next attempt, or the dead letter (contract §5).
 
+pub(super) mod budget;
 pub(super) mod dispatch;
 
 use std::sync::Arc;

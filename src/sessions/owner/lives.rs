@@ -111,7 +111,10 @@ pub fn last_if_left(desk: &mut Desk, at: Moment, of: SessionRef) -> Option<Sessi
     let is_due = |deadline: Option<Deadline>| deadline.is_some_and(|deadline| deadline.is_due(at.now));
     let limits = &desk.shared.limits;
     let (kind, fault) = if is_due(session.grace_ends(limits)) {
-        ("session.closed", SessionFault::new(ErrorCode::SessionClosed, "no client connected within the grace time"))
+        (
+            "session.closed",
+            SessionFault::new(ErrorCode::SessionClosed, "no client connected within AEP_SESSION_GRACE_TIME"),
+        )
     } else if is_due(session.idle_ends(limits)) {
         ("session.error", SessionFault::new(ErrorCode::SessionTimeout, "the session was idle for too long; reconnect"))
     } else {

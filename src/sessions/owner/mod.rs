@@ -46,6 +46,7 @@ use super::admin::questions::AdminPart;
 use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
 use super::pending::queue;
 use super::shared::SessionsShared;
+use attempts::budget::TimerBudget;
 use attempts::{HELD_TIME, dispatch};
 use book::session::SessionStage;
 use book::{SessionEnd, SessionStanding};
@@ -58,8 +59,6 @@ use routing::fanout::BatchFanout;
 
 pub use ledger::rows::SEQUENCES_RESERVED;
 
-/// Deliveries that are dealt with in one turn because their time has come.
-const DELIVERIES_PER_TURN: usize = 8;
 /// What is taken in over several turns leaves for live streams in one piece, which costs each of them one call, as long
 /// as it takes no more than this part of the sessions' memory.
 const FRESH_PART: usize = 8;
@@ -78,6 +77,7 @@ pub struct SessionOwner {
     replays: Vec<LogReplay>,
     /// The batch that the mail at the head of the queue is delivering.
     fanout: Option<BatchFanout>,
+    timers: TimerBudget,
     /// The session and tenant of the part of a POST that continues in the next turn.
     posting: Option<(SessionRef, Option<Arc<str>>)>,
     /// When what ends is gone on with, while dead letters cannot be written.
@@ -100,6 +100,7 @@ impl SessionOwner {
             stalled: HashMap::new(),
             replays: Vec::new(),
             fanout: None,
+            timers: TimerBudget::default(),
             posting: None,
             held_until: None,
             unheard: 0,
@@ -157,7 +158,7 @@ impl SessionOwner {
 
     /// Does what is due, and hands over what this turn has brought.
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
-        let mut left = DELIVERIES_PER_TURN;
+        let mut left = self.timers.grant(!sent.is_empty());
         // Dead letters that cannot be written are not made: they would pile up in memory.
         let is_held = !self.endings.is_empty() && !self.desk.ledger.admits() && !self.is_draining;
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
@@ -177,6 +178,7 @@ impl SessionOwner {
         if !self.is_within || self.desk.book.fresh_bytes() > fresh_max {
             self.desk.book.flush(sent);
         }
+        self.timers.end_turn(!self.is_draining && self.desk.book.due(at.now).is_some());
         self.desk.ledger.commit();
         work
     }
