@@ -2,6 +2,7 @@
 //! changes of it are addresses, paths and times. Each proxy also gets a listener without TLS.
 
 use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -95,6 +96,7 @@ impl Drop for Proxy {
 fn relay() -> Relay {
     Relay::start(|options| {
         options.token(TOKEN).env("AEP_HEARTBEAT", "1");
+        options.env("AEP_TRUSTED_PROXIES", "127.0.0.1").env("AEP_ADDRESS_CONNECTIONS", 32);
     })
 }
 
@@ -109,6 +111,23 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     let bearer = format!("Bearer {TOKEN}");
     let fields = [("Content-Type", "application/x-ndjson"), ("Authorization", &bearer)];
     proxy.send(&request("POST", "/events", &fields, batch.as_bytes())).response().expect(202, r#"{"accepted":1000}"#);
+
+    // The proxy reports the client's address, so a forged header does not get around the limit per address.
+    let streams: Vec<_> = (0..33)
+        .map(|index| {
+            let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+            socket.bind(&SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
+            socket.connect(&proxy.address.into()).unwrap();
+            socket.set_read_timeout(Some(DEADLINE)).unwrap();
+            let (forged, mut status) = (format!("192.0.2.{index}"), [0; 12]);
+            (&socket).write_all(&request("GET", "/stream", &[fields[1], ("X-Forwarded-For", &forged)], b"")).unwrap();
+            (&socket).read_exact(&mut status).unwrap();
+            assert_eq!(&status[9..], if index < 32 { b"200" } else { b"429" });
+            socket
+        })
+        .collect();
+    drop(streams);
+    wait_until("the streams have ended", || relay.count("subscribers") == 0);
 
     // The metrics are for those who ask the relay itself.
     for target in ["/metrics", "/metrics?x=1"] {
