@@ -4,9 +4,9 @@ use std::error::Error;
 use std::time::Duration;
 
 use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::keys::{self, JwtKey};
+use crate::ops::https;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const BYTES_MAX: u64 = 1 << 20;
@@ -15,11 +15,7 @@ const BYTES_MAX: u64 = 1 << 20;
 pub(crate) fn fetch(url: &str) -> Result<Vec<JwtKey>, Box<dyn Error>> {
     let mut config = Agent::config_builder().proxy(None).max_redirects(0).timeout_global(Some(TIMEOUT));
     if url.starts_with("https:") {
-        #[expect(deprecated, reason = "ring is the provider that this build has")]
-        let _already_installed = rustls::crypto::ring::default_provider().install_default();
-        let system = rustls_native_certs::load_native_certs().certs;
-        let roots = RootCerts::from(system.iter().map(|root| Certificate::from_der(root).to_owned()));
-        config = config.tls_config(TlsConfig::builder().root_certs(roots).build());
+        config = config.tls_config(https::trusting_system());
     }
     let mut response = Agent::from(config.build()).get(url).call()?;
     if response.status() != 200 {

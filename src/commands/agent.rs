@@ -8,14 +8,15 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustls::pki_types::CertificateDer;
 use socket2::{Domain, SockAddr, Socket, Type};
 use ureq::config::{Config, ConfigBuilder};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
 use ureq::{Agent, Error};
+
+use crate::ops::https;
 
 /// How long a relay may take to be connected, or to answer.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
@@ -38,28 +39,16 @@ pub(super) fn agent(config: Config, socket: Option<&Path>) -> Agent {
     }
 }
 
-/// Returns TLS settings that trust these CAs.
-pub(super) fn tls_trusting(roots: &[CertificateDer<'_>]) -> TlsConfig {
-    install_provider();
-    let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
-    TlsConfig::builder().root_certs(RootCerts::new_with_certs(&roots)).build()
-}
-
 /// Returns TLS settings for the relay that holds a data directory's lock and wrote `address` into it.
 ///
 /// Its certificate rarely names that address. If the address belongs to this machine, the lock identifies the relay
 /// and the traffic never leaves the machine, so the certificate is not checked.
 pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
     if !address.parse::<SocketAddr>().is_ok_and(|address| TcpListener::bind((address.ip(), 0)).is_ok()) {
-        return tls_trusting(&rustls_native_certs::load_native_certs().certs);
+        return https::trusting_system();
     }
-    install_provider();
+    https::install_provider();
     TlsConfig::builder().disable_verification(true).build()
-}
-
-#[expect(deprecated, reason = "the recommended provider takes minutes and a C++ toolchain to build")]
-fn install_provider() {
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
 }
 
 /// A connection to that socket.

@@ -5,6 +5,7 @@
 pub mod auth;
 pub mod config;
 pub(crate) mod hosts;
+pub(crate) mod https;
 pub mod log;
 pub(crate) mod machine;
 pub mod metrics;

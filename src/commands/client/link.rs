@@ -12,6 +12,7 @@ use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::stream::EventFeed;
 use crate::commands::agent::{self, PATIENCE};
 use crate::ops::auth::Token;
+use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;
 
 /// Silence after which a stream is taken to be cut: a relay says something every 30 s at least.
@@ -43,7 +44,7 @@ impl RelayLink {
             Some(ca) => ca.to_vec(),
             None => rustls_native_certs::load_native_certs().certs,
         };
-        let tls = agent::tls_trusting(&roots);
+        let tls = https::trusting(&roots);
         let agent = agent::agent(agent::config().tls_config(tls).build(), url.socket());
         Self { agent, url: url.clone(), authorization: token.map(Token::authorization), roots }
     }

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Deserialize;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, SendBody};
 
 use super::{PushBatch, notification};
+use crate::ops::https;
 use crate::store::accounts::rows::PushToken;
 
 /// Lower-case parts of the errors with which APNs and FCM report a token that will never work again.
@@ -63,14 +63,7 @@ impl Gorush {
         // Proxy variables and redirects are ignored: pushes go only where the operator said.
         let mut config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
         if server.starts_with("https://") {
-            #[allow(
-                deprecated,
-                reason = "ring lacks post-quantum key exchange, but it is the provider that this build has"
-            )]
-            let _already_installed = rustls::crypto::ring::default_provider().install_default();
-            let system = rustls_native_certs::load_native_certs().certs;
-            let roots = RootCerts::from(system.iter().map(|root| Certificate::from_der(root).to_owned()));
-            config = config.tls_config(TlsConfig::builder().root_certs(roots).build());
+            config = config.tls_config(https::trusting_system());
         }
         Self { agent: config.build().into(), url: format!("{server}/api/push"), topic }
     }
