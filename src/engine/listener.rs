@@ -16,12 +16,16 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mio::net::{TcpListener, TcpStream};
+use mio::unix::SourceFd;
 use mio::{Interest, Registry};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use tracing::debug;
 
@@ -138,6 +142,18 @@ fn set_accepted(_: &SockRef<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// Takes the listeners of each core, and returns one bit for each core whose accept queue may have a client.
+pub(super) fn waiting_clients<'a>(cores: impl Iterator<Item = &'a [Weak<TcpListener>]>) -> u64 {
+    let open: Vec<_> = cores
+        .enumerate()
+        .flat_map(|(core, listeners)| listeners.iter().filter_map(move |listener| Some((core, listener.upgrade()?))))
+        .collect();
+    let mut polled: Vec<_> = open.iter().map(|(_, listener)| PollFd::new(listener, PollFlags::IN)).collect();
+    let has_failed = poll(&mut polled, Some(&Timespec::default())).is_err();
+    let ready = open.iter().zip(&polled).filter(|(_, polled)| has_failed || !polled.revents().is_empty());
+    ready.fold(0, |bits, ((core, _), _)| bits | 1 << core)
+}
+
 /// The accepting end of one core.
 #[derive(Debug)]
 pub(super) struct Acceptor {
@@ -154,7 +170,7 @@ pub(super) struct Acceptor {
 
 #[derive(Debug)]
 struct Listener {
-    socket: TcpListener,
+    socket: Arc<TcpListener>,
     /// Whether it is a TCP socket rather than a Unix socket.
     is_port: bool,
 }
@@ -191,7 +207,7 @@ impl Acceptor {
     pub(super) fn new(sockets: Vec<TcpListener>, registry: &Registry, is_given: bool) -> io::Result<Self> {
         let register = |mut socket: TcpListener| {
             registry.register(&mut socket, token::LISTENER, Interest::READABLE)?;
-            Ok(Listener { is_port: socket.local_addr().is_ok(), socket })
+            Ok(Listener { is_port: socket.local_addr().is_ok(), socket: Arc::new(socket) })
         };
         let mut acceptor = Self {
             listeners: sockets.into_iter().map(register).collect::<io::Result<_>>()?,
@@ -203,6 +219,11 @@ impl Acceptor {
         };
         acceptor.refill();
         Ok(acceptor)
+    }
+
+    /// Returns the listeners, for [`waiting_clients`].
+    pub(super) fn listeners(&self) -> Vec<Weak<TcpListener>> {
+        self.listeners.iter().map(|listener| Arc::downgrade(&listener.socket)).collect()
     }
 
     /// An edge has come.
@@ -250,10 +271,10 @@ impl Acceptor {
         }
     }
 
-    /// Stops listening. Whoever has not been accepted is reset by the kernel.
+    /// Stops listening. The kernel resets clients that have not been accepted.
     pub(super) fn close(&mut self, registry: &Registry) {
-        for mut listener in self.listeners.drain(..) {
-            let _closing_ends_it_too = registry.deregister(&mut listener.socket);
+        for listener in self.listeners.drain(..) {
+            let _closing_ends_it_too = registry.deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
         }
         self.reserve.clear();
         self.retry_at = None;

@@ -34,6 +34,7 @@
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
 //! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
+//! | Order between a new stream and a new publisher | `connections/opening.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
 //! | Mail from other threads | `mailbox/post.rs` |

@@ -7,10 +7,10 @@
 //! connections are gone. Counts may be a little stale elsewhere; every bound tolerates one connection per core more.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crossbeam_channel::Sender;
-use mio::net::TcpStream;
+use mio::net::{TcpListener, TcpStream};
 use rustls::ServerConfig;
 
 use crate::base::time::{Deadline, Now};
@@ -59,6 +59,22 @@ pub(super) struct Process {
     pub(super) tls: OnceLock<Arc<ServerConfig>>,
     /// Passes new connections to each core. Set when the cores start.
     pub(super) entrances: OnceLock<Vec<Sender<TcpStream>>>,
+    /// Indexed by core.
+    pub(super) opening: Vec<OpeningStatus>,
+}
+
+/// What other cores can see of one core's new connections; see `connections/opening.rs`.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(super) struct OpeningStatus {
+    /// Weak, so that the core can close them.
+    pub(super) listeners: OnceLock<Vec<Weak<TcpListener>>>,
+    /// The core is accepting, or has unread connections or unanswered stream requests.
+    pub(super) is_opening: AtomicBool,
+    /// The number of the latest round that was requested from the core.
+    pub(super) requested: AtomicU64,
+    /// The number of the latest round that the core has finished.
+    pub(super) finished: AtomicU64,
 }
 
 /// What the process was asked for from outside. Every core is woken for it.
@@ -122,6 +138,7 @@ impl Process {
             paces: std::array::from_fn(|_| GroupPace::new(&limits)),
             limits,
             loads: inboxes.iter().map(|_| Load::default()).collect(),
+            opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),
             inboxes,
             connections: AtomicUsize::new(0),
             receiving_bytes: AtomicUsize::new(0),

@@ -30,7 +30,7 @@ impl Reached {
         match limit {
             Limit::Connections => warn!(
                 times,
-                "AEP_MAX_CONNECTIONS is reached (on the admin listener: AEP_ADMIN_CONNECTIONS): rejecting new \
+                "AEP_MAX_CONNECTIONS is reached (or AEP_ADMIN_CONNECTIONS, for the admin listener): rejecting new \
                  connections; raise the limit to accept more"
             ),
             Limit::Descriptors => {

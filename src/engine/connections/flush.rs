@@ -171,7 +171,7 @@ impl Flush {
 
 /// Ends a connection whose write failed.
 fn fail(of: &mut ConnectionMut<'_>, error: &io::Error) {
-    debug!(slot = of.id.slot, %error, "write failed");
+    debug!(slot = of.id.slot, %error, "cannot write to a client's socket");
     of.end(if of.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
 }
 

@@ -10,6 +10,7 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
+use crate::engine::connections::opening::OpeningOrder;
 use crate::engine::connections::output::Output;
 use crate::engine::connections::trails::Trails;
 use crate::engine::process::{Favour, Process};
@@ -30,6 +31,7 @@ pub(in crate::engine) struct Means {
     /// Brings connections back whose time has come.
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
+    pub(in crate::engine) opening: OpeningOrder,
     /// The process drains: every answer is the last of its connection.
     pub(in crate::engine) draining: bool,
     /// It does, and the port is open still: the service is asked what it hears.

@@ -12,6 +12,7 @@ mod ends;
 pub(super) mod flush;
 mod lists;
 pub(super) mod means;
+pub(super) mod opening;
 pub(super) mod outbox;
 pub(super) mod output;
 pub(super) mod pacing;
@@ -59,14 +60,16 @@ impl Connections {
         Self { all: Slab::new(), lists: Lists::default(), waits: Waits::default(), lagging_at: None }
     }
 
-    /// Takes a fresh connection.
-    pub(in crate::engine) fn insert(&mut self, conn: Connection) -> ConnId {
+    /// Adds a new connection.
+    pub(in crate::engine) fn insert(&mut self, conn: Connection, means: &mut Means) -> ConnId {
+        means.opening.unread += 1;
         self.all.insert(conn)
     }
 
-    /// Gives a connection up, which closes its socket. What its queue refers to and what it counts for is given back.
+    /// Removes a connection, releases its queued blocks and subtracts it from all counts.
     pub(in crate::engine) fn remove(&mut self, id: ConnId, means: &mut Means) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
+        means.opening.unread -= usize::from(!conn.flags.known);
         if let Some(tls) = conn.socket.tls_mut() {
             // `close_notify` tells the peer that nothing was cut off.
             if conn.queue.bytes() == conn.queue.encrypted() {

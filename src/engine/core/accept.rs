@@ -18,6 +18,7 @@ use tracing::debug;
 use crate::base::time::Deadline;
 use crate::engine::connection::Connection;
 use crate::engine::connections::answers::write_refusal;
+use crate::engine::connections::opening;
 use crate::engine::connections::outbox::Context;
 use crate::engine::core::hosted::Hosted;
 use crate::engine::core::input::Intake;
@@ -77,8 +78,12 @@ impl Acceptance {
         !self.migration.incoming.is_empty()
     }
 
-    /// Accepts within the budget of a turn, and takes on what other cores handed over.
+    /// Accepts up to [`ACCEPTS_MAX`] connections, and registers those that other cores have passed to this one.
     pub(super) fn accept<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake, registry: &Registry) {
+        if !self.is_ready() && self.retry_at().is_none() && !self.is_given_connections() {
+            return;
+        }
+        opening::before_accept(&hosted.context().means);
         for _ in 0..ACCEPTS_MAX {
             if !self.accept_next(hosted, intake, registry) {
                 break;
@@ -234,7 +239,7 @@ fn register<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: Tcp
     let context = hosted.context_mut();
     let socket = Socket::accepted(stream, context.means.process.tls.get());
     let socket = socket.inspect_err(|error| debug!(%error, "cannot start a TLS session")).ok()?;
-    let id = context.connections.insert(Connection::new(socket, context.means.clock.now()));
+    let id = context.connections.insert(Connection::new(socket, context.means.clock.now()), &mut context.means);
     let mut conn = context.connections.find(id, &mut context.means)?;
     if let Err(error) = conn.socket.register(registry, token::of(id)) {
         debug!(%error, "cannot register the connection with the event loop");

@@ -86,6 +86,20 @@ enum DrainStage {
     Leave,
 }
 
+impl DrainStage {
+    /// Describes what a core does in this stage, for the log.
+    const fn activity(self) -> &'static str {
+        match self {
+            Self::Work(_) => "finishing pending work before closing the listener",
+            Self::Sweep(_) => "reading input that has already arrived",
+            Self::Answer => "responding to the requests in flight",
+            Self::Own => "processing the remaining messages from other cores",
+            Self::Deliver => "delivering the remaining events to consumers",
+            Self::Leave => "waiting for clients to disconnect",
+        }
+    }
+}
+
 /// What a look at the present stage tells.
 enum DrainStep {
     /// It is complete.
@@ -165,7 +179,7 @@ impl Drain {
             hosted.remove_ended();
             match self.next_stage(hosted, expects_more) {
                 DrainStep::To(stage) => {
-                    debug!(core = hosted.context().means.core.0, ?stage, "drain reached the next stage");
+                    debug!(core = hosted.context().means.core.0, ?stage, "shutting down: {}", stage.activity());
                     self.stage = stage;
                     if stage == DrainStage::Leave {
                         let (now, drain_time) = (hosted.now(), hosted.context().means.limits.drain_time);
@@ -198,7 +212,7 @@ impl Drain {
             return DrainStep::Done(Outcome::Drained);
         }
         if self.until.is_due(now) {
-            debug!(core = context.means.core.0, connections, "drain timed out");
+            debug!(core = context.means.core.0, connections, "this core timed out while draining");
             return DrainStep::Done(Outcome::TimedOut);
         }
         let work_left = has_work_left(hosted);

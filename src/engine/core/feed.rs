@@ -10,8 +10,10 @@ use crate::engine::connection::course::Phase;
 use crate::engine::connection::http::{self, HttpStep};
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connection::websocket::WebSocketStep;
+use crate::engine::connections::opening;
 use crate::engine::core::hosted::Hosted;
 use crate::engine::service::{ConnId, Ending, Flow, HttpFault, LateInput, Message, Service, Verdict};
+use crate::ops::metrics::Endpoint;
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::head::HeadLimits;
 use crate::wire::http1::response::encode_interim_continue;
@@ -84,7 +86,9 @@ fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (u
         }
         HttpStep::Discarded => conn.await_request(),
         HttpStep::Request(head) => {
-            if accept_request(hosted, id, &head) && on_request(hosted, id, &head, used < input.len()) == Flow::Park {
+            if let Some(verdict) = decide_request(hosted, id, &head)
+                && apply(hosted, id, verdict, used < input.len()) == Flow::Park
+            {
                 // A deferred head stays in the input.
                 return (0, false);
             }
@@ -100,39 +104,48 @@ fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (u
     (used, false)
 }
 
-/// Prepares a request for the service. Returns false if the engine has refused it instead.
-fn accept_request<S: Service>(hosted: &mut Hosted<S>, id: ConnId, head: &RequestHead<'_>) -> bool {
+/// Passes a request to the service, unless it must wait. Returns `None` if the engine has refused the request.
+fn decide_request<S: Service>(hosted: &mut Hosted<S>, id: ConnId, head: &RequestHead<'_>) -> Option<Verdict> {
     hosted.context_mut().means.trails.note_request(id, head);
     let terms = hosted.service().terms(Some(head));
     let is_heard = hosted.hears(LateInput::Request(head));
-    let Some(mut conn) = hosted.find(id) else { return false };
+    let mut conn = hosted.find(id)?;
     let is_guest = !conn.flags.counted;
-    let Half::Http(half) = &mut conn.half else { return false };
+    let Half::Http(half) = &mut conn.half else { return None };
+    let endpoint = terms.endpoint;
     half.set_terms(terms);
     if head.expect_other {
         hosted.refuse(id, HttpFault::Expectation);
-        return false;
+        return None;
     }
     if !is_heard {
         hosted.refuse(id, HttpFault::Draining);
-        return false;
+        return None;
     }
     if is_guest && !hosted.service().answers_guests(head) {
         hosted.turn_away(id);
-        return false;
+        return None;
     }
-    let Some(mut conn) = hosted.find(id) else { return false };
-    conn.flags.known = true;
+    let mut conn = hosted.find(id)?;
+    let is_first = !std::mem::replace(&mut conn.flags.known, true);
     if let Half::Http(half) = &mut conn.half {
         half.note_heard();
     }
     conn.set_deadline(NEVER);
-    true
+    if is_first {
+        let means = &mut hosted.context_mut().means;
+        means.opening.unread -= 1;
+        if endpoint == Endpoint::Stream {
+            opening::on_stream_request(means, id);
+        } else if endpoint == Endpoint::Events && head.method == "POST" && opening::holds_publish(means, id) {
+            return Some(Verdict::Defer);
+        }
+    }
+    Some(hosted.call(|service, context| service.on_request(context, id, head)))
 }
 
-/// Passes a request to the service and applies its verdict. Returns [`Flow::Park`] if it is deferred.
-fn on_request<S: Service>(hosted: &mut Hosted<S>, id: ConnId, head: &RequestHead<'_>, content_has_come: bool) -> Flow {
-    let verdict = hosted.call(|service, context| service.on_request(context, id, head));
+/// Applies the verdict on a request. Returns [`Flow::Park`] if the request is deferred.
+fn apply<S: Service>(hosted: &mut Hosted<S>, id: ConnId, verdict: Verdict, content_has_come: bool) -> Flow {
     let Some(mut conn) = hosted.find(id) else { return Flow::Continue };
     match verdict {
         Verdict::Respond(response) => conn.answer(&response, Ending::Complete),

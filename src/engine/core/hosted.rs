@@ -138,7 +138,11 @@ impl<S: Service> Hosted<S> {
                 (HttpFault::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
             }
         };
-        debug!(slot = id.slot, ?fault, "stopped receiving a request body or message");
+        debug!(
+            slot = id.slot,
+            ?fault,
+            "rejected a request body or message: the sender is too slow or the receive buffers are full"
+        );
         if matches!(conn.half, Half::Http(_)) {
             self.refuse(id, fault);
         } else {

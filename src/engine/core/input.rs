@@ -150,7 +150,7 @@ fn receive<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) ->
             None
         }
         Err(error) => {
-            debug!(slot = id.slot, %error, "read failed");
+            debug!(slot = id.slot, %error, "cannot read from a client's socket");
             conn.end(Ending::SocketError);
             None
         }

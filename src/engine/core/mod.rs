@@ -29,6 +29,7 @@ use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connections::flush::batch::SendBatch;
 use crate::engine::connections::means::{LookAt, Means};
+use crate::engine::connections::opening::{self, OpeningOrder};
 use crate::engine::connections::outbox::{Context, end_turn};
 use crate::engine::connections::output::Output;
 use crate::engine::connections::trails::Trails;
@@ -40,7 +41,7 @@ use crate::engine::core::input::Intake;
 use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
 use crate::engine::process::Process;
-use crate::engine::service::{CoreId, Service, Work};
+use crate::engine::service::{CoreId, Outbox, Service, Work};
 use crate::engine::socket::ring::SendRing;
 use crate::engine::token;
 use crate::ops::metrics::CoreMetrics;
@@ -84,6 +85,7 @@ impl<S: Service> Core<S> {
     pub(in crate::engine) fn new(parts: Parts<S::Mail>, service: S) -> io::Result<Self> {
         let Parts { core, poll, listeners, process, mailbox, migration, metrics, clock, is_watched } = parts;
         let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_given)?;
+        process.opening[usize::from(core.0)].listeners.get_or_init(|| acceptor.listeners());
         let (wheel, output) = (TimerWheel::new(), Output::default());
         let means = Means {
             clock,
@@ -93,6 +95,7 @@ impl<S: Service> Core<S> {
             metrics,
             wheel,
             output,
+            opening: OpeningOrder::default(),
             draining: false,
             hears_late: false,
             trails: Trails::new(is_watched),
@@ -119,7 +122,7 @@ impl<S: Service> Core<S> {
     pub(in crate::engine) fn run(mut self, ring: Option<SendRing>) -> io::Result<Outcome> {
         match ring.map(SendRing::enable).transpose() {
             Ok(ring) => self.batch = ring.map(SendBatch::new),
-            Err(error) => warn!("writing with send after all: cannot enable io_uring: {error}"),
+            Err(error) => warn!("cannot enable io_uring on this core, so socket writes use send(): {error}"),
         }
         let mut events = Events::with_capacity(EVENTS_MAX);
         self.read_clock(None);
@@ -132,7 +135,7 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// One turn, in the order that the parent module promises.
+    /// Runs one iteration of the event loop. The parent module describes its steps.
     fn turn(&mut self, events: &Events) -> Option<Outcome> {
         let Context { means, mailbox, .. } = self.hosted.context();
         means.metrics.turns.increment();
@@ -157,6 +160,10 @@ impl<S: Service> Core<S> {
         connections.count_lagging(means);
         connections.pace(means);
         self.hosted.remove_ended();
+        let context = self.hosted.context_mut();
+        for publisher in opening::end_turn(&context.connections, &mut context.means) {
+            context.resume(publisher);
+        }
         let expects_more = self.acceptance.is_given_connections();
         let outcome = self.drain.as_mut().and_then(|drain| drain.go_on(&mut self.hosted, expects_more));
         end_turn(self.hosted.context_mut());
@@ -216,7 +223,8 @@ impl<S: Service> Core<S> {
             means.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
             connections.count_waits(turn_ended, means);
         }
-        let mut timeout = self.timeout();
+        let begins_round = opening::begin_round(&mut self.hosted.context_mut().means);
+        let mut timeout = if begins_round { Some(Duration::ZERO) } else { self.timeout() };
         let sleeps = timeout != Some(Duration::ZERO);
         if sleeps {
             self.hosted.context().mailbox.inbox().before_sleep();
@@ -263,11 +271,12 @@ impl<S: Service> Core<S> {
         deadlines.flatten().min().map(sleep)
     }
 
-    /// What other threads may have brought since the last look.
+    /// Returns whether another thread has left work for this core.
     fn has_outside_work(&self) -> bool {
         let context = self.hosted.context();
         context.mailbox.has_mail()
             || context.mailbox.inbox().is_rung()
+            || opening::is_round_requested(&context.means)
             || self.acceptance.is_given_connections()
             || (self.drain.is_none() && context.means.process.orders.drain.load(Ordering::Acquire))
             || context.means.process.orders.reloads.load(Ordering::Acquire) != self.reloads

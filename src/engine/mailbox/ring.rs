@@ -16,6 +16,8 @@ pub(in crate::engine) struct Awaited(u8);
 impl Awaited {
     /// Memory for what is being received.
     pub(in crate::engine) const RECEIVING: Self = Self(1 << GROUPS);
+    /// The end of a round; see `connections/opening.rs`.
+    pub(in crate::engine) const ROUND: Self = Self(2 << GROUPS);
 
     /// More may be published in that group.
     pub(in crate::engine) fn room(group: Group) -> Self {

@@ -78,7 +78,7 @@ impl TlsSession {
     /// and alerts are added to [`Self::unsent`].
     pub(in crate::engine) fn decrypt(&mut self, input: &mut [u8], plaintext: &mut Vec<u8>) -> io::Result<()> {
         if self.stage == TlsStage::Failed {
-            return Err(invalid("the TLS session has failed"));
+            return Err(invalid("the TLS session is unusable after an earlier error"));
         }
         let result = self.process(input, plaintext);
         if result.is_err() {

@@ -51,7 +51,7 @@ impl TlsReader {
         }
         self.plaintext.clear();
         if let Err(error) = tls.decrypt(input, &mut self.plaintext) {
-            debug!(peer = conn.socket.peer().map(display), %error, "TLS error");
+            debug!(peer = conn.socket.peer().map(display), %error, "closing a connection after a TLS error");
             conn.end(Ending::ProtocolError);
             hosted.context().means.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
             return None;

@@ -1,0 +1,181 @@
+//! Keeps a publish from overtaking a stream request that reached the server before it.
+//!
+//! The Python SDK's `aio.subscribe` returns as soon as it has written `GET /stream`, and its publisher opens a new
+//! connection for each event. A single-threaded server handles the two requests in order. Here they may belong to
+//! different cores, and the stream's core may not even have accepted its connection yet.
+//!
+//! So the first request of a connection, if it publishes, waits for each core that is *opening* connections: the core
+//! has clients in its accept queue, connections without a first request, or unanswered stream requests. Usually no
+//! core is, and the check costs one system call. Later requests of a connection are never checked.
+//!
+//! The wait consists of *rounds*. In a round, each such core runs a whole event-loop iteration and answers the stream
+//! requests that it has read. Publishes that arrive together share their rounds.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use crate::base::time::Deadline;
+use crate::engine::connection::Half;
+use crate::engine::connection::http::WaitingFor;
+use crate::engine::connections::Connections;
+use crate::engine::connections::means::Means;
+use crate::engine::listener::waiting_clients;
+use crate::engine::mailbox::ring::{Awaited, ring};
+use crate::engine::process::{OpeningStatus, Process};
+use crate::engine::service::ConnId;
+
+/// A connection takes one round each to be accepted, to be taken over by another core, and to be read.
+const ROUNDS: u8 = 3;
+/// Timeout for all rounds together, so that a stalled core or stream request cannot stall publishers.
+const TIMEOUT: Duration = Duration::from_millis(250);
+
+/// One core's new connections, and the publishes that wait for the new connections of any core.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct OpeningOrder {
+    /// Connections that have not delivered their first request.
+    pub(in crate::engine) unread: usize,
+    /// The latest round that had been requested from this core when it last polled.
+    round: u64,
+    /// Stream requests that may be unanswered, oldest first.
+    streams: VecDeque<StreamRequest>,
+    waiting: Option<WaitingPublishes>,
+    /// Publishes that arrived after the rounds of `waiting` began.
+    queued: Vec<ConnId>,
+}
+
+#[derive(Debug)]
+struct StreamRequest {
+    conn: ConnId,
+    round: u64,
+    until: Deadline,
+}
+
+#[derive(Debug)]
+struct WaitingPublishes {
+    conns: Vec<ConnId>,
+    /// Pairs of a core and the round that it must finish.
+    awaited: Vec<(usize, u64)>,
+    rounds_left: u8,
+    until: Deadline,
+}
+
+/// Tells the other cores that this one is about to take new connections.
+pub(in crate::engine) fn before_accept(means: &Means) {
+    status(means).is_opening.store(true, SeqCst);
+}
+
+/// Returns whether a round has been requested that this core has not begun.
+pub(in crate::engine) fn is_round_requested(means: &Means) -> bool {
+    status(means).requested.load(SeqCst) != means.opening.round
+}
+
+/// Begins the requested rounds. Returns whether there are any, in which case the next poll must not sleep.
+pub(in crate::engine) fn begin_round(means: &mut Means) -> bool {
+    let requested = status(means).requested.load(SeqCst);
+    std::mem::replace(&mut means.opening.round, requested) != requested
+}
+
+/// Records that the first request of a connection asks for a stream.
+pub(in crate::engine) fn on_stream_request(means: &mut Means, conn: ConnId) {
+    let request = StreamRequest { conn, round: means.opening.round, until: means.clock.now().after(TIMEOUT) };
+    means.opening.streams.push_back(request);
+}
+
+/// Returns whether a connection's first request, a publish, must wait. If so, [`end_turn`] will return `conn`.
+pub(in crate::engine) fn holds_publish(means: &mut Means, conn: ConnId) -> bool {
+    announce(means);
+    let must_wait =
+        means.opening.waiting.is_some() || !means.opening.queued.is_empty() || opening_cores(&means.process) != 0;
+    if must_wait {
+        means.opening.queued.push(conn);
+    }
+    must_wait
+}
+
+/// Reports this core's progress to the others. Returns the connections whose publish has waited long enough.
+pub(in crate::engine) fn end_turn(connections: &Connections, means: &mut Means) -> Vec<ConnId> {
+    finish_round(connections, means);
+    let mut released = Vec::new();
+    while means.opening.waiting.is_some() || !means.opening.queued.is_empty() {
+        let mut waiting = means.opening.waiting.take().unwrap_or_else(|| WaitingPublishes {
+            conns: std::mem::take(&mut means.opening.queued),
+            awaited: Vec::new(),
+            rounds_left: ROUNDS,
+            until: means.clock.now().after(TIMEOUT),
+        });
+        if !waiting.advance(means) {
+            means.look_at.note(waiting.until);
+            means.opening.waiting = Some(waiting);
+            break;
+        }
+        released.append(&mut waiting.conns);
+    }
+    released
+}
+
+impl WaitingPublishes {
+    /// Requests the next round if the current one is finished. Returns whether the wait is over.
+    fn advance(&mut self, means: &Means) -> bool {
+        let process = &means.process;
+        if self.until.is_due(means.clock.now()) {
+            return true;
+        }
+        process.inboxes[usize::from(means.core.0)].wait_for(Awaited::ROUND);
+        self.awaited.retain(|&(core, round)| process.opening[core].finished.load(SeqCst) < round);
+        if self.awaited.is_empty() && self.rounds_left > 0 {
+            self.rounds_left -= 1;
+            let cores = opening_cores(process);
+            for core in (0..process.cores()).filter(|core| cores >> core & 1 == 1) {
+                self.awaited.push((core, process.opening[core].requested.fetch_add(1, SeqCst) + 1));
+                process.inboxes[core].wake();
+            }
+        }
+        self.awaited.is_empty()
+    }
+}
+
+/// Finishes every round that has no unanswered stream request, and wakes the cores that wait for a round.
+fn finish_round(connections: &Connections, means: &mut Means) {
+    let (order, now) = (&mut means.opening, means.clock.now());
+    let mut finished = order.round;
+    while let Some(request) = order.streams.front() {
+        let is_unanswered = connections.get(request.conn).is_some_and(|conn| {
+            conn.flags.parked || matches!(&conn.half, Half::Http(half) if half.waiting() == WaitingFor::Answer)
+        });
+        if is_unanswered && !request.until.is_due(now) {
+            finished = request.round.saturating_sub(1);
+            break;
+        }
+        order.streams.pop_front();
+    }
+    announce(means);
+    if status(means).finished.load(SeqCst) < finished {
+        status(means).finished.store(finished, SeqCst);
+        ring(&means.process.inboxes, Awaited::ROUND);
+    }
+}
+
+/// Tells the other cores whether this one has unread connections or unanswered stream requests.
+fn announce(means: &Means) {
+    let is_opening = means.opening.unread > 0 || !means.opening.streams.is_empty();
+    if status(means).is_opening.load(SeqCst) != is_opening {
+        status(means).is_opening.store(is_opening, SeqCst);
+    }
+}
+
+/// Returns one bit for each core that is opening connections.
+fn opening_cores(process: &Process) -> u64 {
+    fn bits(flags: impl Iterator<Item = bool>) -> u64 {
+        flags.enumerate().fold(0, |bits, (core, flag)| bits | u64::from(flag) << core)
+    }
+    let announced = || bits(process.opening.iter().map(|status| status.is_opening.load(SeqCst)));
+    let handed_over = || bits(process.entrances.get().into_iter().flatten().map(|entrance| !entrance.is_empty()));
+    let listeners = process.opening.iter().map(|status| status.listeners.get().map_or(&[][..], Vec::as_slice));
+    // A connection passes these places in this order, so it is seen even if it moves during the check.
+    waiting_clients(listeners) | announced() | handed_over() | announced()
+}
+
+fn status(means: &Means) -> &OpeningStatus {
+    &means.process.opening[usize::from(means.core.0)]
+}
