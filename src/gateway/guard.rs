@@ -142,13 +142,18 @@ impl ClientGuard {
             permits.push(connect(
                 ClientKey::Address(address),
                 max,
-                "AEP_ADDRESS_CONNECTIONS: this address has too many connections",
+                "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry",
             )?);
         }
         if let Some(token) = token.as_ref().filter(|_| is_lasting) {
             if let Some(max) = limits.principal_connections {
                 let key = ClientKey::Principal(Arc::clone(&token.principal.name));
-                permits.push(connect(key, max, "AEP_PRINCIPAL_CONNECTIONS: this principal has too many connections")?);
+                permits.push(connect(
+                    key,
+                    max,
+                    "AEP_PRINCIPAL_CONNECTIONS: too many connections for this token or JWT subject; close one and \
+                     retry",
+                )?);
             }
             self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
         }
@@ -171,7 +176,10 @@ impl ClientGuard {
             BodyKind::Lines => memchr::memchr_iter(b'\n', body).count() + usize::from(!body.ends_with(b"\n")),
         };
         rate.try_charge(events, out.now()).map_err(|at| {
-            Denial::over_limit("AEP_PRINCIPAL_RATE: this principal publishes too fast; retry later", at.0 - out.now().0)
+            Denial::over_limit(
+                "AEP_PRINCIPAL_RATE: this token or JWT subject is publishing too fast; retry later",
+                at.0 - out.now().0,
+            )
         })
     }
 

@@ -102,7 +102,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let Some(guard) = &mut self.guard else { return };
         for (conn, lapse) in guard.on_turn(out.outbox()) {
             let name = ConnName(out.out().core(), conn);
-            info!(conn = %name, principal = guard.principal(conn), reason = lapse.word(), "access ended");
+            info!(
+                conn = %name,
+                principal = guard.principal(conn),
+                reason = lapse.word(),
+                "closing a connection because its token expired, was revoked or lost grants"
+            );
             self.protocols.end_access(out, conn, lapse);
         }
     }

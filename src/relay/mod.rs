@@ -190,8 +190,7 @@ fn serve(
         }
         ActivityEndpoint::Socket => match endpoints::upgrade(&relay.websocket_rules, request) {
             Ok(upgrade) => {
-                let since = humantime::format_rfc3339_seconds(out.out().time_of_day()).to_string();
-                relay.parties.open(conn, since);
+                relay.parties.open(conn, out.out().time_of_day());
                 let hello_due = out.out().now().after(relay.shared.limits.hello_time);
                 out.outbox().arm(conn, hello_due);
                 Verdict::Upgrade(upgrade)
@@ -333,7 +332,9 @@ impl Protocol for Relay {
         self.lists.forget(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
         self.parties.on_gone(conn);
-        self.throttled.remove(&conn);
+        if self.throttled.remove(&conn).is_some() {
+            socket::report_unpublished(self, conn);
+        }
         self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_gone(conn);
@@ -362,6 +363,8 @@ impl Protocol for Relay {
         if !self.inflow.had_large() {
             self.parse(out.outbox());
         }
+        // Subscriptions must reach the owners before events that were read after them.
+        self.carry(out);
         self.hand_over(out);
         self.flush_live(out);
         self.sent.append(&mut self.commands);

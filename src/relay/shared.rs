@@ -129,7 +129,11 @@ impl Shared {
     pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
         let refuses = self.remembers_too_much(more);
         if refuses && let Some(times) = self.counts.refusals.happened(now) {
-            warn!(times, "AEP_SUBSCRIPTION_BYTES is reached: subscriptions and large hellos are refused");
+            warn!(
+                times,
+                "AEP_SUBSCRIPTION_BYTES is reached: rejecting new subscriptions and large hello messages; raise \
+                 the limit to accept more"
+            );
         }
         refuses
     }

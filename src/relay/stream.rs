@@ -76,7 +76,7 @@ pub fn filter(text: &[u8], bounds: AskBounds) -> Result<Filter, Refusal<Code>> {
     Filter::parse(text, bounds.filter_scalars_max).map_err(|fault| match fault {
         FilterFault::Invalid(detail) => Refusal::new(Code::InvalidFilter, detail),
         FilterFault::TooManyScalars { max } => {
-            Refusal::new(Code::LimitExceeded, format!("AEP_MAX_SCALARS: more than {max} scalars in one filter"))
+            Refusal::new(Code::LimitExceeded, format!("AEP_MAX_SCALARS: more than {max} values in one filter"))
         }
     })
 }
@@ -114,7 +114,10 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
     }
     if value.elements().take(bounds.from_positions_max + 1).count() > bounds.from_positions_max {
         let max = bounds.from_positions_max;
-        return Err(Refusal::new(Code::LimitExceeded, format!("AEP_MAX_FROM: more than {max} positions")));
+        return Err(Refusal::new(
+            Code::LimitExceeded,
+            format!("AEP_MAX_FROM: more than {max} positions to resume from"),
+        ));
     }
     let mut asked: Vec<Asked> = Vec::new();
     let mut places: HashMap<Arc<str>, usize> = HashMap::new();
@@ -123,8 +126,8 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
             return Err(invalid("from: each position must be an object"));
         }
         let Some(session) = element.member("session").and_then(loose::text) else { continue };
-        let seq = element.present("seq").map_or(Some(-1), loose::floor).ok_or_else(|| invalid(SEQ_RULE))?;
-        let epoch = element.present("epoch").map_or(Some(0), loose::floor).ok_or_else(|| invalid(EPOCH_RULE))?;
+        let seq = element.present("seq").map_or(Some(-1), Value::floor).ok_or_else(|| invalid(SEQ_RULE))?;
+        let epoch = element.present("epoch").map_or(Some(0), Value::floor).ok_or_else(|| invalid(EPOCH_RULE))?;
         let position = match (u64::try_from(epoch), u64::try_from(seq)) {
             (Ok(epoch), Ok(seq)) => Some(Position { epoch, seq }),
             (Ok(epoch), Err(_)) => Asked::before_epoch(epoch),

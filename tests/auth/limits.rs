@@ -77,6 +77,23 @@ fn a_drain_publishes_the_event_that_waits_for_the_rate() {
 }
 
 #[test]
+fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
+    let server = Guarded::start(&format!("principal-rate = 1\n{HS256}"));
+    server.publish(&vec![event("s", 1).build(); 100]);
+    let (mut ws, held) = (server.socket(&user("ann"), "a"), event("s", 2).build());
+    ws.subscribe("all", "");
+    ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
+    assert_eq!(ws.json()["type"], "pong");
+    socket2::SockRef::from(ws.stream()).set_linger(Some(std::time::Duration::ZERO)).unwrap();
+    drop(ws);
+    // The relay notices the reset when it delivers this event.
+    assert_eq!(server.ask(&user("bob"), "POST /events", &event("s", 3).build()).status, 202);
+    wait_until("the event is logged", || server.relay.stderr().contains("event not published"));
+    let metrics = server.ask(&granting(json!({"inspect": true})), "GET /metrics", "").text();
+    assert!(metrics.contains("aep_relay_rejected_total{code=\"limit-exceeded\"} 1\n"), "{metrics}");
+}
+
+#[test]
 fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
     let server = Guarded::start(HS256);
     let (mut reader, mut approver) =

@@ -36,6 +36,7 @@ mod limits;
 mod logging;
 mod memory;
 mod metrics;
+mod opening;
 #[cfg(feature = "client")]
 mod operator;
 mod page;

@@ -81,7 +81,5 @@ pub(super) fn attribute_text(value: Value<'_>) -> Cow<'_, str> {
 
 /// Reads a `seq` or an `epoch` as the relay does. It may be written as `1.0`, `1e3` or `"2"`, and is rounded down.
 fn position_number(value: Value<'_>) -> Option<u64> {
-    let text = value.raw_string().unwrap_or(value.text);
-    let rounded = || text.parse::<f64>().ok().filter(|number| number.is_finite()).map(|number| number as i64);
-    u64::try_from(text.parse().ok().or_else(rounded)?).ok()
+    u64::try_from(value.floor()?).ok()
 }

@@ -402,7 +402,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "retry-spread",
         chapter: "Operation",
-        help: "Maximum random reconnect delay suggested to clients that an operator or a gradual shutdown disconnects",
+        help: "When an operator or a gradual shutdown disconnects a client, the relay asks the client to wait before reconnecting. The wait is 0.5 s plus a random time up to this value",
         default: None,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.retry_spread, range: TIMES },
         reloadable: false,

@@ -22,13 +22,6 @@ pub(in crate::relay) fn whole_number(number: &str) -> Option<i64> {
     })
 }
 
-/// Returns a number or a numeric string, rounded down and clamped to 64 bits.
-pub(in crate::relay) fn floor(value: Value<'_>) -> Option<i64> {
-    let number = value.raw_string().unwrap_or(value.text);
-    let rounded = || number.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| value.floor() as i64);
-    json::integer(number).or_else(rounded)
-}
-
 /// Returns whether JavaScript treats the value as true.
 pub(in crate::relay) fn is_truthy(value: Value<'_>) -> bool {
     match value.kind {

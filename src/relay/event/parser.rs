@@ -332,8 +332,9 @@ impl AttributeReader<'_> {
                 }
                 self.meta.attributes[attribute as usize] = span;
                 if attribute == Attribute::Type {
-                    self.meta.scope = scope_of(self.resolve(span))
-                        .ok_or("must be {category}.{token}… of a known category, or x.{vendor}.{token}.{token}…")?;
+                    self.meta.scope = scope_of(self.resolve(span)).ok_or(
+                        "must be a dotted name in a known category, such as run.started, or x.VENDOR.NAME.NAME",
+                    )?;
                 }
             }
             CoreAttributes::Aep => {
@@ -410,8 +411,8 @@ impl AttributeReader<'_> {
                     None => Ok(()),
                 }
             }
-            _ if !has(SESSION) => Err((SESSION, "required by this type")),
-            Scope::Session if !has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "required by this type")),
+            _ if !has(SESSION) => Err((SESSION, "required by this event type")),
+            Scope::Session if !has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "required by this event type")),
             Scope::Command if has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "forbidden in commands")),
             Scope::Routed if has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "forbidden in attention.routed")),
             Scope::Session | Scope::Command | Scope::Routed => Ok(()),

@@ -132,7 +132,7 @@ impl GrantList {
 }
 
 fn read_entry(entry: Value<'_>) -> Result<(Filter, Capture), String> {
-    const RULE: &str = "an entry must be an object with only filter and capture, each at most once";
+    const RULE: &str = "each entry must be an object whose only keys are filter and capture, neither repeated";
     let (mut filter, mut ceiling) = (None, None);
     if entry.kind != Kind::Object {
         return Err(RULE.to_owned());
@@ -161,7 +161,7 @@ fn strict_filter(value: Value<'_>) -> Result<Filter, String> {
         || has_unknown("capture", |level| level.parse::<Capture>().is_ok())
         || has_unknown("severity", |level| level.parse::<Severity>().is_ok())
     {
-        return Err("a filter has an unknown level, or a value that no event can have".to_owned());
+        return Err("a filter has an unknown severity or capture level, or a value that no event can have".to_owned());
     }
     Ok(filter)
 }

@@ -47,7 +47,7 @@ impl std::fmt::Display for FilterFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Invalid(detail) => f.write_str(detail),
-            Self::TooManyScalars { max } => write!(f, "more than {max} scalars in one filter"),
+            Self::TooManyScalars { max } => write!(f, "more than {max} values in one filter"),
         }
     }
 }

@@ -259,14 +259,17 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
         let bound = match operator.as_ref() {
             "gte" => &mut gte,
             "lte" => &mut lte,
-            _ => return Err(invalid(name, "the operators are \"gte\" and \"lte\"")),
+            _ => return Err(invalid(name, "unknown operator; use \"gte\" or \"lte\"")),
         };
         if member.value.kind != Kind::String {
-            return Err(invalid(name, "an operator takes the name of a severity"));
+            return Err(invalid(name, "the value of gte or lte must be the name of a severity"));
         }
         let bit = severity_bit(&loose::text(member.value).unwrap_or_default());
         if bit == 0 {
-            return Err(invalid(name, "an operator takes debug, info, notice, warning, error or critical"));
+            return Err(invalid(
+                name,
+                "the value of gte or lte must be debug, info, notice, warning, error or critical",
+            ));
         }
         if bound.replace(bit).is_some() {
             return Err(invalid(name, "repeated operator"));

@@ -142,10 +142,10 @@ pub fn list_end(truncated: bool) -> &'static [u8] {
     if truncated { b"],\"truncated\":true}" } else { b"]}" }
 }
 
-/// An `error` that answers a frame: `id` names the request (§6).
+/// Builds the `error` frame for a request (§6). `id` is the JSON text of the request's id, or empty if it has none.
 #[must_use]
-pub fn error(id: Option<&str>, code: Code, detail: &str) -> Vec<u8> {
-    error_about("id", id.unwrap_or_default(), code, detail)
+pub fn error(id: &str, code: Code, detail: &str) -> Vec<u8> {
+    error_about("id", id, code, detail)
 }
 
 /// An `error` about a message that is no event (§6.2), or about a command that was not routed (§7): `cause` is its id,

@@ -1,6 +1,7 @@
 //! A WebSocket connection as the activity relay knows it: its hello and its claims (contract §6.1, §6.2, §6.7).
 
 use std::borrow::Cow;
+use std::time::SystemTime;
 
 use crate::base::excerpt::excerpt;
 use crate::base::footprint;
@@ -114,8 +115,8 @@ impl Hello {
 /// A WebSocket connection of the activity relay.
 #[derive(Debug)]
 pub struct Party {
-    /// When it connected, RFC 3339.
-    pub since: String,
+    /// When the client connected.
+    pub since: SystemTime,
     /// What it said of itself, once it has.
     pub hello: Option<Box<Hello>>,
     /// What it claims.
@@ -188,7 +189,8 @@ impl Party {
                 write_member(&mut head, "identity", hello.identity.as_deref().or(Some("null")));
                 write_member(&mut head, "accepts", accepts.or(Some("null")));
                 head.extend_from_slice(b",\"sessions\":[");
-                let tail = format!("],\"subscriptions\":{},\"since\":\"{}\"}}", subscriptions(), self.since);
+                let since = humantime::format_rfc3339_seconds(self.since);
+                let tail = format!("],\"subscriptions\":{},\"since\":\"{since}\"}}", subscriptions());
                 Some(Portion { head, item: "", behind: Vec::new(), tail: tail.into_bytes() })
             }
         }
@@ -303,7 +305,7 @@ mod tests {
     fn what_was_declared_is_told_verbatim_and_nothing_else() {
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"\u0061","card":{}},"capabilities":{"control":{"accepts":[ "x" ]}}}"#;
         let mut party = Party {
-            since: "2026-01-01T00:00:00Z".into(),
+            since: humantime::parse_rfc3339("2026-01-01T00:00:00Z").unwrap(),
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
             awaiting: false,

@@ -256,7 +256,7 @@ mod tests {
     fn party(agent: &str, claims: usize) -> Party {
         let hello = format!(r#"{{"type":"hello","versions":["0.1"],"role":"both","identity":{{"agent":"{agent}"}}}}"#);
         let mut party = Party {
-            since: "T".into(),
+            since: std::time::UNIX_EPOCH,
             hello: Some(Box::new(Hello::parse(hello.as_bytes()).unwrap())),
             claims: ClaimedSessions::default(),
             awaiting: false,
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!((roster.as_str(), truncated), (expected.join(",").as_str(), false));
         let (connections, truncated) = entries(&all, List::Connections, usize::MAX / 2, usize::MAX / 2);
         let expected = [("a0", r#""s0","s1""#), ("a1", ""), ("a2", r#""s0""#)].map(|(agent, sessions)| {
-            format!(r#"{{"role":"both","agent":"{agent}","identity":{{"agent":"{agent}"}},"accepts":null,"sessions":[{sessions}],"subscriptions":2,"since":"T"}}"#)
+            format!(r#"{{"role":"both","agent":"{agent}","identity":{{"agent":"{agent}"}},"accepts":null,"sessions":[{sessions}],"subscriptions":2,"since":"1970-01-01T00:00:00Z"}}"#)
         });
         assert_eq!((connections.as_str(), truncated), (expected.join(",").as_str(), false));
 

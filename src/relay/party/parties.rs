@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::SystemTime;
 
 use crate::engine::service::{ConnId, CoreId};
 use crate::ops::metrics::CoreMetrics;
@@ -41,7 +42,7 @@ impl Parties {
     }
 
     /// A WebSocket has been opened at that time, RFC 3339.
-    pub fn open(&mut self, conn: ConnId, since: String) {
+    pub fn open(&mut self, conn: ConnId, since: SystemTime) {
         let party = Party { since, hello: None, claims: ClaimedSessions::default(), awaiting: false, published: false };
         self.by_conn.insert(conn, party);
     }

@@ -152,5 +152,5 @@ fn as_invalid_filter(refusal: Refusal<Code>) -> Refusal<Code> {
 
 /// An `error` that answers a frame.
 fn refused(id: &str, code: Code, detail: &str) -> FrameRequest {
-    FrameRequest::Refused(code, message::error(Some(id), code, detail))
+    FrameRequest::Refused(code, message::error(id, code, detail))
 }

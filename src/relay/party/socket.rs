@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::base::excerpt::excerpt;
 use crate::base::time::Deadline;
@@ -263,8 +263,19 @@ fn throttle(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, text: &[u8], 
             .throttled
             .insert(conn, LargeMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None });
         out.arm(conn, until);
+    } else {
+        report_unpublished(relay, conn);
     }
     Flow::Park
+}
+
+/// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate by
+/// reconnecting, and keeping it would take memory that no connection accounts for.
+#[cold]
+pub(in crate::relay) fn report_unpublished(relay: &Relay, conn: ConnId) {
+    relay.metrics.rejected.increment(Code::LimitExceeded.into());
+    let conn = ConnName(relay.core, conn);
+    warn!(%conn, "event not published: its WebSocket disconnected while AEP_PRINCIPAL_RATE delayed the event");
 }
 
 /// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
@@ -280,7 +291,7 @@ fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>,
 
 /// Answers a message that is refused, and tells the log, as the engine does of requests.
 fn refuse(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, code: Code, error: &[u8]) {
-    debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "message refused");
+    debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
     reader.push_frame(out, conn, error);
 }
 
@@ -289,7 +300,7 @@ pub(in crate::relay) fn refuse_hello(out: &mut dyn Outbox, conn: ConnId, fault: 
     let HelloFault { code, detail } = fault;
     let error = match code {
         Code::VersionUnsupported => message::version_unsupported(detail),
-        _ => message::error(None, code, detail),
+        _ => message::error("", code, detail),
     };
     out.push_always(conn, &error, 0);
     out.close_websocket(conn, WebSocketClose { code: CloseCode::POLICY_VIOLATION.value(), reason: code.as_str() });

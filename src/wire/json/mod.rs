@@ -97,6 +97,13 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns a number or a numeric string, rounded down and clamped to 64 bits.
+    pub(crate) fn floor(self) -> Option<i64> {
+        let number = self.raw_string().unwrap_or(self.text);
+        let rounded = || number.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| value.floor() as i64);
+        integer(number).or_else(rounded)
+    }
+
     /// Members of an object in source order, repeated ones included; none for any other kind.
     #[must_use]
     pub fn members(&self) -> Members<'a> {

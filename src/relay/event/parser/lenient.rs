@@ -91,7 +91,7 @@ fn tolerate(
             }
         }
         CoreAttributes::Seq => reader.meta.seq = Some(ordinal(loose::whole_number(value.text)).ok_or(SEQ_RULE)?),
-        CoreAttributes::Epoch => match ordinal(loose::floor(value)) {
+        CoreAttributes::Epoch => match ordinal(value.floor()) {
             Some(epoch) => reader.meta.epoch = epoch,
             None => reader.meta.disallowed |= core.bit(),
         },

@@ -1,0 +1,58 @@
+//! A publish on a new connection does not overtake a stream request that was sent before it.
+
+use crate::support::*;
+
+fn post(event: &str) -> Vec<u8> {
+    request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes())
+}
+
+/// Requests a stream and publishes without waiting for a response. `sent` runs once both requests are written.
+fn expect_first_event(relay: &Relay, session: &str, sent: impl FnOnce()) -> Sse {
+    let events = [0, 1].map(|seq| event(session, seq).build());
+    let mut consumer = Http::connect(relay);
+    consumer.send(request("GET", &query("/stream", &[("filter", &format!(r#"{{"session":"{session}"}}"#))]), &[], b""));
+    let mut publisher = Http::connect(relay);
+    publisher.send(post(&events[0]));
+    sent();
+    assert_eq!(publisher.response().status, 202);
+    let (mut stream, _) = Sse::accept(consumer);
+    relay.publish(&events[1..]);
+    stream.expect(&events);
+    stream
+}
+
+#[test]
+fn a_stream_gets_the_event_that_is_published_right_after_its_request() {
+    for cores in [1, 2, 8] {
+        let relay = Relay::start(|options| {
+            options.env("AEP_CORES", cores);
+        });
+        // Open streams unbalance the cores, so that some connections are passed from one core to another.
+        let _open: Vec<_> = (0..200).map(|round| expect_first_event(&relay, &format!("s{round}"), || {})).collect();
+    }
+}
+
+#[test]
+fn the_order_holds_when_both_requests_wait_in_the_kernel() {
+    for cores in [1, 4] {
+        let relay = Relay::start(|options| {
+            options.env("AEP_CORES", cores);
+        });
+        for round in 0..20 {
+            relay.signal("STOP");
+            expect_first_event(&relay, &format!("s{round}"), || relay.signal("CONT"));
+        }
+    }
+}
+
+#[test]
+fn a_publisher_that_closes_at_once_is_served_beside_silent_connections() {
+    let relay = Relay::plain();
+    let mut stream = Sse::open(&relay, "/stream");
+    let _silent: Vec<_> = (0..20).map(|_| Http::connect(&relay)).collect();
+    for seq in 0..50 {
+        let event = event("s", seq).build();
+        Http::connect(&relay).send(post(&event));
+        stream.expect(&[event]);
+    }
+}
