@@ -2,11 +2,13 @@
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
+use std::time::Instant;
 
 use serde_json::Value;
 
 use super::http::{Http, Response, query, request};
 use super::relay::Relay;
+use super::wait::DEADLINE;
 
 /// One message of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,12 +99,13 @@ impl Sse {
         self.pending.pop_front()
     }
 
-    /// The next message that is no `: ping`.
+    /// Returns the next message other than `: ping`.
     #[track_caller]
     pub fn message(&mut self) -> Message {
+        let began = Instant::now();
         loop {
             match self.next().expect("a message before the end of the stream") {
-                Message::Comment(text) if text == "ping" => {}
+                Message::Comment(text) if text == "ping" => assert!(began.elapsed() < 3 * DEADLINE, "only pings came"),
                 message => return message,
             }
         }

@@ -152,7 +152,8 @@ fn a_connection_began_when_the_wall_clock_of_its_turn_says() {
     for (seconds, since) in [(784_111_777, "1994-11-06T08:49:37Z"), (951_782_400, "2000-02-29T00:00:00Z")] {
         machine.cores[0].out.time_of_day = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let at = machine.connect(0, Ask::upgrade("/socket"));
-        assert_eq!(machine.cores[0].protocol.parties.get(at.conn).unwrap().since, since);
+        let connected = machine.cores[0].protocol.parties.get(at.conn).unwrap().since;
+        assert_eq!(humantime::format_rfc3339_seconds(connected).to_string(), since);
     }
 }
 
