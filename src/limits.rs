@@ -69,6 +69,12 @@ pub struct Limits {
     pub tls: bool,
     /// Whether each command is logged with its principal. Set when scoped tokens are configured.
     pub logs_commands: bool,
+    /// Whether the relay is part of a cluster.
+    pub cluster: bool,
+    /// Memory for events waiting to be stored in NATS.
+    pub cluster_publish_bytes_max: usize,
+    /// Memory for history read from NATS.
+    pub cluster_cold_bytes_max: usize,
     /// Events kept per session; the lowest position leaves first.
     pub buffer_events_max: usize,
     /// Sessions kept; the least recently written one is evicted.
@@ -224,6 +230,8 @@ pub const CONNECTIONS_MAX: usize = 1_000_000;
 pub const CONNECTION_BYTES: usize = 1 << 10;
 /// What TLS adds to a connection in the budget: its handshake or session state, and one partly received record.
 const TLS_CONNECTION_BYTES: usize = 24 << 10;
+/// The cluster thread's fixed queues and tables, with NATS's default `max_payload` of 1 MiB.
+const CLUSTER_BYTES: usize = 48 << 20;
 /// What is counted for the process whatever it serves: program, log, what the allocator keeps for itself.
 pub const PROCESS_BYTES: usize = 8 << 20;
 /// The same for each core: stack, read buffer, mailboxes.
@@ -279,6 +287,9 @@ impl Default for Limits {
             strict_validation: false,
             tls: false,
             logs_commands: false,
+            cluster: false,
+            cluster_publish_bytes_max: 32 << 20,
+            cluster_cold_bytes_max: 192 << 20,
             buffer_events_max: 10_000,
             sessions_max,
             replay_bytes_max: 1 << 30,
@@ -443,6 +454,11 @@ impl Limits {
         }
         if self.devices.on {
             budget.items.push(("updates queued for phones", self.devices.waiting_bytes_max));
+        }
+        if self.cluster {
+            budget.items.push(("events waiting to be stored in NATS", self.cluster_publish_bytes_max));
+            budget.items.push(("history read from NATS", self.cluster_cold_bytes_max));
+            budget.items.push(("records in transit to and from NATS", CLUSTER_BYTES));
         }
         budget
     }

@@ -33,9 +33,9 @@ const TAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a sender waits for routing, and then for the result. It exceeds the two times above together.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
-pub(super) const CUT_OFF: &str = "this relay is not in sync with its NATS cluster; the command was not delivered";
+pub(super) const CUT_OFF: &str = "this relay is out of sync with the cluster; the command was not delivered";
 const EXPIRED: &str = "the agent's relay did not respond in time; the command was not delivered";
-const UNKNOWN: &str = "the agent's relay did not report back; the command may have been delivered";
+const UNKNOWN: &str = "the agent's relay did not confirm the delivery; the command may have been delivered";
 
 #[derive(Clone, Copy)]
 enum SendStage {

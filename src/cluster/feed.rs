@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use tokio::sync::mpsc::Sender;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use super::ClusterContext;
@@ -15,11 +16,13 @@ use super::nats::{RETRY_DELAY, StoredRecord};
 const REFILL_RECORDS_MAX: u64 = 1_000_000;
 /// How often in a row the stream must end before the last record read. A deposed leader can report an old end.
 const REGRESSIONS_MAX: u32 = 3;
+/// Reading pauses while the event loop has this many bytes of records left to apply.
+const READ_AHEAD_BYTES: usize = 4 << 20;
 
 pub(super) enum FeedEvent {
     /// The next record does not follow the previous one.
     Gap,
-    Record(StoredRecord),
+    Record(StoredRecord, OwnedSemaphorePermit),
 }
 
 struct StreamFollower {
@@ -28,18 +31,20 @@ struct StreamFollower {
     /// The sequence number and checksum of the last record read.
     last: Option<(u64, u32)>,
     regressions: u32,
+    read_ahead: Arc<Semaphore>,
 }
 
 /// Sends the stream's records to `events` until that channel closes.
 pub(super) async fn follow(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
-    let mut follower = StreamFollower { context, events, last: None, regressions: 0 };
+    let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
+    let mut follower = StreamFollower { context, events, last: None, regressions: 0, read_ahead };
     let mut logged = String::new();
     while !follower.events.is_closed() {
         if follower.context.stream.is_connected()
             && let Err(error) = follower.read().await
             && error != logged
         {
-            tracing::warn!("reading the cluster's stream failed and will be retried: {error}");
+            tracing::warn!("reading the NATS stream failed and will be retried: {error}");
             logged = error;
         }
         sleep(RETRY_DELAY).await;
@@ -76,7 +81,10 @@ impl StreamFollower {
                 _ => {}
             }
             self.last = Some(this);
-            if self.events.send(FeedEvent::Record(record)).await.is_err() {
+            let bytes = record.payload.len().min(READ_AHEAD_BYTES) as u32;
+            let charge =
+                Arc::clone(&self.read_ahead).acquire_many_owned(bytes).await.map_err(|error| error.to_string())?;
+            if self.events.send(FeedEvent::Record(record, charge)).await.is_err() {
                 return Ok(());
             }
         }

@@ -8,19 +8,19 @@
 //! `relay/exchange/cluster.rs`.
 //!
 //! - `record` defines the format, and `nats` connects and manages the stream.
-//! - `writer` appends records, `feed` reads them and detects gaps, and `repeats` drops the copies that retries leave.
+//! - `writer` appends records, `feed` reads them, and `continuity` finds missing and repeated ones.
 //! - `node` is the event loop. It keeps `members`, `claims` and `commands` up to date.
 //! - `history` loads sessions that have left memory.
 
 mod claims;
 mod commands;
+mod continuity;
 mod feed;
 mod history;
 mod members;
 mod nats;
 mod node;
 mod record;
-mod repeats;
 mod writer;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -71,6 +71,7 @@ impl ClusterThread {
     /// Connects to NATS, creates or checks the stream, attaches `relays` and starts the thread.
     pub(crate) fn start(
         settings: ClusterSettings,
+        publish_bytes: usize,
         relays: &mut [Relay],
         post: PostToCore,
         metrics: Arc<CoreMetrics>,
@@ -79,7 +80,7 @@ impl ClusterThread {
         vitals.set_cluster(ClusterStatus::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the cluster thread's event loop: {error}"))?;
-        let instance = getrandom::u64().map_err(|error| format!("cannot get a random number: {error}"))?;
+        let instance = getrandom::u64().map_err(|error| format!("cannot generate a random instance id: {error}"))?;
         let stream = runtime.block_on(NatsStream::open(&settings))?;
         // The cores bound this channel: events by `queued`, other requests by one for each connection.
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
@@ -87,17 +88,13 @@ impl ClusterThread {
         let link = Arc::new(ClusterLink {
             send: Box::new(move |core, request| drop(sender.send((core, request)))),
             queued: ByteCount::default(),
-            queued_bytes_max: settings.publish_bytes,
+            queued_bytes_max: publish_bytes,
             event_bytes_max: AtomicUsize::new(event_bytes_max),
             is_available: AtomicBool::new(true),
             is_ready: AtomicBool::new(false),
         });
         let shared = attach(relays, &link).ok_or("the relay has no cores")?;
-        if event_bytes_max < shared.limits.body_bytes_max {
-            tracing::warn!(
-                "the NATS server's max_payload limits one event to {event_bytes_max} bytes, less than AEP_MAX_BODY"
-            );
-        }
+        warn_of_small_payload(event_bytes_max, &shared);
         let context = Arc::new(ClusterContext {
             instance,
             settings,
@@ -110,10 +107,12 @@ impl ClusterThread {
         });
         let ((refilling, refilled), (running, ended)) = (mpsc::channel(), mpsc::channel());
         let work = move || {
-            runtime.block_on(ClusterNode::run(context, requests, refilling));
+            // Tokio polls for I/O before each run of the main future. A spawned task saves that system call.
+            let _panic_is_already_reported =
+                runtime.block_on(runtime.spawn(ClusterNode::run(context, requests, refilling)));
             drop(running);
         };
-        spawn("cluster", work).map_err(|error| format!("cannot start a thread: {error}"))?;
+        spawn("cluster", work).map_err(|error| format!("cannot start the cluster thread: {error}"))?;
         Ok(Self { link, refilled, ended })
     }
 
@@ -126,5 +125,14 @@ impl ClusterThread {
     pub(crate) fn leave(self) {
         (self.link.send)(CoreId::OUTSIDE, ClusterRequest::Leave);
         let _either_way = self.ended.recv_timeout(LEAVE_WAIT);
+    }
+}
+
+fn warn_of_small_payload(event_bytes_max: usize, shared: &Shared) {
+    if event_bytes_max < shared.limits.body_bytes_max {
+        tracing::warn!(
+            "the NATS server's max_payload limits one event to {event_bytes_max} bytes, which is less than \
+             AEP_MAX_BODY; to accept larger events, raise max_payload"
+        );
     }
 }

@@ -8,9 +8,10 @@ use async_nats::jetstream::context::{CreateStreamErrorKind, GetStreamErrorKind};
 use async_nats::jetstream::{self, ErrorCode, stream};
 use async_nats::{Client, ConnectErrorKind, ConnectOptions};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};
 
+use super::record::{HEAD_BYTES_MAX, RecordTopic};
 use crate::ops::config::ClusterSettings;
 
 /// How long one request to NATS may take before it is retried.
@@ -59,7 +60,7 @@ impl NatsStream {
         let least = 4 * client.max_payload();
         if settings.stream_bytes < least {
             return Err(OpenFailure::Permanent(format!(
-                "AEP_CLUSTER_BYTES must be at least {least}, four times the NATS server's max_payload"
+                "AEP_CLUSTER_BYTES must be at least {least} bytes, which is four times the NATS server's max_payload"
             )));
         }
         let mut jetstream = jetstream::new(client.clone());
@@ -78,13 +79,44 @@ impl NatsStream {
         let found = this.ensure().await?.config;
         this.config.num_replicas = settings.replicas.unwrap_or(found.num_replicas);
         compare(&found, &this.config).map_err(OpenFailure::Permanent)?;
-        if found.num_replicas > 1 && !this.client.is_server_compatible(2, 10, 0) {
+        if let Some(id) = &settings.relay_id {
+            this.reserve_id(&settings.name, id).await?;
+        }
+        // The releases up to 2.12 fixed several causes (nats-io/nats-server pull requests 4365, 5939, 6459 and 6944).
+        if this.is_replicated() && !this.client.is_server_compatible(2, 12, 0) {
             tracing::warn!(
-                "replicas on nats-server 2.9 can diverge after a leader change, and replays can then miss events without \
-                 notice; use a current nats-server"
+                "nats-server {} has known replication bugs that can lose accepted events when a NATS server fails; \
+                 upgrade to the latest nats-server, or at least to 2.12",
+                this.client.server_info().version
             );
         }
         Ok(this)
+    }
+
+    /// Fails if a running relay answers to `id`. Otherwise this relay answers to it from now on. A crashed relay does
+    /// not answer, so its replacement can reuse the id at once.
+    async fn reserve_id(&self, cluster: &str, id: &str) -> Result<(), OpenFailure> {
+        let (client, subject) = (self.client.clone(), format!("aep.{cluster}.relay.{id}"));
+        if client.request(subject.clone(), Bytes::new()).await.is_ok() {
+            return Err(OpenFailure::Permanent(format!(
+                "another running relay already has the id {id}; give each relay its own AEP_RELAY_ID, or unset \
+                 AEP_RELAY_ID to get a random id"
+            )));
+        }
+        let failed = |error| OpenFailure::Transient(format!("cannot subscribe to the NATS subject {subject}: {error}"));
+        let mut requests = client.subscribe(subject.clone()).await.map_err(failed)?;
+        tokio::spawn(async move {
+            while let Some(request) = requests.next().await {
+                if let Some(reply) = request.reply {
+                    let _best_effort = client.publish(reply, Bytes::new()).await;
+                }
+            }
+        });
+        Ok(())
+    }
+
+    pub(super) fn is_replicated(&self) -> bool {
+        self.config.num_replicas > 1
     }
 
     /// Returns the stream's configuration and state. Creates the stream if it does not exist.
@@ -109,7 +141,8 @@ impl NatsStream {
         let stream::Config { name, max_bytes, .. } = &self.config;
         let disabled = || {
             OpenFailure::Permanent(
-                "JetStream is disabled; start nats-server with -js, and enable JetStream for this account".to_owned(),
+                "JetStream is disabled; start nats-server with -js, and enable JetStream for the relay's account"
+                    .to_owned(),
             )
         };
         match code {
@@ -138,7 +171,13 @@ impl NatsStream {
 
     /// Returns the maximum total size of a record's lines.
     pub(super) fn lines_bytes_max(&self) -> usize {
-        self.client.max_payload().saturating_sub(OVERHEAD_BYTES / 4)
+        self.client.max_payload().saturating_sub(HEAD_BYTES_MAX)
+    }
+
+    /// Sends a record without asking for an acknowledgement. Returns `false` if the connection cannot take it now.
+    pub(super) fn try_send(&self, subject: String, payload: Bytes) -> bool {
+        let publish = tokio::task::unconstrained(self.client.publish(subject, payload));
+        self.is_connected() && publish.now_or_never().is_some_and(|result| result.is_ok())
     }
 
     /// Stores a record and returns its sequence number. After an error, the record may still be stored.
@@ -177,6 +216,7 @@ impl NatsStream {
         let pulls = consumer.stream().max_messages_per_batch(1 << 24).max_bytes_per_batch(window);
         Ok(StreamReader {
             messages: pulls.messages().await.map_err(text)?,
+            is_empty: consumer.cached_info().num_pending == 0,
             delivered: 0,
             consumer: (self.jetstream.clone(), self.config.name.clone(), consumer.cached_info().name.clone()),
         })
@@ -186,6 +226,7 @@ impl NatsStream {
 /// A message in the stream.
 pub(super) struct StoredRecord {
     pub sequence: u64,
+    pub topic: Option<RecordTopic>,
     /// When NATS stored it, in Unix milliseconds.
     pub time_ms: u64,
     /// How many records follow it.
@@ -197,24 +238,31 @@ pub(super) struct StoredRecord {
 /// can check what happened to the stream in between.
 pub(super) struct StreamReader {
     messages: pull::Stream,
+    is_empty: bool,
     delivered: u64,
     /// The context, stream name and consumer name, for deleting it.
     consumer: (jetstream::Context, String, String),
 }
 
 impl StreamReader {
+    /// Returns whether there was no record to read when the reader was created.
+    pub(super) fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
     /// Returns the next record. After an error, the reader must be replaced.
     pub(super) async fn next(&mut self) -> Result<StoredRecord, String> {
         let next = timeout(READ_TIMEOUT, self.messages.next()).await.ok().flatten();
-        let message = next.ok_or("NATS delivers no records")?.map_err(text)?;
+        let message = next.ok_or("timed out waiting for the next record from NATS")?.map_err(text)?;
         let info = message.info().map_err(text)?;
         self.delivered += 1;
         if info.consumer_sequence != self.delivered {
-            return Err("a record was dropped in transit".to_owned());
+            return Err("a record that NATS sent did not reach this relay".to_owned());
         }
         let time_ms = u64::try_from(info.published.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
         Ok(StoredRecord {
             sequence: info.stream_sequence,
+            topic: RecordTopic::of_subject(&message.subject),
             time_ms,
             pending: info.pending,
             payload: message.payload.clone(),
@@ -305,8 +353,8 @@ fn compare(found: &stream::Config, wanted: &stream::Config) -> Result<(), String
     match describe(found).into_iter().zip(describe(wanted)).find(|(found, wanted)| found != wanted) {
         None => Ok(()),
         Some(((what, has), (_, needs))) => Err(format!(
-            "the NATS stream {} has {what} {has}, but this relay needs {needs}; change the setting, edit the stream, or \
-             choose another AEP_CLUSTER_NAME",
+            "the NATS stream {} has {what} {has}, but this relay needs {needs}; change the relay's setting, edit the \
+             stream with the NATS tools, or choose another AEP_CLUSTER_NAME",
             found.name
         )),
     }

@@ -1,8 +1,8 @@
 //! The format of records in the stream. `docs/cluster.md` has an example.
 //!
-//! The first line is `aep-cluster VERSION INSTANCE NUMBER FLOOR`. Each further line is an event, byte for byte, or `!`
-//! and a [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment: a command, or a claim's roster
-//! members.
+//! The first line is `aep-cluster VERSION INSTANCE NUMBER FLOOR`, with optional [`RecordLink`]s. Each further line
+//! is an event, byte for byte, or `!` and a [`ClusterNote`] as JSON. A note may be followed by a tab and an attachment:
+//! a command, or a claim's roster members.
 
 use std::io::Write;
 
@@ -17,6 +17,31 @@ use crate::relay::mail::cluster::{CommandId, HandoverResult};
 pub(super) const VERSION: u32 = 1;
 /// Each record gets `2^LINE_BITS` arrival numbers. That is far more than the lines that a relay puts in one.
 const LINE_BITS: u32 = 16;
+/// With this many links, the first line still fits in [`HEAD_BYTES_MAX`].
+pub(super) const LINKS_MAX: usize = 3;
+pub(super) const HEAD_BYTES_MAX: usize = 256;
+
+/// Names an earlier record of the same topic, as `SEQUENCE:INSTANCE:NUMBER`.
+#[derive(Clone, Copy)]
+pub(super) struct RecordLink {
+    pub sequence: u64,
+    pub instance: u64,
+    pub number: u64,
+}
+
+impl RecordLink {
+    /// Identifies the record. Its sequence number does not, because that differs between retries and diverged replicas.
+    pub(super) fn id(&self) -> (u64, u64) {
+        (self.instance, self.number)
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        let (sequence, rest) = word.split_once(':')?;
+        let (instance, number) = rest.split_once(':')?;
+        let instance = u64::from_str_radix(instance, 16).ok()?;
+        Some(Self { sequence: sequence.parse().ok()?, instance, number: number.parse().ok()? })
+    }
+}
 
 /// Identifies a connection within its relay: core, slot and generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -111,6 +136,7 @@ pub(super) struct ParsedRecord<'a> {
     pub number: u64,
     /// All of that relay's records with a lower number are earlier in the stream.
     pub floor: u64,
+    links: [Option<RecordLink>; LINKS_MAX],
     body: &'a [u8],
 }
 
@@ -118,15 +144,22 @@ impl<'a> ParsedRecord<'a> {
     pub(super) fn parse(payload: &'a [u8]) -> Result<Self, RecordError> {
         let (head, body) = split_at_byte(payload, b'\n');
         let head = std::str::from_utf8(head).ok().and_then(|head| head.strip_prefix("aep-cluster "));
-        let mut words = head.unwrap_or_default().split(' ');
+        let mut words = head.unwrap_or_default().split_ascii_whitespace();
         let version = words.next().and_then(|word| word.parse().ok());
         let instance = words.next().and_then(|word| u64::from_str_radix(word, 16).ok());
-        let mut numbers = words.map_while(|word| word.parse::<u64>().ok());
+        let mut numbers = words.by_ref().map_while(|word| word.parse::<u64>().ok());
         match (version, instance, numbers.next().zip(numbers.next())) {
-            (Some(VERSION), Some(instance), Some((number, floor))) => Ok(Self { instance, number, floor, body }),
+            (Some(VERSION), Some(instance), Some((number, floor))) => {
+                let links = std::array::from_fn(|_| words.next().and_then(RecordLink::parse));
+                Ok(Self { instance, number, floor, links, body })
+            }
             (Some(version), Some(_), _) if version > VERSION => Err(RecordError::NewerVersion(version)),
             _ => Err(RecordError::Garbage),
         }
+    }
+
+    pub(super) fn links(&self) -> impl Iterator<Item = &RecordLink> {
+        self.links.iter().flatten()
     }
 
     /// Returns each line with its arrival number. `index` is the record's place in the feed.
@@ -139,7 +172,7 @@ impl<'a> ParsedRecord<'a> {
             let (note, attachment) = split_at_byte(note, b'\t');
             Some(decode(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
         });
-        ((index << LINE_BITS) + 1..(index + 1) << LINE_BITS).zip(lines)
+        (first_arrival(index)..(index + 1) << LINE_BITS).zip(lines)
     }
 }
 
@@ -149,13 +182,22 @@ fn decode(note: &[u8]) -> Option<ClusterNote> {
     simd_json::from_slice(&mut note.to_vec()).ok()
 }
 
+/// Returns the arrival number of the first line in the record with this feed index.
+pub(super) fn first_arrival(index: u64) -> u64 {
+    (index << LINE_BITS) + 1
+}
+
 /// Returns the feed index of the record that an arrival number belongs to.
 pub(super) fn index_of(arrival: u64) -> u64 {
     arrival >> LINE_BITS
 }
 
-pub(super) fn write_head(out: &mut Vec<u8>, instance: u64, number: u64, floor: u64) {
-    let _infallible = writeln!(out, "aep-cluster {VERSION} {instance:016x} {number} {floor}");
+pub(super) fn write_head(out: &mut Vec<u8>, instance: u64, number: u64, floor: u64, links: &[RecordLink]) {
+    let _infallible = write!(out, "aep-cluster {VERSION} {instance:016x} {number} {floor}");
+    for RecordLink { sequence, instance, number } in links {
+        let _infallible = write!(out, " {sequence}:{instance:016x}:{number}");
+    }
+    out.push(b'\n');
 }
 
 fn split_at_byte(bytes: &[u8], separator: u8) -> (&[u8], &[u8]) {
@@ -176,6 +218,15 @@ impl RecordTopic {
     pub(super) fn session(name: &str) -> Self {
         let digest = Sha256::digest(name);
         Self::Session(std::array::from_fn(|at| digest[at]))
+    }
+
+    /// Returns `None` for a subject that relays do not write to.
+    pub(super) fn of_subject(subject: &str) -> Option<Self> {
+        match subject.splitn(4, '.').last()? {
+            "c" => Some(Self::Members),
+            "a" => Some(Self::Agents),
+            other => URL_SAFE_NO_PAD.decode(other.strip_prefix("s.")?).ok()?.try_into().ok().map(Self::Session),
+        }
     }
 
     pub(super) fn subject(self, cluster: &str) -> String {

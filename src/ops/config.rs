@@ -554,7 +554,8 @@ fn bounds(
     share: usize,
 ) -> Result<Limits, ConfigError> {
     let scaled = |default: usize| default * share / SHARES;
-    let defaults = Limits { tls: settings.given("tls-cert").is_some(), ..Limits::default() };
+    let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.given(flag).is_some());
+    let defaults = Limits { tls, cluster, ..Limits::default() };
     // Half of the memory is for what has to hold whole bodies.
     let body_bytes_max = defaults.body_bytes_max.min(memory / 2 / Limits::bodies_min(cores)).max(1);
     let connections_max = scaled(machine.connections(cores).min(CONNECTIONS_DEFAULT)).max(1);

@@ -44,7 +44,8 @@ pub(super) fn join(
     #[cfg(feature = "cluster")]
     if let Some(settings) = config.cluster.clone() {
         let post = move |core, mail| poster.send_fanout(core, OneOf::First(RelayMail::Cluster(Box::new(mail))));
-        let thread = ClusterThread::start(settings, relays, Box::new(post), metrics, Arc::clone(vitals))
+        let publish_bytes = config.limits.cluster_publish_bytes_max;
+        let thread = ClusterThread::start(settings, publish_bytes, relays, Box::new(post), metrics, Arc::clone(vitals))
             .map_err(|error| format!("cannot join the cluster: {error}"))?;
         return Ok(ClusterMembership { thread: Some(thread) });
     }

@@ -36,8 +36,7 @@ fn command_reaches_its_claimant_once_and_precedes_the_reply_everywhere() {
     let relays = [nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "1")])];
     let mut agent = claim(&relays[0], "s");
     agent.subscribe("all", "");
-    // The replay waits until the relay has read the claim. The observers are live-only, because new events would
-    // overtake a running replay in a buffer of one.
+    // The replay waits until the relay has read the claim.
     relays.iter().for_each(|relay| assert!(replay(relay, &after(&["s"], 0)).is_empty()));
     let mut observers = relays.each_ref().map(|relay| Sse::open(relay, "/stream"));
     let mut history = Vec::new();

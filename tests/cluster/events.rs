@@ -98,6 +98,17 @@ fn history_before_a_partial_refill_is_resumed_despite_a_redelivered_event() {
 }
 
 #[test]
+fn history_is_resumed_after_a_refill_that_held_no_events() {
+    let Some(nats) = Nats::start() else { return };
+    let (sent, filler) = (events("s", 0..5), "x".repeat(500_000));
+    nats.relay().publish(&sent);
+    (0..20).for_each(|_| drop(nats.request("aep.aep.log.x", &filler)));
+    let late = relay(&nats.url(), &[("AEP_MAX_BODY", "64KiB"), ("AEP_BUFFER_BYTES", "4MiB"), ("AEP_CORES", "1")]);
+    assert_eq!(replay(&late, &after(&["s"], 0)), sent[1..]);
+    assert_eq!(late.metric("events_in", ""), 0);
+}
+
+#[test]
 fn resume_passes_from_the_stream_to_live_events_without_gap_or_repeat() {
     let Some(nats) = Nats::start() else { return };
     let (home, small) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "50")]));
@@ -141,4 +152,38 @@ fn history_over_the_cold_budget_is_announced_as_a_gap() {
     let seen = replay(&relay, &after(&["s"], 0));
     let first: usize = seen[0].strip_prefix("replay-exhausted s 0:").unwrap().parse().unwrap();
     assert!((48..80).contains(&first) && seen[1..] == sent[first..], "{first}");
+}
+
+#[test]
+fn replay_overtaken_by_eviction_continues_from_the_stream() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
+    // The first part exceeds the socket buffers, so the replay stalls in it.
+    let busy = [large_events("busy", 0..40, 200_000), large_events("busy", 40..201, 4000)].concat();
+    let (quiet, new) = (events("quiet", 0..3), events("new", 0..100));
+    relay.publish(&busy[..40]);
+    let mut consumer = Sse::narrow(&relay, &[("from", &after(&["busy"], 0))]);
+    consumer.expect(&busy[1..2]);
+    let later = [&busy[40..200], &new, &quiet].concat();
+    later.chunks(30).for_each(|chunk| relay.publish(chunk));
+    consumer.expect(&busy[2..40]);
+    consumer.expect(&later);
+    relay.publish(&busy[200..]);
+    consumer.expect(&busy[200..]);
+    assert_eq!((relay.metric("cluster_cold_reads", ""), relay.metric("replay_exhausted", "")), (3, 0));
+}
+
+#[test]
+fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_BUFFER", "40"), ("AEP_CORES", "1")]);
+    let (old, new) = (large_events("old", 0..40, 200_000), events("new", 0..100));
+    relay.publish(&old);
+    let mut consumer = Sse::narrow(&relay, &[("from", &after(&["old"], 0))]);
+    consumer.expect(&old[1..2]);
+    new.chunks(10).for_each(|chunk| relay.publish(chunk));
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", r#"{"keep":2}"#);
+    consumer.expect(&old[2..]);
+    assert_eq!(consumer.comment(), "replay-exhausted new 0:60");
+    consumer.expect(&new[60..]);
 }

@@ -161,3 +161,20 @@ fn deleted_stream_is_recreated_and_reported() {
     relay.publish(&sent[10..]);
     assert_eq!(replay(&relay, &after(&["s"], 0)), ["replay-exhausted s 0:10", &sent[10]]);
 }
+
+#[test]
+fn full_nats_store_refuses_publishers_until_there_is_room() {
+    let Some(nats) = Nats::with(Site::new(), "jetstream { store_dir: store, max_file_store: 5MB }") else { return };
+    let relay = relay(&nats.url(), &[("AEP_CLUSTER_BYTES", "4MiB"), ("AEP_CLUSTER_PUBLISH_TIME", "2")]);
+    let sent = events("s", 0..3);
+    relay.publish(&sent[..1]);
+    nats.request("$JS.API.STREAM.CREATE.other", r#"{"name":"other"}"#);
+    let filler = "x".repeat(1_000_000);
+    (0..6).for_each(|_| drop(nats.request("other", &filler)));
+    relay.post(&sent[1]).expect_refusal(503, "busy");
+    wait_until("the cause is logged", || !is_ready(&relay) && relay.stderr().contains("insufficient resources"));
+    nats.request("$JS.API.STREAM.DELETE.other", "");
+    wait_until("the relay recovers", || is_ready(&relay));
+    relay.publish(&sent[1..]);
+    assert_eq!(replay(&relay, "all"), sent);
+}

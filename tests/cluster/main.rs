@@ -3,9 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
 mod commands;
+mod credentials;
 mod events;
 mod failures;
 mod faults;
+mod losses;
 mod nats;
 mod operation;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]

@@ -98,6 +98,28 @@ fn members_are_listed_and_leave_at_shutdown() {
 }
 
 #[test]
+fn relay_id_is_refused_while_in_use_and_free_after_a_crash() {
+    let Some(nats) = Nats::start() else { return };
+    let id = ("AEP_RELAY_ID", "a");
+    let mut first = relay(&nats.url(), &[id]);
+    expect_failure(&nats.url(), &[id], 1, "another running relay already has the id a");
+    let _unrelated = relay(&nats.url(), &[id, ("AEP_CLUSTER_NAME", "other")]);
+    first.kill();
+    relay(&nats.url(), &[id]).publish(&events("s", 0..1));
+}
+
+#[test]
+fn memory_budget_includes_the_cluster() {
+    let Some(nats) = Nats::start() else { return };
+    let memory = ("AEP_MEMORY", "200MiB");
+    let fitted = relay(&nats.url(), &[memory, ("AEP_LOG", "info")]);
+    wait_until("the defaults are reduced", || fitted.stderr().contains("reduced to fit AEP_MEMORY"));
+    let over = relay(&nats.url(), &[memory, ("AEP_CLUSTER_COLD_BYTES", "192MiB")]);
+    wait_until("the relay warns", || over.stderr().contains("raise AEP_MEMORY"));
+    assert!(over.stderr().contains("history read from NATS 192 MiB"), "{}", over.stderr());
+}
+
+#[test]
 fn only_a_clustered_relay_runs_the_cluster_thread() {
     let Some(nats) = Nats::start() else { return };
     let has_thread = |relay: Relay| {
@@ -130,7 +152,7 @@ fn sdk_smoke_suites_pass_through_nginx_round_robin() {
         Program::start(Command::new(nginx).arg("-p").arg(&site.directory).args(["-e", "log", "-c", "nginx.conf"]));
     wait_until("nginx listens", || TcpStream::connect(balancer).is_ok());
     let mut suites = tool::command(python, &relays[0]);
-    suites.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py")]);
+    suites.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py"), "--wait-for-streams"]);
     run(suites.env("AEP_RELAY", format!("http://{balancer}")).env("AEP_TOKEN", TOKEN));
     assert!(relays.iter().all(|relay| relay.metric("accepted", "") > 2), "every relay served clients");
 }

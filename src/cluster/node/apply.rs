@@ -1,36 +1,60 @@
 //! Applies one record of the stream: events go to their owner cores, and notes update the cluster's state.
 
 use super::ClusterNode;
+use crate::cluster::continuity::RecordOrder;
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{ClusterNote, ParsedRecord, RecordError, RecordLine, VERSION};
+use crate::cluster::record::{ClusterNote, ParsedRecord, RecordError, RecordLine, VERSION, first_arrival};
 use crate::relay::event::Scope;
 use crate::relay::mail::cluster::HandoverResult;
 
 impl ClusterNode {
-    pub(super) fn apply(&mut self, stored: &StoredRecord) {
+    pub(super) async fn apply(&mut self, stored: &StoredRecord) {
         let parsed = ParsedRecord::parse(&stored.payload);
         if let Err(RecordError::NewerVersion(version)) = parsed {
             tracing::error!(
                 sequence = stored.sequence,
-                "the cluster's stream has a record in format {version}, but this relay reads only format {VERSION}; it \
-                 has stopped reading and must be upgraded"
+                "the NATS stream has a record in format {version}, but this relay reads only format {VERSION}; this \
+                 relay has stopped reading the stream and must be upgraded"
             );
             self.is_halted = true;
             return;
         }
+        let is_repeat = loop {
+            match parsed.as_ref().map(|record| self.view.continuity.check(record, stored.topic, stored.sequence)) {
+                // The gap resets the check, so the second pass accepts the record.
+                Ok(RecordOrder::AfterGap) => self.on_gap().await,
+                order => break matches!(order, Ok(RecordOrder::Repeat)),
+            }
+        };
         if self.view.first == 0 {
             self.view.first = stored.sequence;
+            self.cores.skip_to(first_arrival(self.view.base + stored.sequence));
         }
         self.view.sequence = stored.sequence;
         self.commands.advance(stored.time_ms);
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
-        if !self.view.repeats.is_first(&record, stored.sequence) {
+        if !is_repeat {
+            self.view.members.on_record(record.instance);
+            self.apply_lines(&record, stored);
+        }
+    }
+
+    fn apply_lines(&mut self, record: &ParsedRecord<'_>, stored: &StoredRecord) {
+        let index = self.view.base + stored.sequence;
+        if record.instance == self.context.instance
+            && let Some(runs) = self.writer.on_returned(record.number, &stored.payload)
+        {
+            let mut arrival = first_arrival(index);
+            for run in runs {
+                let count = run.range.len() as u64;
+                self.cores.own_events(run, arrival);
+                arrival += count;
+            }
             return;
         }
-        self.view.members.on_record(record.instance);
-        for (arrival, line) in record.lines(self.view.base + stored.sequence) {
+        for (arrival, line) in record.lines(index) {
             let applied = match line {
                 RecordLine::Event(raw) => {
                     let event = self.parser.parse(raw).ok().filter(|event| event.scope() != Scope::Command);
@@ -40,9 +64,6 @@ impl ClusterNode {
                 RecordLine::Invalid => None,
             };
             self.context.metrics.cluster_rejected.add(u64::from(applied.is_none()));
-        }
-        if record.instance == self.context.instance {
-            self.writer.on_returned(record.number);
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::ClusterContext;
+use crate::cluster::writer::EventRun;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::Event;
 use crate::relay::mail::cluster::{ByteCount, ClusterMail, FeedItem};
@@ -11,6 +12,8 @@ use crate::relay::mail::{OwnedBatch, Receipt, Routed};
 
 /// Reading pauses while the cores have this many bytes left to apply.
 const UNAPPLIED_BYTES_MAX: usize = 8 << 20;
+/// Batches with fewer events are copied, so that neighbouring ones merge and share one fan-out.
+const WHOLE_BATCH_EVENTS_MIN: usize = 8;
 
 pub(super) struct CoreDispatch {
     context: Arc<ClusterContext>,
@@ -49,6 +52,27 @@ impl CoreDispatch {
             OwnedBatch { first_tick: tick, arrival: arrival - 1, routed, acknowledge, ..OwnedBatch::default() };
         owned.batch.push(event);
         items.push(FeedItem::Events(Box::new(owned)));
+    }
+
+    /// Queues events that this relay published. `arrival` is the first event's number.
+    pub(super) fn own_events(&mut self, run: EventRun, arrival: u64) {
+        if run.range.len() < run.batch.len().max(WHOLE_BATCH_EVENTS_MIN) {
+            return run.events().zip(arrival..).for_each(|(event, arrival)| self.event(event, arrival, None));
+        }
+        let (shared, batch) = (&self.context.shared, Arc::unwrap_or_clone(run.batch));
+        // All events of a published batch have the same owner.
+        let first = batch.event(0);
+        let owner = shared.owners.owner_of(first.session().unwrap_or_else(|| first.agent()));
+        let (first_tick, acknowledge) = (shared.take_ticks(batch.len()), Some(Receipt::Live));
+        let owned = OwnedBatch { batch, first_tick, arrival: arrival - 1, acknowledge, ..OwnedBatch::default() };
+        self.push(owner, FeedItem::Events(Box::new(owned)));
+    }
+
+    /// Tells every owner the arrival number at which reading begins. A replay includes only events up to its owner's
+    /// newest number, so an owner that has received no event yet would otherwise leave out the stream's older history.
+    pub(super) fn skip_to(&mut self, arrival: u64) {
+        self.broadcast(|| FeedItem::Events(Box::new(OwnedBatch { arrival: arrival - 1, ..OwnedBatch::default() })));
+        self.flush();
     }
 
     pub(super) fn push(&mut self, core: CoreId, item: FeedItem) {

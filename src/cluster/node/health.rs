@@ -74,10 +74,10 @@ impl HealthMonitor {
 
 fn log(level: HealthLevel, lag_ms: u64, error: Option<String>) {
     let effect = match level {
-        HealthLevel::Ready => return tracing::info!("in sync with the cluster"),
-        HealthLevel::NotReady => "reporting not ready",
-        HealthLevel::Unavailable => "answering requests with 503 (AEP_CLUSTER_PUBLISH_TIME)",
-        HealthLevel::Isolated => "ending all streams and WebSockets (AEP_CLUSTER_ISOLATION_TIME)",
+        HealthLevel::Ready => return tracing::info!("this relay is up to date with the NATS stream"),
+        HealthLevel::NotReady => "/readyz answers 503",
+        HealthLevel::Unavailable => "new requests get 503 (AEP_CLUSTER_PUBLISH_TIME)",
+        HealthLevel::Isolated => "all SSE and WebSocket connections are being closed (AEP_CLUSTER_ISOLATION_TIME)",
     };
-    tracing::warn!(lag_ms, error, "not in sync with the cluster: {effect}");
+    tracing::warn!(lag_ms, error, "this relay cannot write to NATS or is behind in reading from NATS, so {effect}");
 }

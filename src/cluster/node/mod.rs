@@ -11,18 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
 use super::claims::ClaimTable;
 use super::commands::{CUT_OFF, CommandRouter};
+use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent};
 use super::history::{self, HistoryJob};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
-use super::repeats::RepeatFilter;
 use super::writer::StreamWriter;
 use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
@@ -73,7 +72,7 @@ struct StreamView {
     /// Added to a sequence number, this gives the feed index, which keeps rising even if the stream is replaced.
     base: u64,
     members: MemberTable,
-    repeats: RepeatFilter,
+    continuity: ContinuityCheck,
     claims: ClaimTable,
     /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
     has_read_join: bool,
@@ -146,7 +145,7 @@ impl ClusterNode {
             for event in read.drain(..) {
                 match event {
                     _ if node.is_halted => {}
-                    FeedEvent::Record(record) => node.apply(&record),
+                    FeedEvent::Record(record, _charge) => node.apply(&record).await,
                     FeedEvent::Gap => node.on_gap().await,
                 }
             }
@@ -196,8 +195,9 @@ impl ClusterNode {
     fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
         match request {
             ClusterRequest::Publish { owner, batch, details, charge } => {
-                self.publish(core, &batch, &details);
-                self.writer.then(AfterWrite::Acknowledge { core, owner, receipt: batch.acknowledge, _charge: charge });
+                let receipt = batch.acknowledge;
+                self.publish(core, *batch, &details);
+                self.writer.then(AfterWrite::Acknowledge { core, owner, receipt, _charge: charge });
             }
             ClusterRequest::Unclaim { conn, sessions } => {
                 for session in sessions {
@@ -216,8 +216,10 @@ impl ClusterNode {
             ClusterRequest::Roster(query) => self.after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query))),
             ClusterRequest::Sync(fence) => self.after_sync(AfterWrite::Fence(fence)),
             ClusterRequest::ReadCold(request) => {
-                let StreamView { sequence, base, .. } = self.view;
-                let _never_closed = self.history.send(HistoryJob { owner: core, request, sequence, base });
+                let StreamView { first, sequence, base, .. } = self.view;
+                let newest = self.view.continuity.newest(RecordTopic::session(&request.session)).to_vec();
+                let _never_closed =
+                    self.history.send(HistoryJob { owner: core, request, first, sequence, base, newest });
             }
             ClusterRequest::Leave => {
                 self.is_leaving = true;
@@ -227,22 +229,18 @@ impl ClusterNode {
     }
 
     /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
-    fn publish(&mut self, core: CoreId, batch: &OwnedBatch, details: &HashMap<ConnId, Arc<str>>) {
-        let mut text = Vec::with_capacity(batch.batch.bytes_len());
-        batch.batch.events().for_each(|event| text.extend_from_slice(event.raw()));
-        let mut text = Bytes::from(text);
-        let mut claims = batch.claims.iter().peekable();
-        let (mut session, mut topic) = (None, RecordTopic::Agents);
-        for (index, event) in (0..).zip(batch.batch.events()) {
-            if event.session() != session {
-                session = event.session();
-                topic = session.map_or(RecordTopic::Agents, RecordTopic::session);
-            }
-            while let Some(claim) = claims.next_if(|claim| claim.event == index) {
+    fn publish(&mut self, core: CoreId, owned: OwnedBatch, details: &HashMap<ConnId, Arc<str>>) {
+        let (batch, mut claims, mut start) = (Arc::new(owned.batch), owned.claims.iter().peekable(), 0);
+        while start < batch.len() {
+            let session = batch.event(start).session();
+            while let Some(claim) = claims.next_if(|claim| claim.event as usize == start) {
                 let details = details.get(&claim.conn).filter(|_| claim.begins.is_some());
                 self.set_claim(ConnKey::new(core, claim.conn), session.unwrap_or_default(), details);
             }
-            self.writer.line(topic, text.split_to(event.raw().len()), None);
+            let limit = claims.peek().map_or(batch.len(), |claim| claim.event as usize);
+            let end = (start + 1..limit).find(|index| batch.event(*index).session() != session).unwrap_or(limit);
+            self.writer.events(session.map_or(RecordTopic::Agents, RecordTopic::session), &batch, start..end);
+            start = end;
         }
     }
 
@@ -274,7 +272,7 @@ impl ClusterNode {
             }
             None => {}
         }
-        self.writer.flush();
+        self.writer.flush(&view.continuity);
         self.cores.flush();
         ControlFlow::Continue(())
     }
@@ -308,7 +306,7 @@ impl ClusterNode {
                 for (instance, id) in self.view.members.count_silence() {
                     tracing::warn!(
                         relay = id,
-                        "a relay in the cluster stopped responding, so commands cannot reach its agents"
+                        "another relay stopped responding, so commands cannot reach the agents connected to that relay"
                     );
                     self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance }, None);
                 }
@@ -331,7 +329,13 @@ impl ClusterNode {
         if self.idle_ticks.take_if(|ticks| *ticks >= TICKS_PER_BEAT).is_some() && !self.is_leaving {
             self.after_sync(AfterWrite::Beat(Instant::now()));
         }
-        self.writer.resend_lost(self.view.sequence);
+        if let records @ 1.. = self.writer.resend_lost(self.view.sequence) {
+            tracing::warn!(
+                records,
+                "NATS acknowledged records that are not in the stream, so this relay is sending those records again; \
+                 check the NATS servers' logs for storage or replication errors"
+            );
+        }
         self.commands.expire();
         self.health.check(&self.writer, &self.view, &self.cores);
     }
@@ -340,9 +344,10 @@ impl ClusterNode {
     /// then told of its own gaps.
     async fn on_gap(&mut self) {
         tracing::error!(
-            after = self.view.sequence,
-            "records are missing from the cluster's stream: it was replaced, or discarded them before this relay read \
-             them (AEP_CLUSTER_BYTES, AEP_CLUSTER_AGE); consumers must reconnect"
+            after_sequence = self.view.sequence,
+            "records that this relay has not read are missing from the NATS stream, so the relay tells its consumers to \
+             reconnect; if the records expired, raise AEP_CLUSTER_BYTES or AEP_CLUSTER_AGE, and otherwise check the \
+             NATS servers' logs for a deleted stream or for storage or replication errors"
         );
         self.view.has_joined = false;
         self.health.check(&self.writer, &self.view, &self.cores);

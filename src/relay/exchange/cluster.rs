@@ -6,6 +6,7 @@
 
 #![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread attaches a core"))]
 
+use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,12 +48,16 @@ pub(in crate::relay) struct CoreCluster {
     dismissing: Option<ByteCharge>,
     is_draining: bool,
     recheck_at: Option<Deadline>,
+    /// Whether the queue was short of room during this turn. Otherwise no timer is needed for `recheck_at`.
+    was_short: Cell<bool>,
 }
 
 impl CoreCluster {
     /// Returns which publishers the cluster's queue has room for.
     pub(in crate::relay) fn room(&self) -> Admits {
-        Admits::of(self.link.queued.get(), self.link.queued_bytes_max)
+        let room = Admits::of(self.link.queued.get(), self.link.queued_bytes_max);
+        self.was_short.set(self.was_short.get() || room != Admits::Everything);
+        room
     }
 
     pub(in crate::relay) fn is_available(&self) -> bool {
@@ -64,7 +69,7 @@ impl CoreCluster {
     }
 
     pub(in crate::relay) fn next_deadline(&self) -> Option<Deadline> {
-        self.recheck_at
+        self.recheck_at.filter(|_| self.was_short.get())
     }
 
     /// Stops admitting events. Other relays keep publishing, so the drain would otherwise never end.
@@ -84,8 +89,9 @@ impl CoreCluster {
         batch: Box<OwnedBatch>,
         details: HashMap<ConnId, Arc<str>>,
     ) {
-        let charge =
-            self.link.queued.charge(batch.batch.weight() + details.values().map(|text| text.len()).sum::<usize>());
+        // The parsed batch stays in memory next to the record that is built from it.
+        let events = batch.batch.weight() + batch.batch.bytes_len();
+        let charge = self.link.queued.charge(events + details.values().map(|text| text.len()).sum::<usize>());
         (self.link.send)(core, ClusterRequest::Publish { owner, batch, details, charge });
     }
 }
@@ -102,6 +108,7 @@ pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Ar
             dismissing: None,
             is_draining: false,
             recheck_at: None,
+            was_short: Cell::new(false),
         }));
         cold::attach(&mut relay.owner, Arc::clone(link));
         relay.ingest.limit_event_bytes(link.event_bytes_max.load(Ordering::Relaxed));
@@ -111,8 +118,8 @@ pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Ar
 
 /// Returns the response for a request that needs the stream while it is unavailable.
 pub(in crate::relay) fn unavailable() -> Response {
-    Refusal::new(HttpCode::Busy, "this relay is not in sync with its NATS cluster; retry, or use another relay")
-        .response(refusal::come_back_later())
+    let detail = "this relay cannot write to NATS or is behind in reading from NATS; retry, or use another relay";
+    Refusal::new(HttpCode::Busy, detail).response(refusal::come_back_later())
 }
 
 /// Takes the outgoing messages that the cluster handles. Returns any other message.
@@ -264,6 +271,7 @@ pub(in crate::relay) fn on_turn(relay: &mut Relay, out: &mut dyn Post<RelayMail>
     let may_wait =
         relay.ingest.has_jobs() || relay.ingest.has_ready() || !relay.parked.is_empty() || !relay.messages.is_empty();
     cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
+    cluster.was_short.set(false);
     relay.cluster = Some(cluster);
     work
 }

@@ -90,6 +90,8 @@ pub(crate) enum HandoverResult {
 pub struct ColdRequest {
     /// The consumer's core.
     pub reader: CoreId,
+    /// The session to load.
+    pub session: Arc<str>,
     /// The page, which begins with the missing session.
     pub page: Box<PageRequest>,
     /// The session's earliest position in memory, and what memory knows of its evictions.

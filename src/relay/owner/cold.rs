@@ -2,7 +2,8 @@
 //!
 //! The owner serves the requested sessions that it holds in full. For any other session it passes the page request to
 //! the cluster thread, which loads the session into a separate [`Directory`] and pages through it with the same code.
-//! Arrival numbers derive from the stream, so a cursor's snapshot means the same in both directories.
+//! Arrival numbers derive from the stream, so a cursor's snapshot means the same in both directories. A replay that
+//! eviction overtakes can therefore continue from the stream.
 
 #![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread attaches a core"))]
 
@@ -12,10 +13,12 @@ use std::sync::Arc;
 use crate::base::segment_pool::SegmentPool;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::EvictionCause;
-use crate::relay::buffer::SessionBuffer;
+use crate::relay::buffer::{CatchUpCursor, Marks, SessionBuffer};
 use crate::relay::event::{Parser, Position};
 use crate::relay::mail::cluster::{ClusterLink, ClusterRequest, ColdRequest};
-use crate::relay::mail::page::{Asked, Cursor, HistorySource, Page, PageRequest, ReplayPhase};
+use crate::relay::mail::page::{
+    Asked, Cursor, HistorySource, Page, PageItem, PageMemory, PageRequest, ReplayPhase, SessionWalk,
+};
 use crate::relay::owner::directory::Directory;
 use crate::relay::owner::{Owner, replay};
 use crate::relay::shared::Shared;
@@ -41,22 +44,112 @@ pub(in crate::relay) fn forget_history(owner: &mut Owner) {
 /// Reads a page from memory. Returns `None` if it passed the request to the cluster thread instead.
 pub(super) fn read(owner: &mut Owner, parser: &mut Parser, reader: CoreId, request: PageRequest) -> Option<Page> {
     let Owner { directory, shared, cluster, .. } = owner;
-    let (link, asked, is_begun) = match (cluster, &request.cursor.phase) {
-        (Some(link), ReplayPhase::Positions { asked, at }) if !asked.is_empty() => (link, asked, at.is_some()),
-        _ => return Some(replay::read(directory, parser, owner.arrival, page_room(shared), request)),
+    let Some(link) = cluster.as_ref().filter(|_| !matches!(request.cursor.phase, ReplayPhase::Everything(_))) else {
+        return Some(replay::read(directory, parser, owner.arrival, page_room(shared), request));
     };
-    let is_cold = match request.cursor.source {
-        HistorySource::Undecided => !is_begun && !holds(directory, &asked[0]),
-        HistorySource::Memory => false,
-        HistorySource::Stream(_) => true,
-    };
-    if is_cold {
-        let held = buffer(directory, &asked[0].session).and_then(|buffer| Some((buffer.earliest()?, *buffer.marks())));
-        (link.send)(owner.core, ClusterRequest::ReadCold(ColdRequest { reader, page: Box::new(request), held }));
+    if let Some(session) = missing_session(directory, &request.cursor).cloned() {
+        let held = buffer(directory, &session).and_then(|buffer| Some((buffer.earliest()?, *buffer.marks())));
+        let request = ColdRequest { reader, session, page: Box::new(request), held };
+        (link.send)(owner.core, ClusterRequest::ReadCold(request));
         return None;
     }
-    let more = asked.iter().skip(1).take(SESSIONS_PER_PAGE).take_while(|asked| holds(directory, asked)).count();
-    Some(read_sessions(directory, parser, shared, request, 1 + more))
+    Some(match &request.cursor.phase {
+        ReplayPhase::Positions { asked, .. } if !asked.is_empty() => {
+            let more = asked.iter().skip(1).take(SESSIONS_PER_PAGE).take_while(|asked| holds(directory, asked)).count();
+            read_sessions(directory, parser, shared, request, 1 + more)
+        }
+        _ => catch_up(directory, parser, shared, request, owner.arrival),
+    })
+}
+
+/// Returns the cursor's current session if it must be read from the stream.
+fn missing_session<'a>(directory: &Directory, cursor: &'a Cursor) -> Option<&'a Arc<str>> {
+    match (&cursor.phase, cursor.source) {
+        (ReplayPhase::CatchingUp { walk, .. }, HistorySource::Stream(_)) => walk.name.as_ref(),
+        (ReplayPhase::Positions { asked, .. }, HistorySource::Stream(_)) => Some(&asked.front()?.session),
+        (ReplayPhase::Positions { asked, at }, HistorySource::Undecided) => {
+            let first = asked.front()?;
+            let is_missing = match at {
+                Some(at) => {
+                    marks(directory, &first.session).is_none_or(|marks| at.with_gap_detection().is_overtaken(marks))
+                }
+                None => !holds(directory, first),
+            };
+            is_missing.then_some(&first.session)
+        }
+        _ => None,
+    }
+}
+
+/// Reads the events that arrived during a replay, up to the arrival number `newest`. The page ends before the first
+/// session that has lost such events from memory, and its cursor continues that session from the stream.
+fn catch_up(
+    directory: &mut Directory,
+    parser: &mut Parser,
+    shared: &Shared,
+    request: PageRequest,
+    newest: u64,
+) -> Page {
+    let Cursor { snapshot, announce, live, source, .. } = request.cursor;
+    let (after, until, begun) = match &request.cursor.phase {
+        ReplayPhase::CatchingUp { after, until, walk } => (*after, *until, walk.name.clone().zip(walk.at)),
+        _ => (snapshot, snapshot, None),
+    };
+    let cursor = |source, phase| Cursor { snapshot, announce, live, source, phase };
+    // The first session's gap is real if the stream was already asked for that session.
+    let checked = begun.as_ref().filter(|_| source == HistorySource::Memory).map(|(name, _)| &**name);
+    let (filter, start) = (Arc::clone(&request.filter), request.memory.items.len());
+    let mut page = replay::read(directory, parser, until, page_room(shared), request);
+    if let Some((index, name)) = first_gap(&page, start, checked) {
+        page.items.truncate(index);
+        let served = begun.filter(|(begun, _)| *begun == name).map_or(after, |(_, at)| at.arrival());
+        let walk = SessionWalk { name: Some(name), at: Some(CatchUpCursor::after(served)) };
+        page.next = Some(cursor(HistorySource::Stream(None), ReplayPhase::CatchingUp { after, until, walk }));
+    } else if let Some(next) = &mut page.next {
+        next.source = HistorySource::Undecided;
+    } else if live && until < newest {
+        // The next round shares this page. Otherwise steady publishing would keep the replay from ever ending.
+        let phase = ReplayPhase::CatchingUp { after: until, until: newest, walk: SessionWalk::BEGINNING };
+        let Page { sub, scanned, items, bytes, .. } = page;
+        let (cursor, memory) = (cursor(HistorySource::Undecided, phase), PageMemory { items, bytes });
+        page = catch_up(directory, parser, shared, PageRequest { sub, filter, cursor, memory }, newest);
+        page.scanned += scanned;
+    }
+    page
+}
+
+/// Returns the item index and name of the first session with a gap notice, from the item `start` on.
+fn first_gap(page: &Page, start: usize, except: Option<&str>) -> Option<(usize, Arc<str>)> {
+    page.items.windows(2).enumerate().skip(start).find_map(|(index, pair)| {
+        let [PageItem::Session { name, .. }, PageItem::Exhausted { .. }] = pair else { return None };
+        let name = std::str::from_utf8(page.slice(*name)).ok().filter(|name| Some(*name) != except)?;
+        Some((index, name.into()))
+    })
+}
+
+/// Reads a catch-up page from a directory that holds only the cursor's current session. Once that session is finished,
+/// the page's cursor continues in the owner's memory.
+pub(crate) fn catch_up_session(
+    directory: &mut Directory,
+    parser: &mut Parser,
+    shared: &Shared,
+    request: PageRequest,
+) -> Page {
+    let Cursor { snapshot, announce, live, source, .. } = request.cursor;
+    let (after, until, name) = match &request.cursor.phase {
+        ReplayPhase::CatchingUp { after, until, walk } => (*after, *until, walk.name.clone()),
+        _ => (snapshot, snapshot, None),
+    };
+    let mut page = replay::read(directory, parser, until, page_room(shared), request);
+    // A new cursor drops this directory's eviction count, which means nothing to the owner.
+    let at = match page.next.take().map(|cursor| cursor.phase) {
+        Some(ReplayPhase::CatchingUp { walk, .. }) => walk.at.map(|at| CatchUpCursor::after(at.arrival())),
+        _ => None,
+    };
+    let source = if at.is_some() { source } else { HistorySource::Undecided };
+    let phase = ReplayPhase::CatchingUp { after, until, walk: SessionWalk { name, at } };
+    page.next = Some(Cursor { snapshot, announce, live, source, phase });
+    page
 }
 
 /// Reads a page from the first `count` requested sessions. The page's cursor continues with the others.
@@ -97,11 +190,17 @@ pub(crate) fn buffer<'a>(directory: &'a Directory, session: &str) -> Option<&'a 
 /// Returns whether memory has every event after the requested position, as far as its marks and positions show.
 fn holds(directory: &Directory, asked: &Asked) -> bool {
     let buffer = buffer(directory, &asked.session);
-    if buffer.is_some_and(|buffer| asked.position < buffer.highest() && has_hole(buffer)) {
-        return false;
-    }
-    let marks = buffer.map(SessionBuffer::marks).or_else(|| directory.tombstone(&asked.session));
-    marks.is_some_and(|marks| match (asked.position, marks.lowest_admitted()) {
+    !buffer.is_some_and(|buffer| asked.position < buffer.highest() && has_hole(buffer))
+        && reaches_back(directory, asked)
+}
+
+fn marks<'a>(directory: &'a Directory, session: &str) -> Option<&'a Marks> {
+    buffer(directory, session).map(SessionBuffer::marks).or_else(|| directory.tombstone(session))
+}
+
+/// Returns whether a directory's history of a session begins early enough for the requested position.
+pub(crate) fn reaches_back(directory: &Directory, asked: &Asked) -> bool {
+    marks(directory, &asked.session).is_some_and(|marks| match (asked.position, marks.lowest_admitted()) {
         (_, None) => false,
         (Some(position), Some(_)) => !marks.is_exhausted(position),
         (None, Some(lowest)) => marks.evictions() == 0 && lowest == Position { epoch: 0, seq: 0 },

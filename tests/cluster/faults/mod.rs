@@ -3,8 +3,10 @@
 #![allow(clippy::print_stderr, reason = "the schedule explains a failure")]
 
 mod clients;
+mod replicas;
 
 use std::net::TcpListener;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -55,6 +57,25 @@ enum Fault {
 
 #[test]
 fn seeded_faults_lose_and_reorder_nothing_and_repeat_no_command() {
+    let Some((mut servers, routes)) = Nats::three() else { return };
+    let mut fleet = Fleet::start(&servers);
+    assert_eq!(servers[0].request("$JS.API.STREAM.INFO.AEP_aep", "")["config"]["num_replicas"], 3);
+    let result = catch_unwind(AssertUnwindSafe(|| run_faults(&mut servers, &routes, &mut fleet)));
+    servers.iter_mut().for_each(Nats::kill);
+    let divergence = replicas::divergence(&servers);
+    eprintln!("NATS replicas: {}", divergence.as_deref().unwrap_or("consistent"));
+    // The short default run does not blame the relay if the files of an old server prove that NATS itself failed.
+    let is_old = fleet.relays.iter().any(|relay| relay.stderr().contains("known replication bugs"));
+    match result {
+        Ok(()) => {}
+        Err(_) if divergence.is_some() && is_old && std::env::var_os("CLUSTER_ROUNDS").is_none() => {
+            eprintln!("the fault run is inconclusive, because NATS corrupted the stream; use a current nats-server");
+        }
+        Err(failure) => resume_unwind(failure),
+    }
+}
+
+fn run_faults(servers: &mut [Nats], routes: &[Vec<Link>], fleet: &mut Fleet) {
     use Fault::*;
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let (rounds, seed): (u64, u64) = (setting("CLUSTER_ROUNDS", 6), setting("CLUSTER_SEED", 1));
@@ -63,9 +84,6 @@ fn seeded_faults_lose_and_reorder_nothing_and_repeat_no_command() {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) % below
     };
-    let Some((mut servers, routes)) = Nats::three() else { return };
-    let mut fleet = Fleet::start(&servers);
-    assert_eq!(servers[0].request("$JS.API.STREAM.INFO.AEP_aep", "")["config"]["num_replicas"], 3);
     let mut workload = fleet.workload();
     let faults = [KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay, PartitionNats];
     for (round, fault) in (0..rounds).zip(faults.into_iter().cycle()) {
@@ -93,7 +111,7 @@ fn seeded_faults_lose_and_reorder_nothing_and_repeat_no_command() {
             KillNats => servers[victim].restart(),
             PauseRelay => fleet.relays[victim].signal("CONT"),
             PauseNats => servers[victim].signal("CONT"),
-            PartitionRelay | PartitionNats => fleet.links.iter().chain(&routes).flatten().for_each(Link::release),
+            PartitionRelay | PartitionNats => fleet.links.iter().chain(routes).flatten().for_each(Link::release),
         }
     }
     fleet.await_recovery(&mut workload);
@@ -114,4 +132,5 @@ fn rolling_restart_under_load_loses_nothing() {
     }
     fleet.await_recovery(&mut workload);
     eprintln!("{}", workload.verify(&fleet.relays));
+    assert!(fleet.relays.iter().all(|relay| relay.metric("cluster_gaps", "") == 0));
 }

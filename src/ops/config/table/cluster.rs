@@ -34,55 +34,73 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "default: no cluster",
         "NATS servers that join several relays into one, separated by commas: nats://host:port or tls://host:port",
     ),
-    row("cluster-name", "NAME", "default aep", "Name of the cluster. Relays with the same name share one stream"),
-    row("relay-id", "NAME", "default: random", "Name of this relay in the cluster's list of members"),
+    row("cluster-name", "NAME", "default aep", "Name of the cluster. Relays with the same name share one NATS stream"),
+    row("relay-id", "NAME", "default: random", "Unique name of this relay in the cluster's list of members"),
     row("cluster-user", "NAME", "default: none", "NATS user name"),
     row(
         "cluster-password-file",
         "PATH",
         "default: none",
-        "File with the NATS password, as an alternative to AEP_CLUSTER_PASSWORD. Without a user, it is sent as a token",
+        "File with the NATS password, as an alternative to AEP_CLUSTER_PASSWORD. Without --cluster-user, the \
+         password is sent as a NATS token",
     ),
     row("cluster-creds", "PATH", "default: none", "NATS credentials file with a user JWT and NKey seed"),
     row(
         "cluster-ca",
         "PATH",
         "default: the system's CAs",
-        "PEM file with the CAs to trust for NATS. Makes TLS mandatory",
+        "PEM file with the CAs to trust for NATS. With this setting, the relay connects to NATS only over TLS",
     ),
-    row("cluster-replicas", "COUNT", "default: 3 if NATS is clustered, otherwise 1", "Copies of the stream in NATS"),
-    row("cluster-storage", "KIND", "default file", "Where NATS keeps the stream: file or memory"),
+    row(
+        "cluster-replicas",
+        "COUNT",
+        "default: 3 if NATS is clustered, otherwise 1",
+        "Number of NATS servers that keep a copy of the cluster's events",
+    ),
+    row("cluster-storage", "KIND", "default file", "Where NATS keeps the cluster's events: file or memory"),
     row(
         "cluster-bytes",
         "BYTES",
         "default 4GiB",
-        "Maximum size of the stream. Above it, NATS discards the oldest records",
+        "Maximum size of the cluster's NATS stream. Above this size, NATS discards the oldest events",
     ),
-    row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps a record"),
+    row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps the cluster's events"),
     row(
         "cluster-publish-time",
         "SECONDS",
         "default 10",
         "How long to wait for NATS before answering requests with 503",
     ),
-    row(
-        "cluster-publish-bytes",
-        "BYTES",
-        "default 32MiB",
-        "Memory for events waiting to be stored in NATS. When it is full, publishers wait",
-    ),
+    SettingRow {
+        flag: "cluster-publish-bytes",
+        chapter: CLUSTER,
+        help: "Memory for events waiting to be stored in NATS. At this limit, publishers must wait",
+        default: None,
+        reloadable: false,
+        kind: SettingKind::Memory {
+            bound: |limits| &mut limits.cluster_publish_bytes_max,
+            least: |_, _| 1 << 20,
+            why: "",
+        },
+    },
     row(
         "cluster-isolation-time",
         "SECONDS",
         "default 15",
-        "How long to wait for NATS before ending all streams and WebSockets. 0 keeps them open",
+        "How long to wait for NATS before closing all SSE and WebSocket connections. 0 keeps the connections open",
     ),
-    row(
-        "cluster-cold-bytes",
-        "BYTES",
-        "default 192MiB",
-        "Memory for history read from NATS for resuming consumers. One session may use a third",
-    ),
+    SettingRow {
+        flag: "cluster-cold-bytes",
+        chapter: CLUSTER,
+        help: "Memory for history read from NATS for resuming consumers. One session may use a third of this memory",
+        default: None,
+        reloadable: false,
+        kind: SettingKind::Memory {
+            bound: |limits| &mut limits.cluster_cold_bytes_max,
+            least: |_, _| 3 << 20,
+            why: "",
+        },
+    },
 ];
 
 /// A NATS password or token. `Debug` does not show it.
@@ -110,9 +128,7 @@ pub(crate) struct ClusterSettings {
     pub stream_bytes: usize,
     pub age: Duration,
     pub publish_time: Duration,
-    pub publish_bytes: usize,
     pub isolation_time: Duration,
-    pub cold_bytes: usize,
 }
 
 /// Reads the settings. Returns `None` if no cluster is configured.
@@ -137,9 +153,7 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<
         stream_bytes: settings.bytes("cluster-bytes", 4 << 30, 4 << 20..=BYTES_MAX, "")?,
         age: settings.seconds("cluster-age", DAY, [60 * SECOND, 3650 * DAY])?,
         publish_time: settings.seconds("cluster-publish-time", 10 * SECOND, [SECOND, DAY])?,
-        publish_bytes: settings.bytes("cluster-publish-bytes", 32 << 20, 1 << 20..=BYTES_MAX, "")?,
         isolation_time: settings.seconds("cluster-isolation-time", 15 * SECOND, TIMES_OR_NEVER)?,
-        cold_bytes: settings.bytes("cluster-cold-bytes", 192 << 20, 3 << 20..=BYTES_MAX, "")?,
     };
     Ok(Some(resolved).filter(|resolved| !resolved.urls.is_empty()))
 }
@@ -151,7 +165,10 @@ fn urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
         return Err(ConfigError::new(format!("{name} is set, but this binary was built without the cluster feature")));
     }
     if let Some(snapshot) = settings.given("snapshot") {
-        return Err(ConfigError::new(format!("{name} is set, so NATS keeps the history; unset {}", snapshot.name)));
+        return Err(ConfigError::new(format!(
+            "{name} and {0} cannot be combined, because NATS keeps the history; unset {0}",
+            snapshot.name
+        )));
     }
     let parse = |url: &str| {
         let url = url.trim().trim_end_matches('/').to_ascii_lowercase();

@@ -1,0 +1,73 @@
+//! Logging in to NATS with a credentials file. The test issues the operator, account and user JWTs itself.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{Ed25519KeyPair, KeyPair};
+use serde_json::{Value, json};
+
+use crate::failures::expect_failure;
+use crate::nats::{JETSTREAM, Nats, Site, relay};
+use crate::{events, replay};
+
+/// An NKey: an Ed25519 key whose text form starts with its role, `O`, `A` or `U`.
+struct NatsKey {
+    pair: Ed25519KeyPair,
+    public: String,
+    seed: String,
+}
+
+impl NatsKey {
+    fn new(role: u8) -> Self {
+        let (mut seed, prefix) = ([0; 32], (role - b'A') << 3);
+        getrandom::fill(&mut seed).unwrap();
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).unwrap();
+        let public = encode(&[prefix], pair.public_key().as_ref());
+        Self { pair, public, seed: encode(&[((b'S' - b'A') << 3) | (prefix >> 5), prefix << 3], &seed) }
+    }
+
+    fn issue(&self, subject: &Self, mut claims: Value) -> String {
+        claims["version"] = json!(2);
+        let header = json!({ "typ": "JWT", "alg": "ed25519-nkey" });
+        let body = json!({ "iat": 1, "iss": self.public, "sub": subject.public, "nats": claims });
+        let signed = [header, body].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(self.pair.sign(signed.as_bytes())))
+    }
+}
+
+/// Returns the base32 text of a prefix, a key and their CRC-16/XMODEM.
+fn encode(prefix: &[u8], key: &[u8]) -> String {
+    let shift = |crc: u16, _| (crc << 1) ^ ((crc >> 15) * 0x1021);
+    let crc = prefix.iter().chain(key).fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), shift));
+    let bytes = [prefix, key, &crc.to_le_bytes()].concat();
+    let bit = |at: usize| bytes.get(at / 8).map_or(0, |byte| usize::from(byte >> (7 - at % 8)) & 1);
+    let digits = (0..bytes.len() * 8).step_by(5).map(|start| (start..start + 5).fold(0, |sum, at| 2 * sum + bit(at)));
+    digits.map(|digit| char::from(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"[digit])).collect()
+}
+
+#[test]
+fn credentials_file_logs_in_only_with_the_matching_seed() {
+    let [operator, system, account, user, other] = b"OAAUU".map(NatsKey::new);
+    let limits = json!({ "subs": -1, "conn": -1, "data": -1, "payload": -1, "disk_storage": -1, "mem_storage": -1 });
+    let accounts = json!({
+        &system.public: operator.issue(&system, json!({ "type": "account" })),
+        &account.public: operator.issue(&account, json!({ "type": "account", "limits": limits })),
+    });
+    let config = format!(
+        "{JETSTREAM}\noperator: {:?}\nsystem_account: {:?}\nresolver: MEMORY\nresolver_preload: {accounts:#}",
+        operator.issue(&operator, json!({ "type": "operator" })),
+        system.public
+    );
+    let Some(nats) = Nats::with(Site::new(), &config) else { return };
+    let jwt = account.issue(&user, json!({ "type": "user", "subs": -1, "data": -1, "payload": -1 }));
+    let [right, wrong] = [&user, &other].map(|key| {
+        let block = |name, text| format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n");
+        let path = nats.site.directory.join(format!("{}.creds", key.public));
+        std::fs::write(&path, block("NATS USER JWT", &jwt) + &block("USER NKEY SEED", &key.seed)).unwrap();
+        path.display().to_string()
+    });
+    expect_failure(&nats.url(), &[("AEP_CLUSTER_CREDS", &wrong)], 1, "check the credentials");
+    let (relay, sent) = (relay(&nats.url(), &[("AEP_CLUSTER_CREDS", &right), ("AEP_LOG", "trace")]), events("s", 0..1));
+    relay.publish(&sent);
+    assert_eq!(replay(&relay, "all"), sent);
+    assert!(!relay.stderr().contains(&user.seed));
+}

@@ -1,0 +1,106 @@
+//! NATS loses records from the middle of the stream, and the relay announces the loss.
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::nats::{Nats, relay};
+use crate::support::{Relay, Sse, Ws, wait_until};
+use crate::{after, events, is_ready, replay};
+
+/// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
+fn lossy_nats() -> Option<Nats> {
+    let nats = Nats::start()?;
+    let day_ns = 86_400_000_000_000_u64;
+    let config = json!({ "name": "AEP_aep", "subjects": ["aep.aep.log.>"], "max_bytes": 256 << 20, "max_age": day_ns });
+    nats.request("$JS.API.STREAM.CREATE.AEP_aep", &config.to_string());
+    Some(nats)
+}
+
+fn subject() -> String {
+    format!("aep.aep.log.s.{}", URL_SAFE_NO_PAD.encode(&Sha256::digest("s")[..16]))
+}
+
+/// Publishes events of the session `s`, and returns the NATS message that holds them.
+fn store(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
+    relay.publish(events);
+    nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": subject() }).to_string())["message"].take()
+}
+
+fn delete(nats: &Nats, message: &Value) {
+    nats.request("$JS.API.STREAM.MSG.DELETE.AEP_aep", &json!({ "seq": message["seq"], "no_erase": true }).to_string());
+}
+
+fn notice_then(sent: &[String], first: usize) -> Vec<String> {
+    [&[format!("replay-exhausted s 0:{first}")], &sent[first..]].concat()
+}
+
+#[test]
+fn record_lost_from_history_is_announced_unless_memory_has_it() {
+    let Some(nats) = lossy_nats() else { return };
+    let (large, small, sent) = (nats.relay(), relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..9));
+    large.publish(&sent[..3]);
+    let lost = store(&nats, &small, &sent[3..6]);
+    assert_eq!(replay(&large, "all"), sent[..6]);
+    large.publish(&sent[6..]);
+    delete(&nats, &lost);
+    for relay in [&small, &nats.relay()] {
+        assert_eq!(replay(relay, &after(&["s"], 0)), notice_then(&sent, 6));
+        assert_eq!(replay(relay, &after(&["s"], 5)), sent[6..]);
+        assert!(relay.metric("cluster_gaps", "") > 0);
+    }
+    assert_eq!(replay(&large, &after(&["s"], 0)), sent[1..]);
+}
+
+#[test]
+fn loss_of_the_newest_record_of_a_session_is_announced() {
+    let Some(nats) = lossy_nats() else { return };
+    let (small, sent) = (relay(&nats.url(), &[("AEP_BUFFER", "1")]), events("s", 0..7));
+    small.publish(&sent[..3]);
+    let lost = store(&nats, &small, &sent[3..6]);
+    small.publish(&events("other", 0..1));
+    delete(&nats, &lost);
+    assert_eq!(replay(&small, &after(&["s"], 0)), notice_then(&sent[..6], 5));
+    // This relay never read the lost record, so only the session's next event shows that the session is affected.
+    let late = nats.relay();
+    assert_eq!(replay(&late, &after(&["s"], 0)), sent[1..3]);
+    let mut consumer = Sse::subscribe(&late, &[("from", &after(&["s"], 0))]);
+    consumer.expect(&sent[1..3]);
+    late.publish(&sent[6..]);
+    assert_eq!(consumer.comment(), "replay-exhausted s 0:6");
+    consumer.expect(&sent[6..]);
+    assert_eq!(replay(&late, &after(&["s"], 0)), notice_then(&sent, 6));
+}
+
+/// A diverged replica lacks a record although its sequence numbers are consecutive. Here that is record 2 of `ff`.
+#[test]
+fn record_lost_without_a_skipped_sequence_number_is_announced() {
+    // The next record reveals the loss by its number, or by its link if another relay wrote it.
+    for next in ["ff 3 3", "ee 1 1 9:ff:2"] {
+        let Some(nats) = Nats::start() else { return };
+        let (relay, sent) = (nats.relay(), events("s", 0..4));
+        let mut consumer = Ws::consumer(&relay, "{}");
+        let first = store(&nats, &relay, &sent[..1]);
+        let text = String::from_utf8(STANDARD.decode(first["data"].as_str().unwrap()).unwrap()).unwrap();
+        let id = text.split(' ').collect::<Vec<_>>()[2..4].join(":");
+        nats.request(&subject(), &format!("aep-cluster 1 ff 1 1 {}:{id}\n{}\n", first["seq"], sent[1]));
+        consumer.expect(&sent[..2]);
+        nats.request(&subject(), &format!("aep-cluster 1 {next}\n{}\n", sent[3]));
+        assert_eq!(consumer.json()["type"], "closing");
+        wait_until("the relay recovers", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
+        assert_eq!(replay(&relay, &after(&["s"], 1)), notice_then(&sent, 3));
+    }
+}
+
+#[test]
+fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+    let sent: Vec<_> = events("s", 0..40).into_iter().step_by(10).collect();
+    relay.publish(&sent[..1]);
+    nats.request(&subject(), &format!("aep-cluster 1 ff 7 7\n{}\n", sent[1]));
+    sent[2..].chunks(1).for_each(|event| relay.publish(event));
+    assert_eq!(replay(&relay, &after(&["s"], 0)), sent[1..]);
+    assert_eq!(relay.metric("cluster_gaps", ""), 0);
+}
