@@ -282,10 +282,10 @@ impl Owner {
                 self.interest.candidates(&event, &mut |core: CoreId| interested.insert(core));
             }
             let ordinal = owned.ordinals.get(index).map_or(index as u64, |ordinal| u64::from(*ordinal));
-            let mut note = SessionNote::default();
+            let mut written = None;
             match event.session() {
                 Some(session) => match self.write(session, &event, owned.first_tick + ordinal, owed) {
-                    Ok(written) => note = written,
+                    Ok(session) => written = session,
                     Err(Held(core, tick)) => {
                         sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
                         self.held = true;
@@ -301,7 +301,7 @@ impl Owner {
             if judged {
                 // Judging may have begun after this batch did.
                 notes.resize(index, SessionNote::default());
-                notes.push(note);
+                notes.push(session_note(&self.directory, written));
             }
             self.commands.claim(*from, &owned.claims, index, &event);
             *next += 1;
@@ -310,7 +310,13 @@ impl Owner {
     }
 
     /// Writes one event into its session's buffer, evicting what must go for its bytes.
-    fn write(&mut self, session: &str, event: &Event<'_>, tick: u64, owed: &mut usize) -> Result<SessionNote, Held> {
+    fn write(
+        &mut self,
+        session: &str,
+        event: &Event<'_>,
+        tick: u64,
+        owed: &mut usize,
+    ) -> Result<Option<SessionId>, Held> {
         let new = NewEvent {
             raw: event.raw(),
             position: event.position(),
@@ -334,11 +340,7 @@ impl Owner {
         if written.created && self.shared.session_created() {
             *owed += 1;
         }
-        let buffer = written.session.and_then(|session| self.directory.buffer(session));
-        Ok(buffer.map_or_else(SessionNote::default, |buffer| SessionNote {
-            lowest: buffer.marks().lowest_admitted(),
-            earliest: buffer.earliest(),
-        }))
+        Ok(written.session)
     }
 
     /// Tells the other cores and the metrics what is held now.
@@ -439,6 +441,15 @@ pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut Sent, to: CoreId, 
         shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);
     }
     sent.push_back((to, RelayMail::Page(Box::new(page))));
+}
+
+/// Returns the positions that decide whether a resuming consumer has missed events of a session.
+fn session_note(directory: &Directory, session: Option<SessionId>) -> SessionNote {
+    let buffer = session.and_then(|session| directory.buffer(session));
+    buffer.map_or_else(SessionNote::default, |buffer| SessionNote {
+        lowest: buffer.marks().lowest_admitted(),
+        earliest: buffer.earliest(),
+    })
 }
 
 #[cfg(test)]
