@@ -77,12 +77,13 @@ impl Sse {
         (stream, head)
     }
 
-    /// Everything a subscription without a live part delivers, `: replay-complete` included.
+    /// Returns the messages of a replay-only stream, without heartbeats and the final `: replay-complete`.
     #[track_caller]
     pub fn replay(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Message> {
         let mut all = parameters.to_vec();
         all.push(("live", "0"));
         let mut messages = Self::subscribe(relay, &all).rest();
+        messages.retain(|message| *message != Message::Comment("ping".to_owned()));
         let last = messages.pop();
         assert_eq!(last, Some(Message::Comment("replay-complete".to_owned())), "after {messages:?}");
         messages
