@@ -10,7 +10,7 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
-use crate::engine::connections::opening::OpeningOrder;
+use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::output::Output;
 use crate::engine::connections::trails::Trails;
 use crate::engine::process::{Favour, Process};

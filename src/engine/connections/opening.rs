@@ -11,11 +11,12 @@
 //! The wait consists of *rounds*. In a round, each such core runs a whole event-loop iteration and answers the stream
 //! requests that it has read. Publishes that arrive together share their rounds.
 
-use std::collections::VecDeque;
+pub(in crate::engine) mod state;
+
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use crate::base::time::Deadline;
+use self::state::{StreamRequest, WaitingPublishes};
 use crate::engine::connection::Half;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connections::Connections;
@@ -29,36 +30,6 @@ use crate::engine::service::ConnId;
 const ROUNDS: u8 = 3;
 /// Timeout for all rounds together, so that a stalled core or stream request cannot stall publishers.
 const TIMEOUT: Duration = Duration::from_millis(250);
-
-/// One core's new connections, and the publishes that wait for the new connections of any core.
-#[derive(Debug, Default)]
-pub(in crate::engine) struct OpeningOrder {
-    /// Connections that have not delivered their first request.
-    pub(in crate::engine) unread: usize,
-    /// The latest round that had been requested from this core when it last polled.
-    round: u64,
-    /// Stream requests that may be unanswered, oldest first.
-    streams: VecDeque<StreamRequest>,
-    waiting: Option<WaitingPublishes>,
-    /// Publishes that arrived after the rounds of `waiting` began.
-    queued: Vec<ConnId>,
-}
-
-#[derive(Debug)]
-struct StreamRequest {
-    conn: ConnId,
-    round: u64,
-    until: Deadline,
-}
-
-#[derive(Debug)]
-struct WaitingPublishes {
-    conns: Vec<ConnId>,
-    /// Pairs of a core and the round that it must finish.
-    awaited: Vec<(usize, u64)>,
-    rounds_left: u8,
-    until: Deadline,
-}
 
 /// Tells the other cores that this one is about to take new connections.
 pub(in crate::engine) fn before_accept(means: &Means) {
