@@ -90,7 +90,7 @@ fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
     assert_eq!(server.ask(&user("bob"), "POST /events", &event("s", 3).build()).status, 202);
     wait_until("the event is logged", || server.relay.stderr().contains("event not published"));
     let metrics = server.ask(&granting(json!({"inspect": true})), "GET /metrics", "").text();
-    assert!(metrics.contains("aep_relay_rejected_total{code=\"limit-exceeded\"} 1\n"), "{metrics}");
+    assert!(metrics.contains("aep_relay_rejected_total{code=\"rate-limited\"} 1\n"), "{metrics}");
 }
 
 #[test]

@@ -184,6 +184,8 @@ labels! {
         TooManyEvents => "too-many-events",
         /// An event outside the grants of a scoped token.
         Unauthorized => "unauthorized",
+        /// An event whose WebSocket disconnected while the principal's rate limit delayed the event.
+        RateLimited => "rate-limited",
     }
 }
 

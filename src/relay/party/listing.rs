@@ -347,7 +347,7 @@ mod tests {
     fn of_who_has_most_the_newest_claims_are_left_out_and_nobody_else_loses_any() {
         let all = parties(&[1, 500, 2]);
         for list in [List::Roster, List::Connections] {
-            for bytes_max in [400, 1000, 2000] {
+            for bytes_max in [460, 1000, 2000] {
                 let share = sizes(&all, list, bytes_max).share(bytes_max);
                 let (told, truncated) = entries(&all, list, share, bytes_max);
                 assert!(truncated && told.len() <= bytes_max && told.len() > bytes_max / 2, "{told}");

@@ -13,7 +13,7 @@ use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebSocketClose};
 use crate::limits::CONNECTION_BYTES;
 use crate::ops::auth::AUDIT_TARGET;
-use crate::ops::metrics::CommandOutcome;
+use crate::ops::metrics::{CommandOutcome, RejectionCode};
 use crate::protocol::binding::Binding;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
@@ -273,7 +273,7 @@ fn throttle(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, text: &[u8], 
 /// reconnecting, and keeping it would take memory that no connection accounts for.
 #[cold]
 pub(in crate::relay) fn report_unpublished(relay: &Relay, conn: ConnId) {
-    relay.metrics.rejected.increment(Code::LimitExceeded.into());
+    relay.metrics.rejected.increment(RejectionCode::RateLimited);
     let conn = ConnName(relay.core, conn);
     warn!(%conn, "event not published: its WebSocket disconnected while AEP_PRINCIPAL_RATE delayed the event");
 }
