@@ -220,7 +220,9 @@ impl SessionArgs {
         let strands = u64::from(pace.publishers) * u64::from(session::STRANDS);
         if self.connections() * strands > ACCOUNTS_MAX {
             return Err(Failure::Usage(
-                "too many streams and publishers to verify; lower --subscribers, --streams or --publishers".into(),
+                "aep-load cannot track this many streams and publishers; lower --subscribers, --streams or \
+                 --publishers"
+                    .into(),
             ));
         }
         pace.check(session::event_bytes_min(self.tracking(), pace.publishers))
@@ -498,7 +500,9 @@ impl LoadArgs {
                 Filter::Sessions(count) => count,
             };
             if u64::from(*consumers) * u64::from(followed) > ACCOUNTS_MAX {
-                return usage("too many consumers and sessions to verify; lower --consumers or --sessions");
+                return usage(
+                    "aep-load cannot track this many consumers and sessions; lower --consumers or --sessions",
+                );
             }
         }
         if !self.event_type.contains('.') {

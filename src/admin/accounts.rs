@@ -150,7 +150,9 @@ fn issue(account: String, is_token: bool, body: Vec<u8>) -> Result<Management, R
         return Err(refused("expires_in_s: must be between 1 second and 100 years"));
     }
     if is_token && scopes.is_some() {
-        return Err(refused("scopes: a user token always has all scopes; issue a key instead"));
+        return Err(refused(
+            "scopes: a user token always has all scopes; to limit the scopes, issue an API key instead",
+        ));
     }
     let scopes = scopes.as_deref().and_then(Scopes::of_words);
     if !is_token && scopes.is_none() {

@@ -94,8 +94,9 @@ impl CoreList {
         let mut listing = Self::new(order, which, limit(target)?, cores);
         if let Some(after) = text(target, "after")? {
             let place = after.split_once('-').and_then(|(core, slot)| Some((core.parse().ok()?, slot.parse().ok()?)));
-            (listing.core, listing.from) =
-                place.ok_or_else(|| refused("after: must be the value of the next field in the previous response"))?;
+            (listing.core, listing.from) = place.ok_or_else(|| {
+                refused("after: must be the value of the field named `next` in the previous response")
+            })?;
         }
         Ok(listing)
     }

@@ -49,7 +49,7 @@ pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
         Encoding::Utf8 => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
         Encoding::Utf16Le => utf16(bytes, u16::from_le_bytes)?,
         Encoding::Utf16Be => utf16(bytes, u16::from_be_bytes)?,
-        Encoding::Utf32 => return Err(undecodable("the text is encoded as UTF-32")),
+        Encoding::Utf32 => return Err(undecodable("the UTF-32 encoding is not supported")),
     };
     Ok(text.trim_start_matches('\u{feff}').trim_end().replace("\r\n", "\n").replace('\r', "\n"))
 }

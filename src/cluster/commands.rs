@@ -34,8 +34,9 @@ const TAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) const CUT_OFF: &str = "this relay is out of sync with the cluster; the command was not delivered";
-const EXPIRED: &str = "the agent's relay did not respond in time; the command was not delivered";
-const UNKNOWN: &str = "the agent's relay did not confirm the delivery; the command may have been delivered";
+const EXPIRED: &str = "the relay that the agent is connected to did not respond in time; the command was not delivered";
+const UNKNOWN: &str =
+    "the relay that the agent is connected to did not confirm the delivery; the command may have been delivered";
 
 #[derive(Clone, Copy)]
 enum SendStage {

@@ -72,9 +72,11 @@ impl RegistrationFault {
             Self::Forgotten => {
                 ("desktopDeviceForgotten", "the device was deleted; add it again with a newly issued token")
             }
-            Self::DeviceType => {
-                ("deviceTypeMismatch", "the client type differs from the type that the device was added with")
-            }
+            Self::DeviceType => (
+                "deviceTypeMismatch",
+                "clientType (desktop or mobile) must match the type given when the device was added with POST \
+                 /api/devices",
+            ),
             Self::Disabled => ("desktopRelayDisabled", "the device is disabled; set relayEnabled to true to allow it"),
             Self::Resume => ("invalidResume", "the resume token is unknown or expired: register without it"),
         }

@@ -455,10 +455,11 @@ impl Config {
             // No page reaches a socket in the file system.
             _ if self.socket.is_some() => "",
             (Origins::Any, _) => {
-                ", as can every page in a browser; set AEP_ORIGINS and AEP_HOSTS to block other websites"
+                "; any website open in a browser can also publish and read events unless you set AEP_ORIGINS and \
+                 AEP_HOSTS"
             }
             (Origins::Listed(_) | Origins::Own, None) => {
-                "; a website can still read events through DNS rebinding: AEP_HOSTS prevents that"
+                "; a website can still read events through DNS rebinding unless you set AEP_HOSTS"
             }
             (Origins::Listed(_) | Origins::Own, Some(_)) => "",
         }

@@ -98,7 +98,7 @@ fn read(mut file: File, owners: &mut [&mut Owner]) -> io::Result<SnapshotCounts>
     io::copy(&mut reader.by_ref().take(content.saturating_sub(first.len() as u64)), &mut sum)?;
     let crc32 = format!("\"crc32\":\"{:08x}\"}}", sum.sum.finalize());
     if !last.ends_with(crc32.as_bytes()) {
-        return Err(fault("the checksum does not match"));
+        return Err(fault("the snapshot's checksum does not match its content"));
     }
     reader.seek(SeekFrom::Start(first.len() as u64))?;
     snapshot::read(&mut reader.take(content - first.len() as u64), owners)

@@ -102,7 +102,7 @@ pub(super) fn granted_tenant<'a>(
             .and_then(|named| tenants.get(&*named))
             .ok_or("tenant_id: the token does not grant access to this tenant"),
         None if tenants.len() > 1 => Err("tenant_id: required, because the token grants several tenants"),
-        None => tenants.first().ok_or("the token has no tenant grant"),
+        None => tenants.first().ok_or("the token does not grant access to any tenant"),
     };
     tenant.map(|tenant| Some(tenant.as_str())).map_err(AccessRefusal::NotGranted)
 }

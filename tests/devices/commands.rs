@@ -144,7 +144,7 @@ fn startup_and_check_config_refuse_a_bad_policy_or_database_url() {
     for (variable, value, reason) in [
         ("AEP_DEVICE_POLICY", "policy.json", "must be a JSON object"),
         ("AEP_DEVICE_POLICY", "missing.json", "missing.json"),
-        ("AEP_DATABASE_URL", "postgres://ada:hunter2@/relay", "has no host"),
+        ("AEP_DATABASE_URL", "postgres://ada:hunter2@/relay", "the URL has no host; use postgres://USER:PASSWORD@"),
         ("AEP_DATABASE_URL", "postgres://ada:hunter2@/relay?sslmod=require", "sslmod"),
     ] {
         for arguments in [&["check-config"][..], &[]] {

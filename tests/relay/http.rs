@@ -57,7 +57,7 @@ fn the_mapped_loopback_is_the_loopback() {
 #[test]
 fn an_open_relay_says_whom_it_is_open_to() {
     let open = Relay::plain();
-    wait_until("the line", || open.stderr().contains("every page in a browser"));
+    wait_until("the line", || open.stderr().contains("any website open in a browser"));
     let mut guarded = Relay::start(|options| {
         options.token("sesame");
     });

@@ -138,16 +138,18 @@ impl Watch {
 
     fn on_redelivered(&mut self, delivered: &Delivered<'_>) -> Result<(), &'static str> {
         let id = delivered.text("original_event_id").ok_or("redelivery notice without original_event_id")?;
-        let name = self.course.name(id).ok_or("redelivery notice for an unknown event")?;
+        let name = self.course.name(id).ok_or("the relay announced the redelivery of an unknown event")?;
         self.announced = Some(name);
         if !self.is_lead {
             return Ok(());
         }
-        let attempt = delivered.number("attempt").ok_or("redelivery notice without an attempt number")?;
-        let tracked = self.tracked.get_mut(&name).ok_or("redelivery notice for an acknowledged event")?;
+        let attempt =
+            delivered.number("attempt").ok_or("the relay announced a redelivery without an attempt number")?;
+        let tracked =
+            self.tracked.get_mut(&name).ok_or("the relay announced the redelivery of an acknowledged event")?;
         tracked.attempts += 1;
         if tracked.attempts != attempt || attempt > ATTEMPTS {
-            return Err("redelivery notice with the wrong attempt number");
+            return Err("the relay announced a redelivery with the wrong attempt number");
         }
         self.outcomes.redelivered += 1;
         if !tracked.is_settled {
@@ -161,10 +163,10 @@ impl Watch {
             return Ok(());
         }
         let id = delivered.text("original_event_id").ok_or("dead letter without original_event_id")?;
-        let name = self.course.name(id).ok_or("dead letter for an unknown event")?;
-        let tracked = self.tracked.get(&name).ok_or("dead letter for an acknowledged event")?;
+        let name = self.course.name(id).ok_or("the relay dead-lettered an unknown event")?;
+        let tracked = self.tracked.get(&name).ok_or("the relay dead-lettered an acknowledged event")?;
         if tracked.attempts != ATTEMPTS || delivered.number("attempts") != Some(ATTEMPTS) {
-            return Err("dead letter before the last attempt");
+            return Err("the relay dead-lettered an event before its last delivery attempt");
         }
         if !tracked.is_settled {
             self.outcomes.dead_lettered += 1;
@@ -255,7 +257,10 @@ mod tests {
         // It was on its way.
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
         stream.watch.forget(1001 + CROSSING);
-        assert_eq!(stream.redelivered(1, 3), Received::Damaged("redelivery notice for an acknowledged event"));
+        assert_eq!(
+            stream.redelivered(1, 3),
+            Received::Damaged("the relay announced the redelivery of an acknowledged event")
+        );
         assert_eq!(stream.watch.unsettled(), 1);
     }
 
@@ -265,7 +270,10 @@ mod tests {
         assert_eq!(stream.event(1, false), whole(1));
         assert_eq!(stream.event(1, true), Received::Damaged("the event was repeated without a redelivery notice"));
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
-        assert_eq!(stream.dead_lettered(1, 2), Received::Damaged("dead letter before the last attempt"));
+        assert_eq!(
+            stream.dead_lettered(1, 2),
+            Received::Damaged("the relay dead-lettered an event before its last delivery attempt")
+        );
         assert_eq!((stream.redelivered(1, 3), stream.event(1, true)), (Received::Foreign, Received::Foreign));
         assert_eq!((stream.watch.unsettled(), stream.dead_lettered(1, 3)), (1, Received::Foreign));
         assert_eq!((stream.watch.unsettled(), stream.watch.to_ack.len()), (0, 0));
@@ -277,7 +285,10 @@ mod tests {
     fn a_gap_in_the_log_and_another_attempt_than_the_next_are_damage() {
         let mut stream = Stream::new(1.0);
         assert_eq!(stream.event(1, false), whole(1));
-        assert_eq!(stream.redelivered(1, 3), Received::Damaged("redelivery notice with the wrong attempt number"));
+        assert_eq!(
+            stream.redelivered(1, 3),
+            Received::Damaged("the relay announced a redelivery with the wrong attempt number")
+        );
         stream.sequence += 1;
         assert_eq!(stream.event(2, false), Received::Damaged("earlier events of the session are missing"));
         assert_eq!(stream.event(3, false), whole(3));

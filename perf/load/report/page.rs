@@ -82,7 +82,9 @@ impl Report {
                 let samples = self.figures.iter().find(|figure| figure.name == "latencies");
                 let below = match samples.filter(|_| name.starts_with("latency")) {
                     Some(samples) => format!("of {} deliveries", samples.shown().0),
-                    None if figure.value == 0.0 => "memory did not grow; restart the server and measure again".into(),
+                    None if figure.value == 0.0 => {
+                        "the server's memory use did not grow; restart the server and measure again".into()
+                    }
                     None => figure.range(),
                 };
                 (value, unit, below)

@@ -23,7 +23,11 @@ pub(super) fn run(
 ) -> Result<Report, Failure> {
     let usage = |what: String| Err(Failure::Usage(what));
     if preload == 0 && cut_every == 0 {
-        return usage("no events to replay: --cut-every 0 requires --preload N to publish N events first".into());
+        return usage(
+            "nothing to test: with --cut-every 0, consumers only replay events published in advance; add --preload \
+             N to publish N events"
+                .into(),
+        );
     }
     let rig = Rig::new(common, load.sessions_for(Some(consumers))?)?;
     let replays = rig.target.kind == Kind::Bare && cut_every == 0;
@@ -34,7 +38,8 @@ pub(super) fn run(
     if preload.div_ceil(rig.sessions.into()) > kept {
         let most = kept.saturating_mul(rig.sessions.into());
         return usage(format!(
-            "--preload: use at most {most} events; the server buffers {kept} per session, and --sessions is {}",
+            "--preload: use at most {most} events, because the server keeps only {kept} events for each of the {} \
+             sessions (--sessions)",
             rig.sessions
         ));
     }

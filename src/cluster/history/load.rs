@@ -62,8 +62,8 @@ pub(super) async fn load(
         tracing::error!(
             session = ?crate::base::excerpt::excerpt(&job.request.session),
             before_sequence = read.complete_from,
-            "the NATS stream has lost part of a session's history, so consumers that need that part get \
-             replay-exhausted; check the NATS servers' logs for storage or replication errors"
+            "the NATS stream has lost part of a session's history, so consumers that need that part get a \
+             replay-exhausted notice instead; check the NATS servers' logs for storage or replication errors"
         );
     }
     context.metrics.cluster_cold_reads.add(u64::from(!read.records.is_empty()));

@@ -306,7 +306,8 @@ impl ClusterNode {
                 for (instance, id) in self.view.members.count_silence() {
                     tracing::warn!(
                         relay = id,
-                        "another relay stopped responding, so commands cannot reach the agents connected to that relay"
+                        "another relay in the cluster stopped responding, so commands cannot reach the agents \
+                         connected to that relay"
                     );
                     self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance }, None);
                 }

@@ -84,7 +84,7 @@ impl Checkup {
         self.step("resume", || see(&mut open(link, seq)?, &second))?;
         self.step("bad_event_refused", || match link.publish(br#"{"aep":"0.1"}"#, "application/json") {
             Err(LinkFault::Refused(refusal)) if refusal.status == 400 => Ok(()),
-            Ok(_) => Err(away("the relay accepted an event that has no id")),
+            Ok(_) => Err(away("the relay accepted an invalid test event (without an id) instead of refusing it")),
             Err(fault) => Err(fault),
         })
     }

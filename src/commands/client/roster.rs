@@ -16,7 +16,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
     let mut socket = link.socket()?;
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;
     let answer = socket.answer("roster")?;
-    let roster = value_at(&answer, 0).ok_or("the relay's roster is not valid JSON")?;
+    let roster = value_at(&answer, 0).ok_or("the relay's list of agents is not valid JSON")?;
     let entries = || roster.member("entries").into_iter().flat_map(|entries| entries.elements());
     let text = match printing {
         Printing::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
@@ -25,7 +25,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
     out.write_all(text.as_bytes())?;
     out.flush()?;
     if roster.member("truncated").is_some() {
-        notice("the roster is incomplete because it exceeds the relay's size limit");
+        notice("the list of agents is incomplete because it exceeds the relay's size limit");
     }
     Ok(0)
 }

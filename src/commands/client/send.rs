@@ -76,7 +76,10 @@ fn payload(Steering { kind, attributes, data, .. }: &Steering) -> Result<Option<
             check_member(answer, "text", Kind::String)?;
             check_member(answer, "values", Kind::Object)?;
             if !has("subject") && !has("cause") {
-                return Err("the question's id is missing; pass --subject with the id that `tail` shows".to_owned());
+                return Err(
+                    "respond needs the id of the agent's question; pass --subject with the id that `tail` shows"
+                        .to_owned(),
+                );
             }
         }
         _ => {}

@@ -91,7 +91,7 @@ impl DrainStage {
     const fn activity(self) -> &'static str {
         match self {
             Self::Work(_) => "finishing pending work before closing the listener",
-            Self::Sweep(_) => "reading input that has already arrived",
+            Self::Sweep(_) => "reading the data that clients have already sent",
             Self::Answer => "responding to the requests in flight",
             Self::Own => "processing the remaining messages from other cores",
             Self::Deliver => "delivering the remaining events to consumers",
@@ -212,7 +212,10 @@ impl Drain {
             return DrainStep::Done(Outcome::Drained);
         }
         if self.until.is_due(now) {
-            debug!(core = context.means.core.0, connections, "this core timed out while draining");
+            debug!(
+                core = context.means.core.0,
+                connections, "this event-loop thread did not finish its graceful shutdown in time"
+            );
             return DrainStep::Done(Outcome::TimedOut);
         }
         let work_left = has_work_left(hosted);

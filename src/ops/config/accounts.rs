@@ -86,7 +86,10 @@ pub(super) fn commands() -> [Command; 4] {
         .required(true)
         .value_delimiter(',')
         .value_parser(["rpc", "read", "write"])
-        .help("Comma-separated permissions. Sending calls and events requires read, rpc and write");
+        .help(
+            "Comma-separated permissions of the key. A device needs all of read, rpc and write to send calls and \
+             events",
+        );
     let new_name = name().help("A unique name of 1 to 256 bytes, without control characters");
     [
         noun("account", "Add, list and delete device relay accounts", "account add ann").subcommands([

@@ -268,8 +268,16 @@ pub(super) fn commands() -> [Command; 5] {
             valued("url-flag", "URL", "URL of the relay, as an alternative to the URL argument")
                 .long("url")
                 .value_parser(RelayUrl::parse),
-            milliseconds("warn", "Report WARNING if a step takes longer (milliseconds, or a duration such as 2s)"),
-            milliseconds("critical", "Report CRITICAL if a step takes longer (milliseconds, or a duration such as 5s)"),
+            milliseconds(
+                "warn",
+                "Report WARNING if any step of the check takes longer than this (milliseconds, or a duration such \
+                 as 2s)",
+            ),
+            milliseconds(
+                "critical",
+                "Report CRITICAL if any step of the check takes longer than this (milliseconds, or a duration such \
+                 as 5s)",
+            ),
         ]),
     ]
 }
@@ -311,11 +319,19 @@ fn tail(command: Command) -> Command {
         valued("severity", "LEVEL", "Show only this severity and higher").value_parser(SEVERITIES),
         valued("filter", "JSON", r#"Filter on other attributes, such as '{"run":"r1"}'"#),
         several(valued("from", "FROM", start)).value_parser(from),
-        valued("capture", "LEVEL", "Ask the relay to remove content above this capture level")
-            .value_parser(["none", "metadata", "redacted", "full"]),
+        valued(
+            "capture",
+            "LEVEL",
+            "How much event content to receive. The relay removes content above this capture level",
+        )
+        .value_parser(["none", "metadata", "redacted", "full"]),
         valued("count", "COUNT", "Exit after COUNT events").short('n').value_parser(value_parser!(u64).range(1..)),
-        valued("positions", "FILE", "Save progress in FILE and resume from it; --from applies only to the first run")
-            .value_parser(value_parser!(PathBuf)),
+        valued(
+            "positions",
+            "FILE",
+            "Save progress in FILE and resume from it; --from applies only the first time that tail uses FILE",
+        )
+        .value_parser(value_parser!(PathBuf)),
         flag("ws", "Use WebSocket instead of server-sent events"),
         flag("raw", "Print the stream as received, including comments and protocol frames"),
     ])
@@ -354,10 +370,16 @@ fn send(command: Command) -> Command {
             .value_parser(command_type)
             .help("cancel, pause, resume, respond, or a full command type such as control.cancel"),
         valued("data", "JSON", "Payload of the command, as a JSON object"),
-        attribute("run", "RUN", "Run that the command applies to; without it, cancel applies to the whole session"),
-        attribute("subject", "ID", "Subject of the command; for respond, the question id that `tail` shows"),
-        valued("option", "ID", "For respond: answer with this option").conflicts_with("data"),
-        valued("text", "TEXT", "For respond: answer with this text").conflicts_with("data"),
+        attribute("run", "RUN", "Id of the agent run to control. Without --run, cancel applies to the whole session"),
+        attribute(
+            "subject",
+            "ID",
+            "Id of what the command refers to. For respond, use the id of the agent's question, which `tail` shows",
+        ),
+        valued("option", "ID", "With the respond command: the option to choose as the answer to the agent's question")
+            .conflicts_with("data"),
+        valued("text", "TEXT", "With the respond command: the text to send as the answer to the agent's question")
+            .conflicts_with("data"),
         attribute("cause", "ID", "Id of the event that caused the command"),
         valued("wait", "DURATION", "How long to wait for the agent's acknowledgement")
             .default_value("10s")

@@ -86,18 +86,25 @@ pub(super) fn command() -> Command {
         flag("limit", "Maximum number of dead letters to list").value_name("COUNT").value_parser(value_parser!(u64)),
         flag("json", "Print each complete record as a line of JSON").action(ArgAction::SetTrue),
     ]);
-    let to_all = flag("to-all", "Deliver to matching tracked subscriptions in all sessions of the tenant");
+    let to_all = flag(
+        "to-all",
+        "Resend to matching tracked subscriptions in all of the tenant's sessions, not only in the original session",
+    );
     let redrive = verb("redrive", "Deliver dead letters again (needs a running relay)", "redrive --session worker");
-    verb("dlq", "List, show, redrive or drop dead letters", "list --data-dir /var/lib/aep-relay")
-        .subcommand_required(true)
-        .disable_help_subcommand(true)
-        .subcommands([
-            list,
-            verb("show", "Print one dead letter as JSON", "show dl_01a29b091be20000000201ff9df884")
-                .arg(id().required(true)),
-            selecting(redrive).arg(to_all.action(ArgAction::SetTrue)),
-            selecting(verb("drop", "Delete dead letters", "drop --session worker")),
-        ])
+    verb(
+        "dlq",
+        "List, show, resend or drop dead letters (events whose delivery failed)",
+        "list --data-dir /var/lib/aep-relay",
+    )
+    .subcommand_required(true)
+    .disable_help_subcommand(true)
+    .subcommands([
+        list,
+        verb("show", "Print one dead letter as JSON", "show dl_01a29b091be20000000201ff9df884")
+            .arg(id().required(true)),
+        selecting(redrive).arg(to_all.action(ArgAction::SetTrue)),
+        selecting(verb("drop", "Delete dead letters", "drop --session worker")),
+    ])
 }
 
 const AFTER_HELP: &str = "If a relay is running on the data directory (--data-dir), the command contacts it and needs \

@@ -100,7 +100,8 @@ pub(super) fn commands() -> [Command; 9] {
             .args([find(), kind(), limit()])
             .arg(flag("behind", "List only connections with queued data, largest queue first (at most 1000)")),
         command("slow", "List consumers disconnected for reading too slowly", "--limit 20").args([find(), limit()]),
-        command("sessions", "List retained sessions, most recently active first", "--limit 20").args([find(), limit()]),
+        command("sessions", "List the sessions kept for replay, most recently active first", "--limit 20")
+            .args([find(), limit()]),
         command("disconnect", "Close streams and WebSockets so that clients reconnect", "--kind sse --limit 100")
             .args([id.help("Connection id, as listed by `aep-relay connections`"), find(), kind(), limit()])
             .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true)),

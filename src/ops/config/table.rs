@@ -199,7 +199,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-from",
         chapter: "Replay",
-        help: "Maximum resume positions (one per session) in one subscription. A request with more is refused",
+        help: "Maximum sessions that one subscription can ask to resume. A request with more is refused",
         default: Some("default: --max-sessions"),
         reloadable: true,
         kind: SettingKind::CountLike {
@@ -298,7 +298,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-claims",
         chapter: "Streams and WebSockets",
-        help: "Maximum sessions that one WebSocket can claim to receive their commands. Above it, the oldest claim is released",
+        help: "Maximum sessions for which one agent's WebSocket receives commands. Above it, the WebSocket stops receiving commands for the oldest one",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.claims_per_connection_max, most: COUNT_MAX },
@@ -323,7 +323,7 @@ const TABLE: &[SettingRow] = &[
         flag: "queue-bytes",
         chapter: "Memory",
         help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
-        default: Some("default: the largest allowed message plus 64 KiB (also the minimum)"),
+        default: Some("default: 64 KiB more than the size limit for a body or device frame; cannot be set lower"),
         reloadable: false,
         kind: SettingKind::Memory {
             bound: |limits| &mut limits.write_queue_bytes_max,
@@ -366,7 +366,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-bytes",
         chapter: "Memory",
-        help: "Total memory for hello messages, subscriptions and claims. Above it, new subscriptions and large hello messages are refused, and old claims are released",
+        help: "Total memory for hello messages, subscriptions and claims (records of which agent receives a session's commands). Above it, new subscriptions and large hello messages are refused, and old claims are released",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {

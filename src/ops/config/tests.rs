@@ -293,13 +293,13 @@ fn an_open_port_without_a_token_and_too_few_descriptors_are_warned_of() {
 fn whom_an_open_relay_is_open_to_is_told() {
     let told = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().notices().concat();
     let open = told(&[]);
-    assert!(open.contains("every program on this machine") && open.contains("every page in a browser"), "{open}");
+    assert!(open.contains("every program on this machine") && open.contains("any website open in a browser"), "{open}");
     let listed = told(&["--origins=https://a.example"]);
-    assert!(!listed.contains("every page") && listed.contains("DNS rebinding: AEP_HOSTS"), "{listed}");
+    assert!(!listed.contains("any website") && listed.contains("DNS rebinding unless you set AEP_HOSTS"), "{listed}");
     let guarded = told(&["--origins=https://a.example", "--hosts=localhost"]);
     assert!(guarded.ends_with("can publish and read all events"), "{guarded}");
     let warned = resolve_with(&["--host=0.0.0.0"], &[]).unwrap();
-    assert!(warned.notices().is_empty() && warned.warnings().concat().contains("every page in a browser"));
+    assert!(warned.notices().is_empty() && warned.warnings().concat().contains("any website open in a browser"));
     assert!(resolve_with(&[], &[("AEP_TOKEN", "t")]).unwrap().notices().is_empty());
 }
 

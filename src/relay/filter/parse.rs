@@ -188,7 +188,7 @@ fn scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result
         Kind::True => Literal::Boolean(true),
         Kind::False => Literal::Boolean(false),
         Kind::Null => return Err(invalid(name, "must not be null")),
-        Kind::Array => return Err(invalid(name, "an array must not contain another array")),
+        Kind::Array => return Err(invalid(name, "a filter's array of values must not contain another array")),
         Kind::Object => return Err(invalid(name, "must be a string, a number, a boolean, or an array of them")),
     })
 }

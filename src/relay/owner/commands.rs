@@ -20,7 +20,8 @@ use crate::relay::owner::claims::{Claimants, Claims};
 
 pub(crate) const NO_CLAIMANT: &str = "no connected agent claims this session; the agent must publish over a WebSocket";
 pub(crate) const SEVERAL_CLAIMANTS: &str = "several connected agents claim this session";
-pub(crate) const NOT_ACCEPTED: &str = "the agent does not list this command in control.accepts";
+pub(crate) const NOT_ACCEPTED: &str =
+    "the agent does not accept this command: its hello message does not list the command in control.accepts";
 pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the command could be sent";
 
 /// A command whose target's core has been asked to take it.

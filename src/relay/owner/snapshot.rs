@@ -97,11 +97,11 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner]) -> io::Result<S
     let mut counts = SnapshotCounts::default();
     let mut line = Vec::new();
     while next_line(source, &mut line)? {
-        let head = scan(&line).map_err(|_| fault("a session header is not valid JSON"))?.root;
+        let head = scan(&line).map_err(|_| fault("a session header in the snapshot is not valid JSON"))?.root;
         let session = head
             .member("session")
             .and_then(Value::string)
-            .ok_or_else(|| fault("a session header has no session name"))?;
+            .ok_or_else(|| fault("a session header in the snapshot has no session name"))?;
         let session = session.into_owned();
         let owner = usize::from(shared.owners.owner_of(session.as_bytes()).0);
         if let (Some(owner), Some(marks)) = (owners.get_mut(owner), head.member("marks")) {
@@ -109,7 +109,7 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner]) -> io::Result<S
         }
         let mut events = 0;
         while next_line(source, &mut line)? && !line.is_empty() {
-            let event = parser.parse(&line).map_err(|_| fault("a line is not a valid event"))?;
+            let event = parser.parse(&line).map_err(|_| fault("a line in the snapshot is not a valid event"))?;
             let tick = shared.take_ticks(1);
             while let Some(owner) = owners.get_mut(owner)
                 && let Err((core, oldest)) = restore(owner, &session, &event, tick)

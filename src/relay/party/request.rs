@@ -138,7 +138,11 @@ impl Requester<'_> {
         if self.consumes() {
             FrameRequest::Roster(id.into())
         } else {
-            refused(&id, Code::Unauthorized, "an emitter cannot request the roster; use the role consumer or both")
+            refused(
+                &id,
+                Code::Unauthorized,
+                "a client with the role emitter cannot request the roster of agents; use the role consumer or both",
+            )
         }
     }
 }

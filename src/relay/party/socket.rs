@@ -275,7 +275,7 @@ fn throttle(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, text: &[u8], 
 pub(in crate::relay) fn report_unpublished(relay: &Relay, conn: ConnId) {
     relay.metrics.rejected.increment(RejectionCode::RateLimited);
     let conn = ConnName(relay.core, conn);
-    warn!(%conn, "event not published: its WebSocket disconnected while AEP_PRINCIPAL_RATE delayed the event");
+    warn!(%conn, "event not published: the publisher disconnected while being rate-limited by AEP_PRINCIPAL_RATE");
 }
 
 /// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.

@@ -294,7 +294,8 @@ impl Admin {
             }
             NextAsk::Answer(conn, Gathered::Redrive { taken: 0, is_afresh, .. }) => {
                 let why = if is_afresh {
-                    "no tracked subscription matches the event; subscribe first, then redrive"
+                    "no tracked subscription matches the dead letter's event; create one, then redrive (resend) \
+                     the event"
                 } else {
                     "the dead letter's session has no matching tracked subscription; subscribe again in that session, \
                      or redrive to other sessions with to=all (--to-all)"

@@ -357,7 +357,10 @@ impl<'a> Envelope<'a> {
     /// A well-formed envelope may still be none that is taken.
     fn admit(&self, types: TypeRule) -> Result<(), SessionFault> {
         if self.has_credential {
-            return Err(SessionFault::new(ErrorCode::Unauthorized, "remove the authorization field from the event"));
+            return Err(SessionFault::new(
+                ErrorCode::Unauthorized,
+                "events must not carry credentials; remove the authorization field from the event",
+            ));
         }
         if self.text(EventMember::Version) != "0.1" {
             let fault = SessionFault::new(ErrorCode::UnsupportedVersion, "unsupported aep_version");

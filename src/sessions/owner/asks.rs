@@ -80,7 +80,10 @@ impl<'a> EventAsk<'a> {
 fn about<'a>(event: &'a SessionEvent, name: &str) -> Result<Cow<'a, str>, SessionFault> {
     let named = event.payload().present(name).and_then(Value::string);
     named.or_else(|| event.member(EventMember::CausationId).map(Cow::Borrowed)).ok_or_else(|| {
-        SessionFault::new(ErrorCode::ProtocolError, "acknowledged_event_id or causation_id must name an event")
+        SessionFault::new(
+            ErrorCode::ProtocolError,
+            "set acknowledged_event_id or causation_id to the id of the event that you acknowledge or reject",
+        )
     })
 }
 

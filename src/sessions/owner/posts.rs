@@ -136,7 +136,10 @@ impl SessionOwner {
         }
         let named = event.member(EventMember::TenantId);
         if named.is_some() && named != tenant.as_deref() {
-            return Err(SessionFault::new(ErrorCode::Unauthorized, "tenant_id: differs from the session's tenant"));
+            return Err(SessionFault::new(
+                ErrorCode::Unauthorized,
+                "tenant_id: the event names a different tenant from the one that its session belongs to",
+            ));
         }
         let ask = EventAsk::of(event)?;
         if matches!(ask, EventAsk::Close) {

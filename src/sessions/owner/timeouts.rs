@@ -35,7 +35,7 @@ pub(super) fn check(owner: &mut SessionOwner, at: Moment, sent: &mut Outbound, o
     owner.stalled.remove(&of);
     make_dormant(&mut owner.desk, at, of);
     while let Some(oldest) = dormant::excess(&owner.desk.book) {
-        expire(owner, at, oldest, "more subscriptions are without a client than AEP_SESSION_MAX_DORMANT allows");
+        expire(owner, at, oldest, "timed-out sessions hold more subscriptions than AEP_SESSION_MAX_DORMANT allows");
     }
 }
 

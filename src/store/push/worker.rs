@@ -85,7 +85,9 @@ impl PushWorker {
         }
         if inbox.dropped > 0 {
             self.count(PushOutcome::Dropped, inbox.dropped);
-            self.log("the queue is full, so the busiest account's oldest pushes were dropped".to_owned());
+            self.log(
+                "the push notification queue is full, so the busiest account's oldest pushes were dropped".to_owned(),
+            );
         }
         self.metrics.push_queue.set(self.waiting.weight() as u64);
         if let Some(push) = self.waiting.pop_ready(|push| push.at <= now) {

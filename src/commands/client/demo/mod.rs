@@ -132,7 +132,7 @@ impl SimulatedAgent {
             return self.acknowledge(command, Err("the option must be allow or deny"));
         };
         let Some(question) = self.question.take_if(|id| *id == command.about) else {
-            return self.acknowledge(command, Err("subject must be the id of an unanswered question"));
+            return self.acknowledge(command, Err("subject must be the id of an unanswered question from the agent"));
         };
         self.acknowledge(command, Ok(()))?;
         let answer = format!(r#"{{"answer":{{"option":"{option}"}},"via":"control"}}"#);
@@ -149,7 +149,7 @@ impl SimulatedAgent {
         match command.data.and_then(|data| data.member("scope")?.string()).as_deref() {
             Some("session") => self.has_ended = true,
             Some("run") if names_current_run => {}
-            Some("run") => return self.acknowledge(command, Err("the run is not in progress")),
+            Some("run") => return self.acknowledge(command, Err("the agent run to cancel is not in progress")),
             _ => return self.acknowledge(command, Err("the scope must be run or session")),
         }
         self.acknowledge(command, Ok(()))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::commands::client::facts::EventPlace;
 use crate::wire::json::{Value, integer, value_at};
 
-const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its grants";
+const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its permissions";
 
 /// See the module.
 #[derive(Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl<'a> Said<'a> {
             "closing" => match message.member("reason").and_then(Value::string).as_deref() {
                 Some(reason) if reason.starts_with("token-") => Self::Ending(TOKEN_LAPSED),
                 Some("slow-consumer") => {
-                    Self::Ending("the relay closed the connection because this command read too slowly")
+                    Self::Ending("the relay closed the connection because this client read too slowly")
                 }
                 _ => Self::Ending("the relay is shutting down"),
             },

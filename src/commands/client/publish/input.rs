@@ -108,7 +108,12 @@ impl EventSplitter {
             (_, b'"') => self.in_string = !self.in_string,
             (false, b'{') if matches!(self.event.trim_ascii_end().last(), Some(b':' | b',' | b'[')) => self.depth += 1,
             // Without this check, one truncated line would swallow the rest of an endless input.
-            (false, b'{') => return Err(invalid(self.event_line, "the event is incomplete or lacks a separator")),
+            (false, b'{') => {
+                return Err(invalid(
+                    self.event_line,
+                    "the event is incomplete, or a ',' or ':' is missing before a '{'",
+                ));
+            }
             (false, b'}') => self.depth -= 1,
             _ => {}
         }

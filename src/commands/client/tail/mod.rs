@@ -111,7 +111,10 @@ fn welcome(after: Duration, was_there: bool, is_whole: bool) -> String {
         (false, _) => format!("connected after {after}"),
         (true, true) => format!("reconnected after {after}"),
         (true, false) => {
-            format!("reconnected after {after}; sessions that began during the outage are shown from their next event")
+            format!(
+                "reconnected after {after}; for sessions that began while tail was disconnected, only new events \
+                 are shown"
+            )
         }
     }
 }
@@ -202,7 +205,10 @@ fn connect(
     let Some(plan) = CatchUp::plan(sessions, is_behind) else { return Ok((feed, None)) };
     if resumed.len() < sessions.count() {
         let count = sessions.count() - resumed.len();
-        notice(&format!("cannot check {count} of the sessions for missing events; resuming them from a full replay"));
+        notice(&format!(
+            "cannot check {count} of the sessions for missing events; reading all retained events again to catch \
+             up on those sessions"
+        ));
     }
     Ok((feed, Some((asked.replay(link)?, plan))))
 }

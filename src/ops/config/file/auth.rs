@@ -104,7 +104,7 @@ impl AuthReader<'_> {
         let Some((key, value)) = table.iter().find(|(key, _)| !keys.contains(&&**key.get_ref())) else {
             return Ok(table);
         };
-        let hint = "general settings belong above the first table";
+        let hint = "general settings must come before the file's first [table] header";
         Err(self
             .error(value, &format!("unknown key {} in {name}; accepted: {}; {hint}", key.get_ref(), keys.join(", "))))
     }

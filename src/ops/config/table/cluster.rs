@@ -87,7 +87,8 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "cluster-isolation-time",
         "SECONDS",
         "default 15",
-        "How long to wait for NATS before closing all SSE and WebSocket connections. 0 keeps the connections open",
+        "Close all SSE and WebSocket connections when this relay has been out of sync with NATS for this long. 0 \
+         keeps the connections open",
     ),
     SettingRow {
         flag: "cluster-cold-bytes",

@@ -79,9 +79,11 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     count("device-burst", "Frames that one device may send in a burst before the rate limit applies", |limits| {
         &mut limits.devices.frames_burst
     }),
-    seconds("device-register-time", "Timeout for the register frame after the WebSocket opens", |limits| {
-        &mut limits.devices.register_time
-    }),
+    seconds(
+        "device-register-time",
+        "Time allowed for a device to send its register frame after its WebSocket opens",
+        |limits| &mut limits.devices.register_time,
+    ),
     seconds(
         "device-register-interval",
         "Minimum time between registrations of one device. A registration that comes sooner is delayed",
@@ -111,12 +113,16 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         "How long a disconnected desktop is shown as reconnecting before it goes offline",
         |limits| &mut limits.devices.grace_time,
     ),
-    seconds("device-resume-time", "How long a resume token stays valid after its last use", |limits| {
-        &mut limits.devices.resume_time
-    }),
-    seconds("device-sweep-interval", "How often expired resume tokens and calls are removed from memory", |limits| {
-        &mut limits.devices.sweep_interval
-    }),
+    seconds(
+        "device-resume-time",
+        "How long the token that lets a device resume after a disconnect stays valid after its last use",
+        |limits| &mut limits.devices.resume_time,
+    ),
+    seconds(
+        "device-sweep-interval",
+        "How often to free the memory of devices' expired resume tokens and of phones' expired calls to desktops",
+        |limits| &mut limits.devices.sweep_interval,
+    ),
     seconds(
         "device-record-time",
         "How long the relay tracks a phone's call to a desktop while waiting for the final reply",
@@ -124,23 +130,23 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     count(
         "device-max-records",
-        "Maximum unanswered calls per phone. Above it, the relay stops tracking the oldest call",
+        "Maximum unanswered calls from one phone to desktops. Above it, the relay stops tracking the oldest call",
         |limits| &mut limits.devices.calls_max,
     ),
     seconds(
         "device-lease-time",
-        "How long a phone receives a session's updates unless it renews its subscription (lease)",
+        "How long a phone's subscription to a desktop session's updates lasts unless the phone renews it",
         |limits| &mut limits.devices.lease_time,
     ),
     seconds(
         "device-flush-interval",
-        "Minimum time between two updates to one phone. After a large update, the relay waits one interval for \
-         each --device-event-bytes of its size, rounded up",
+        "Minimum time between two updates to one phone. After an update N times the size of --device-event-bytes, \
+         the relay waits N times as long (N is rounded up)",
         |limits| &mut limits.devices.flush_interval,
     ),
     bytes(
         "device-event-bytes",
-        "Size threshold for large updates. Each phone's queue holds at most one update above this size",
+        "Size above which an update for a phone counts as large. Each phone's queue holds at most one large update",
         |limits| &mut limits.devices.event_bytes,
     ),
     count("device-max-updates", "Maximum updates queued per phone. Above it, the oldest is dropped", |limits| {

@@ -104,7 +104,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-max-dormant",
         chapter: SESSIONS,
-        help: "Maximum number of tracked subscriptions in timed-out sessions. Above it, the oldest expire early",
+        help: "Maximum number of tracked (at-least-once) subscriptions kept after their sessions time out. Above it, the oldest subscriptions expire early",
         default: None,
         reloadable: false,
         kind: SettingKind::Count { bound: |limits| &mut limits.dormant_subscriptions_max, most: COUNT_MAX },

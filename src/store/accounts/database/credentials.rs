@@ -66,7 +66,9 @@ pub(super) fn sign_in(
     }
     db.sql.run(statements::PURGE_USED_JWTS, values![now])?;
     db.sql.run(statements::ADD_ACCOUNT, values![Uuid::new_v4(), name])?;
-    let user = db.account(name)?.ok_or_else(|| SqlError::Failed("the account was just deleted".to_owned()))?;
+    let user = db
+        .account(name)?
+        .ok_or_else(|| SqlError::Failed("the account was deleted while this request was in progress".to_owned()))?;
     let epoch = prepare_issue(db, user, now)?;
     // No secret has an empty hash, so the credential cannot be used without verifying the JWT.
     db.sql.run(

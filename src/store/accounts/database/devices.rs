@@ -37,11 +37,13 @@ pub(super) fn save(
     let foreign = known.take_if(|known| known.user != user);
     if foreign.as_ref().is_some_and(|foreign| !foreign.forgotten) {
         return Ok(AccountAnswer::Conflict(
-            "this device id belongs to another account; delete it there or use a new id",
+            "this device id belongs to another account; delete the device from that account or use a new id",
         ));
     }
     if known.as_ref().is_some_and(|known| known.kind != kind) {
-        return Ok(AccountAnswer::Conflict("this device id was added with a different type; use a new id"));
+        return Ok(AccountAnswer::Conflict(
+            "this device id already exists with the other type (desktop or mobile); use a new id",
+        ));
     }
     let is_one_more = known.as_ref().is_none_or(|known| known.forgotten);
     if is_one_more && db.number(statements::COUNT_DEVICES, values![user.0])? >= db.limits.devices_max as i64 {

@@ -47,12 +47,13 @@ fn per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> 
     let (names, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
     let count = names.len().max(addresses.len());
     if count == 0 {
-        return Err("the URL has no host; use postgres://USER:PASSWORDit has no host; use \
-             postgres://USER:PASSWORD@HOST:PORT/DATABASEHOST:PORT/DATABASE");
+        return Err("the URL has no host; use postgres://USER:PASSWORD@HOST:PORT/DATABASE");
     }
     let fits = |length| length == 0 || length == count;
     if !(fits(names.len()) && fits(addresses.len()) && (fits(ports.len()) || ports.len() == 1)) {
-        return Err("the URL's lists of hosts, addresses and ports differ in length");
+        return Err(
+            "a URL with several hosts needs one port or a port per host, and a hostaddr per host if it sets hostaddr",
+        );
     }
     let host = |index: usize| {
         let mut config = common.clone();
