@@ -156,9 +156,9 @@ def print_targets(figures: Figures, consumers: int, growth: float) -> None:
     for name, ours, baseline, relation, target in [
         (f"CPU µs per delivery, {consumers:,} consumers, single events", "remote_1", "lone_1", "≤", 1.05),
         (f"CPU µs per delivery, batches of {BATCH}", f"remote_{BATCH}", f"lone_{BATCH}", "≤", 1.3),
-        ("Mean µs to the 202, against a bare publish", "answer_us", "bare_us", "≤", 2),
-        ("Batched events per second, against a bare client", "rate", "bare_rate", "≥", 0.7),
-        ("MiB of growth with NATS stalled, against the budgets", "growth", "budget", "≤", 1),
+        ("Mean µs until the 202 response (baseline: a direct JetStream publish)", "answer_us", "bare_us", "≤", 2),
+        ("Batched events per second (baseline: a direct JetStream client)", "rate", "bare_rate", "≥", 0.7),
+        ("MiB of memory growth with NATS stopped (baseline: the configured limits)", "growth", "budget", "≤", 1),
     ]:
         ratio = figures[ours] / figures[baseline]
         is_met = ratio <= target if relation == "≤" else ratio >= target

@@ -38,6 +38,7 @@ use crate::gateway::{Gateway, GatewayConfig, LiveSettings, OneOf, Protocols};
 use crate::ops::auth::Access;
 use crate::ops::config::Config;
 use crate::ops::log::{self, Lines};
+use crate::ops::machine::reserve_descriptor_table;
 use crate::ops::metrics::Metrics;
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::shutdown;
@@ -65,6 +66,7 @@ pub fn run(config: Config) -> ExitCode {
 /// printed after the startup message; an error from it fails the startup.
 #[must_use]
 pub fn run_with_log(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String, String>) -> ExitCode {
+    reserve_descriptor_table(config.limits.connections_max);
     if let Err(error) = log::start(&config.log, config.log_format) {
         let _unread =
             writeln!(io::stderr(), "aep-relay: cannot start a thread: {error}; check ulimit -u and free memory");

@@ -51,6 +51,17 @@ impl Machine {
     }
 }
 
+/// Makes the kernel allocate the file descriptor table for `connections` connections, at 8 bytes each.
+///
+/// Call it before starting a thread. In a process with several threads, Linux waits for an RCU grace period whenever it
+/// doubles the table, which blocks `accept`, and so the event loop, for tens of milliseconds.
+pub(crate) fn reserve_descriptor_table(connections: usize) {
+    let limit = rlimit::Resource::NOFILE.get_soft().unwrap_or(0);
+    let highest = (connections as u64).saturating_add(DESCRIPTORS_PROCESS).min(limit.saturating_sub(1));
+    // The table keeps its size when the duplicate is closed. After a failure, the table grows on demand.
+    drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), i32::try_from(highest).unwrap_or(0)));
+}
+
 /// What cannot be read limits nothing.
 fn memory() -> u64 {
     let space = rlimit::Resource::AS.get_soft().unwrap_or(u64::MAX);

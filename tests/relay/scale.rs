@@ -9,6 +9,16 @@ const WEBSOCKETS: usize = 1_000;
 const EVENTS: u64 = 5;
 
 #[test]
+fn the_descriptor_table_is_allocated_before_clients_connect() {
+    let relay = Relay::start(|options| {
+        options.descriptors(4096);
+    });
+    let status = std::fs::read_to_string(format!("/proc/{}/status", relay.pid())).unwrap();
+    let size = status.lines().find_map(|line| line.strip_prefix("FDSize:\t")).unwrap();
+    assert!(size.parse::<u32>().unwrap() >= 4096, "{size}");
+}
+
+#[test]
 fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
     let descriptors = Flock::raise_descriptor_limit();
     assert!(
