@@ -209,7 +209,9 @@ impl SettingRow {
             (SettingScope::Client, "host") => arg.help("Connect to this host instead of a URL"),
             (SettingScope::Client, "port") => arg.help("Connect to this port instead of a URL"),
             (SettingScope::Client, "listen") => arg.help("Connect to this Unix socket instead of a URL"),
-            (SettingScope::Operator, "admin") => arg.help("Connect to this admin port or address instead of a URL"),
+            (SettingScope::Operator, "admin") => {
+                arg.help("Connect to the admin API at this PORT or HOST:PORT, instead of --admin-url")
+            }
             (SettingScope::Demo, "port") => arg.help("Port to listen on [AEP_PORT, default: any free port]"),
             _ if scope == SettingScope::Server || self.is_switch() || !scope.includes(self.flag) => arg.hide(true),
             (_, "data-dir") => arg.help(format!("The relay's data directory [AEP_DATA_DIR, {}]", self.default_text())),

@@ -73,12 +73,16 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         "Maximum number of fragments in one WebSocket message. A device that sends more is disconnected",
         |limits| &mut limits.devices.fragments_max,
     ),
-    count("device-rate", "Frames per second that one device may send. Excess frames are dropped", |limits| {
-        &mut limits.devices.frames_per_second
-    }),
-    count("device-burst", "Frames that one device may send in a burst before the rate limit applies", |limits| {
-        &mut limits.devices.frames_burst
-    }),
+    count(
+        "device-rate",
+        "Number of WebSocket frames per second that one device may send. Excess frames are dropped",
+        |limits| &mut limits.devices.frames_per_second,
+    ),
+    count(
+        "device-burst",
+        "Number of WebSocket frames that one device may send in a burst before the rate limit applies",
+        |limits| &mut limits.devices.frames_burst,
+    ),
     seconds(
         "device-register-time",
         "Time allowed for a device to send its register frame after its WebSocket opens",
