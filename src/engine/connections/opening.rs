@@ -75,7 +75,7 @@ pub(in crate::engine) fn end_turn(connections: &Connections, means: &mut Means) 
             rounds_left: ROUNDS,
             until: means.clock.now().after(TIMEOUT),
         });
-        if !waiting.advance(means) {
+        if !advance(&mut waiting, means) {
             means.look_at.note(waiting.until);
             means.opening.waiting = Some(waiting);
             break;
@@ -85,25 +85,23 @@ pub(in crate::engine) fn end_turn(connections: &Connections, means: &mut Means) 
     released
 }
 
-impl WaitingPublishes {
-    /// Requests the next round if the current one is finished. Returns whether the wait is over.
-    fn advance(&mut self, means: &Means) -> bool {
-        let process = &means.process;
-        if self.until.is_due(means.clock.now()) {
-            return true;
-        }
-        process.inboxes[usize::from(means.core.0)].wait_for(Awaited::ROUND);
-        self.awaited.retain(|&(core, round)| process.opening[core].finished.load(SeqCst) < round);
-        if self.awaited.is_empty() && self.rounds_left > 0 {
-            self.rounds_left -= 1;
-            let cores = opening_cores(process);
-            for core in (0..process.cores()).filter(|core| cores >> core & 1 == 1) {
-                self.awaited.push((core, process.opening[core].requested.fetch_add(1, SeqCst) + 1));
-                process.inboxes[core].wake();
-            }
-        }
-        self.awaited.is_empty()
+/// Requests the next round if the current one is finished. Returns whether the wait is over.
+fn advance(waiting: &mut WaitingPublishes, means: &Means) -> bool {
+    let process = &means.process;
+    if waiting.until.is_due(means.clock.now()) {
+        return true;
     }
+    process.inboxes[usize::from(means.core.0)].wait_for(Awaited::ROUND);
+    waiting.awaited.retain(|&(core, round)| process.opening[core].finished.load(SeqCst) < round);
+    if waiting.awaited.is_empty() && waiting.rounds_left > 0 {
+        waiting.rounds_left -= 1;
+        let cores = opening_cores(process);
+        for core in (0..process.cores()).filter(|core| cores >> core & 1 == 1) {
+            waiting.awaited.push((core, process.opening[core].requested.fetch_add(1, SeqCst) + 1));
+            process.inboxes[core].wake();
+        }
+    }
+    waiting.awaited.is_empty()
 }
 
 /// Finishes every round that has no unanswered stream request, and wakes the cores that wait for a round.

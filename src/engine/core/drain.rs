@@ -212,10 +212,7 @@ impl Drain {
             return DrainStep::Done(Outcome::Drained);
         }
         if self.until.is_due(now) {
-            debug!(
-                core = context.means.core.0,
-                connections, "this event-loop thread did not finish its graceful shutdown in time"
-            );
+            debug!(core = context.means.core.0, connections, "graceful shutdown timed out on this thread");
             return DrainStep::Done(Outcome::TimedOut);
         }
         let work_left = has_work_left(hosted);

@@ -68,7 +68,7 @@ impl Relay {
             }
             Message::Text(text) => return self.act_on_text(out, conn, &text, None, principal.as_deref()),
             Message::TooLarge => {
-                let detail = "AEP_HELLO_BYTES: the hello is too large";
+                let detail = "AEP_HELLO_BYTES: the WebSocket's first message (hello) is too large; shorten it";
                 refuse_hello(out.outbox(), conn, HelloFault { code: Code::InvalidHello, detail });
             }
         }

@@ -171,7 +171,10 @@ fn the_envelope_comes_first_then_the_credential_the_version_and_the_type() {
     };
     let credential = r#""authorization":"Bearer sesame","#;
     assert_eq!(fault(&bad("1", credential, "9")).0, ErrorCode::InvalidEnvelope);
-    let unauthorized = (ErrorCode::Unauthorized, "remove the authorization field from the event".to_owned());
+    let unauthorized = (
+        ErrorCode::Unauthorized,
+        "events must not carry credentials; remove the authorization field from the event".to_owned(),
+    );
     assert_eq!(fault(&bad("\"1\"", credential, "9")), unauthorized);
     let Err(LineFault::Event(version)) = read(bad("\"1\"", "", "9")) else { panic!("another version") };
     assert_eq!(version.code, ErrorCode::UnsupportedVersion);
