@@ -72,6 +72,7 @@ impl Output {
         Ok((taken, offered))
     }
 
+    #[inline(always)]
     fn write_plain(&mut self, socket: &mut Socket, queue: &WriteQueue) -> io::Result<(usize, usize)> {
         let mut parts = queue.parts(&self.blocks);
         let Some(first) = parts.next() else { return Ok((0, 0)) };
