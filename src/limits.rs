@@ -437,7 +437,7 @@ impl Limits {
                 ("requests and messages being received", self.receiving_bytes_max.saturating_add(lent)),
                 ("events on their way between cores", on_their_way.saturating_mul(cores)),
                 ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
-                ("hello messages, subscriptions and session claims", self.remembered_bytes_max),
+                ("subscriptions, client details and command routes", self.remembered_bytes_max),
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
             ],
         };
@@ -531,7 +531,7 @@ mod tests {
             budget.to_string(),
             "at most 51 MiB: replay buffers 4 MiB, events being delivered 6 MiB, backlogs of slow consumers 2 MiB, \
              requests and messages being received 3 MiB, events on their way between cores 4 MiB, connections 17 MiB, \
-             hello messages, subscriptions and session claims 5 MiB, the process itself 10 MiB"
+             subscriptions, client details and command routes 5 MiB, the process itself 10 MiB"
         );
     }
 

@@ -354,7 +354,9 @@ impl Running {
                 if is_saved { ExitCode::SUCCESS } else { ExitCode::FAILURE }
             }
             Outcome::TimedOut => {
-                tracing::warn!("the drain timed out and open connections were closed; consider raising AEP_DRAIN_TIME");
+                tracing::warn!(
+                    "graceful shutdown timed out and open connections were closed; consider raising AEP_DRAIN_TIME"
+                );
                 ExitCode::FAILURE
             }
         }

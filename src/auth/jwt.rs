@@ -104,7 +104,7 @@ fn content(token: &[u8], claims: JwtClaims, key: &JwtKey) -> Result<VerifiedJwt,
     let grants = match json::scan(&payload).map_err(|_| MALFORMED)?.root.member("aep") {
         Some(claim) => Some(
             TokenGrants::parse(claim.text)
-                .map_err(|_| TokenFault::Invalid("the JWT's grants are malformed; check its aep claim"))?,
+                .map_err(|_| TokenFault::Invalid("the permissions in the JWT's aep claim are malformed"))?,
         ),
         None if claims.aep.is_some() => return Err(MALFORMED),
         None => None,

@@ -93,7 +93,7 @@ impl ClusterThread {
             is_available: AtomicBool::new(true),
             is_ready: AtomicBool::new(false),
         });
-        let shared = attach(relays, &link).ok_or("the relay has no cores")?;
+        let shared = attach(relays, &link).ok_or("the relay has no event-loop threads")?;
         warn_of_small_payload(event_bytes_max, &shared);
         let context = Arc::new(ClusterContext {
             instance,

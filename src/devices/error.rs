@@ -50,12 +50,14 @@ impl RegistrationFault {
                 ("invalidClientType", "set clientType or the X-Client-Type header to desktop or mobile")
             }
             Self::Forbidden => ("forbidden", "the API key needs the read scope to register"),
-            Self::Policy(PolicyFault::Unavailable) => {
-                ("relayProtocolPolicyUnavailable", "the relay cannot read its policy file; contact its operator")
-            }
-            Self::Policy(PolicyFault::Invalid) => {
-                ("invalidRelayProtocolPolicy", "the relay's policy file is invalid; contact its operator")
-            }
+            Self::Policy(PolicyFault::Unavailable) => (
+                "relayProtocolPolicyUnavailable",
+                "the relay cannot read its AEP_DEVICE_POLICY file; contact the relay's operator",
+            ),
+            Self::Policy(PolicyFault::Invalid) => (
+                "invalidRelayProtocolPolicy",
+                "the relay's AEP_DEVICE_POLICY file is invalid; contact the relay's operator",
+            ),
             Self::UpdateRequired => {
                 ("protocolUpdateRequired", "relayProtocolVersion is missing or too old; update the app")
             }
@@ -111,10 +113,10 @@ impl FrameFault {
     #[must_use]
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::Frame => ("invalidFrame", "the frame is not a valid JSON object, or a member is missing or invalid"),
+            Self::Frame => ("invalidFrame", "the frame is not a valid JSON object, or a field is missing or invalid"),
             Self::Forbidden => ("forbidden", "this device or API key is not allowed to send this frame"),
             Self::Reserved => ("reservedEventType", "only the relay may send this event type"),
-            Self::Payload => ("invalidPayload", "the payload is too large, or a member is missing or invalid"),
+            Self::Payload => ("invalidPayload", "the payload is too large, or a field is missing or invalid"),
         }
     }
 }

@@ -106,7 +106,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 conn = %name,
                 principal = guard.principal(conn),
                 reason = lapse.word(),
-                "closing a connection because its token expired, was revoked or lost grants"
+                "closing a connection because its token expired, was revoked or lost permissions"
             );
             self.protocols.end_access(out, conn, lapse);
         }

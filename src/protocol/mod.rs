@@ -487,5 +487,5 @@ pub enum AccessRefusal {
 }
 
 impl AccessRefusal {
-    pub(crate) const NO_INSPECT: Self = Self::NotGranted("the token lacks the inspect grant, which this path requires");
+    pub(crate) const NO_INSPECT: Self = Self::NotGranted("this path requires a token with the inspect permission");
 }

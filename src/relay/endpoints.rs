@@ -81,9 +81,9 @@ pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -
     match endpoint {
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
         ActivityEndpoint::Stream => grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ)),
-        ActivityEndpoint::Socket => grants.is_empty().then_some(AccessRefusal::NotGranted(
-            "the token lacks permission: it has no publish, read or command grant",
-        )),
+        ActivityEndpoint::Socket => grants
+            .is_empty()
+            .then_some(AccessRefusal::NotGranted("the token has no permission to publish, read or send commands")),
         ActivityEndpoint::Connections => (!principal.inspect).then_some(AccessRefusal::NO_INSPECT),
     }
 }

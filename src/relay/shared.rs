@@ -72,7 +72,7 @@ pub struct Counts {
 
 /// What a subscription is told that [`Shared::refuses_to_remember`] for.
 pub const REMEMBERS_TOO_MUCH: &str =
-    "AEP_SUBSCRIPTION_BYTES: the memory limit for subscriptions and claims is reached; try again later";
+    "AEP_SUBSCRIPTION_BYTES: the relay's memory for subscriptions is full; try again later";
 
 impl Shared {
     /// What `cores` relays share under `limits`.

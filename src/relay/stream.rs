@@ -116,14 +116,14 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
         let max = bounds.from_positions_max;
         return Err(Refusal::new(
             Code::LimitExceeded,
-            format!("AEP_MAX_FROM: more than {max} positions to resume from"),
+            format!("AEP_MAX_FROM: from lists more than {max} sessions to resume"),
         ));
     }
     let mut asked: Vec<Asked> = Vec::new();
     let mut places: HashMap<Arc<str>, usize> = HashMap::new();
     for element in value.elements() {
         if element.kind == Kind::Null {
-            return Err(invalid("from: each position must be an object"));
+            return Err(invalid("from: each entry must be an object with session and seq"));
         }
         let Some(session) = element.member("session").and_then(loose::text) else { continue };
         let seq = element.present("seq").map_or(Some(-1), Value::floor).ok_or_else(|| invalid(SEQ_RULE))?;
@@ -146,7 +146,7 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
 }
 
 /// What `from` may be.
-pub const FROM_RULE: &str = "from: must be a JSON array of positions, or the word all";
+pub const FROM_RULE: &str = "from: must be the word all, or a JSON array of objects with session and seq";
 const SEQ_RULE: &str = "from: seq must be a number; use -1 to replay from the start";
 const EPOCH_RULE: &str = "from: epoch must be a number";
 

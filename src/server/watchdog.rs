@@ -25,7 +25,10 @@ pub(super) fn start(engine: EngineHandle, metrics: Metrics, cores: usize, vitals
                 lives.then(|| metrics.core(core).turns.value())
             };
             for core in watchdog.look(&vitals, look) {
-                tracing::error!(core, "a core's event loop is stuck; restart the relay if it does not recover");
+                tracing::error!(
+                    core,
+                    "an event-loop thread is stuck; restart the relay if the thread does not recover"
+                );
             }
             let hanging: Vec<usize> = vitals.hanging().collect();
             (0..cores).for_each(|core| metrics.core(core).hanging_cores.set(hanging.contains(&core).into()));

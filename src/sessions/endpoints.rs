@@ -118,7 +118,9 @@ pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
     match target.first("to") {
         None => Ok(false),
         Some(Ok(to)) if to == "all" => Ok(true),
-        Some(_) => Err(error::refusal(400, "to: must be \"all\"; omit it to redrive to the original session")),
+        Some(_) => {
+            Err(error::refusal(400, "to: must be \"all\"; omit it to resend the event only to its original session"))
+        }
     }
 }
 

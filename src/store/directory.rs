@@ -33,7 +33,10 @@ fn create_new(path: &Path) -> io::Result<File> {
     if file.metadata()?.uid() == 0 && directory.uid() != 0 {
         // Root may lack CAP_CHOWN in a container. The file is still usable by this process.
         if let Err(error) = fchown(&file, Some(directory.uid()), Some(directory.gid())) {
-            tracing::warn!("{} belongs to root because its owner could not be changed: {error}", path.display());
+            tracing::warn!(
+                "cannot give {} the same owner as its directory, so the file still belongs to root: {error}",
+                path.display()
+            );
         }
     }
     Ok(file)

@@ -63,7 +63,7 @@ fn a_core_that_hangs_is_told_of_by_the_admin_listener() {
         http.response().text()
     };
     wait_until("an alert can tell", || metrics().contains("aep_relay_hanging_cores 1"));
-    wait_until("the log says so, too", || relay.stderr().contains("a core's event loop is stuck"));
+    wait_until("the log says so, too", || relay.stderr().contains("an event-loop thread is stuck"));
     drop(hold.stdin.take());
     assert!(hold.wait().unwrap().success());
     wait_until("it goes on", || status("/readyz") == 200);

@@ -72,7 +72,7 @@ pub(super) fn list<const N: usize>(
         out.write_all(text.as_bytes())?;
         out.flush()?;
         if let Some(cores) = page.member("unanswered") {
-            notice(&format!("the list is incomplete because these cores did not respond: {}", cores.text));
+            notice(&format!("the list is incomplete because these relay threads did not respond: {}", cores.text));
         }
         left = left.saturating_sub(list.entries(page).count() as u64);
         match page.member("next").and_then(Value::string) {

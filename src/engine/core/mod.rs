@@ -123,7 +123,7 @@ impl<S: Service> Core<S> {
     pub(in crate::engine) fn run(mut self, ring: Option<SendRing>) -> io::Result<Outcome> {
         match ring.map(SendRing::enable).transpose() {
             Ok(ring) => self.batch = ring.map(SendBatch::new),
-            Err(error) => warn!("cannot enable io_uring on this core, so socket writes use send(): {error}"),
+            Err(error) => warn!("cannot enable io_uring on this thread, so socket writes use send(): {error}"),
         }
         let mut events = Events::with_capacity(EVENTS_MAX);
         self.read_clock(None);

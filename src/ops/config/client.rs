@@ -243,7 +243,7 @@ fn from(text: &str) -> Result<TailFrom, &'static str> {
     match text {
         "all" => Ok(TailFrom::All),
         "latest" => Ok(TailFrom::Latest),
-        _ => position().ok_or("expected all, latest or a position written as SESSION:EPOCH:SEQ"),
+        _ => position().ok_or("expected all, latest or a position written as SESSION:EPOCH:SEQ, such as s1:0:7"),
     }
 }
 
@@ -311,7 +311,8 @@ fn attribute(name: &'static str, value: &'static str, help: &'static str) -> Arg
 
 fn tail(command: Command) -> Command {
     let several = |arg: Arg| arg.action(ArgAction::Append);
-    let start = "Where to start: latest (the default), all retained events, or after SESSION:EPOCH:SEQ (repeatable)";
+    let start = "Where to start: latest (only new events, the default), all (every retained event), or SESSION:EPOCH:SEQ \
+         (after that event, such as s1:0:7; repeatable)";
     command.args([
         several(valued("session", "SESSION", "Show only this session (repeatable)")),
         several(valued("type", "TYPE", "Show only this event type, such as run.failed or 'tool.*' (repeatable)")),

@@ -171,7 +171,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer",
         chapter: "Replay",
-        help: "Events kept per session for replay. The event with the lowest epoch and sequence number is evicted first",
+        help: "Events kept per session for replay. When a session has more, its earliest event in sequence order is evicted",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.buffer_events_max, most: COUNT_MAX },
@@ -274,7 +274,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "hello-time",
         chapter: "Streams and WebSockets",
-        help: "Close a WebSocket that sends no hello message within this time",
+        help: "Close a WebSocket whose client does not send its first message (hello) within this time",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.hello_time, range: TIMES },
@@ -282,7 +282,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "hello-bytes",
         chapter: "Streams and WebSockets",
-        help: "Maximum size of a WebSocket hello message. A larger one closes the connection",
+        help: "Maximum size of a WebSocket client's first message (hello). A larger one closes the connection",
         default: None,
         reloadable: true,
         kind: SettingKind::Bytes { bound: |limits| &mut limits.hello_bytes_max, most: HEAD_BYTES_MAX },
@@ -298,7 +298,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-claims",
         chapter: "Streams and WebSockets",
-        help: "Maximum sessions for which one agent's WebSocket receives commands. Above it, the WebSocket stops receiving commands for the oldest one",
+        help: "Maximum sessions for which one agent's WebSocket receives commands. An agent that publishes to more sessions stops receiving commands for its oldest session",
         default: None,
         reloadable: true,
         kind: SettingKind::Count { bound: |limits| &mut limits.claims_per_connection_max, most: COUNT_MAX },
@@ -366,7 +366,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-bytes",
         chapter: "Memory",
-        help: "Total memory for hello messages, subscriptions and claims (records of which agent receives a session's commands). Above it, new subscriptions and large hello messages are refused, and old claims are released",
+        help: "Total memory for subscriptions, each WebSocket's first message (hello) and the table that routes commands to agents. Above it, new subscriptions and large hello messages are refused, and old routes are removed",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {

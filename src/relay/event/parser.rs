@@ -285,7 +285,7 @@ type RuleFault = (Cow<'static, str>, &'static str);
 type EventRule = &'static str;
 
 const REPEATED: EventRule = "must not be repeated";
-const LONE_SURROGATE: EventRule = "must not contain a lone surrogate";
+const LONE_SURROGATE: EventRule = "must not contain invalid Unicode (a lone surrogate)";
 const TEXT: EventRule = "must be a non-empty string";
 const POSITION: EventRule = "must be an integer from 0 to 2^63-1, without fraction or exponent";
 

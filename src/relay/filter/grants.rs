@@ -10,8 +10,8 @@ use crate::protocol::principal::Principal;
 use crate::relay::event::{Attribute, Capture, Event, Severity};
 use crate::wire::json::{Kind, Value};
 
-pub(crate) const NO_READ: &str = "the token has no read grant";
-pub(crate) const NO_PUBLISH: &str = "the token's grants do not allow publishing this event";
+pub(crate) const NO_READ: &str = "the token has no read permission";
+pub(crate) const NO_PUBLISH: &str = "the token does not have permission to publish this event";
 
 /// Entries in one list. An event may be checked against each of them.
 const ENTRIES_MAX: usize = 256;

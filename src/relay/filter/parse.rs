@@ -103,7 +103,7 @@ pub(super) fn filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, Fil
     let mut budget = ScalarBudget { left: scalars_max, max: scalars_max };
     for member in value.members() {
         let name = json::unescape(member.name)
-            .map_err(|_| FilterFault::Invalid("filter: a key contains a lone surrogate".into()))?;
+            .map_err(|_| FilterFault::Invalid("filter: a key contains invalid Unicode (a lone surrogate)".into()))?;
         draft.add(&name, member.value, &mut budget)?;
     }
     Ok(draft.finish())
@@ -111,7 +111,7 @@ pub(super) fn filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, Fil
 
 impl Draft {
     fn add(&mut self, name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<(), FilterFault> {
-        let key = FilterKey::of(name).ok_or_else(|| invalid(name, "not an attribute that can be filtered on"))?;
+        let key = FilterKey::of(name).ok_or_else(|| invalid(name, "events cannot be filtered by this attribute"))?;
         let repeated = match key {
             FilterKey::Type => self.kinds.replace(kinds(name, value, budget)?).is_some(),
             FilterKey::Text(attribute) => {
@@ -180,7 +180,7 @@ fn scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result
         Kind::String => {
             let text = loose::text(value).unwrap_or_default();
             if text.contains('*') && name != "type" {
-                return Err(invalid(name, "only \"type\" takes a pattern with \"*\""));
+                return Err(invalid(name, "the wildcard \"*\" is allowed only in a \"type\" filter"));
             }
             Literal::Text(text)
         }
@@ -254,15 +254,15 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
     let (mut gte, mut lte) = (None, None);
     for member in value.members() {
         budget.take()?;
-        let operator =
-            json::unescape(member.name).map_err(|_| invalid(name, "an operator contains a lone surrogate"))?;
+        let operator = json::unescape(member.name)
+            .map_err(|_| invalid(name, "an operator contains invalid Unicode (a lone surrogate)"))?;
         let bound = match operator.as_ref() {
             "gte" => &mut gte,
             "lte" => &mut lte,
             _ => return Err(invalid(name, "unknown operator; use \"gte\" or \"lte\"")),
         };
         if member.value.kind != Kind::String {
-            return Err(invalid(name, "the value of gte or lte must be the name of a severity"));
+            return Err(invalid(name, "the value of gte or lte must be a severity name, such as \"warning\""));
         }
         let bit = severity_bit(&loose::text(member.value).unwrap_or_default());
         if bit == 0 {

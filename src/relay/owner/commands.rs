@@ -18,8 +18,10 @@ use crate::relay::mail::claim::{ClaimNote, Claimant};
 use crate::relay::mail::{Command, OwnedBatch, RelayMail, Routed, Sent};
 use crate::relay::owner::claims::{Claimants, Claims};
 
-pub(crate) const NO_CLAIMANT: &str = "no connected agent claims this session; the agent must publish over a WebSocket";
-pub(crate) const SEVERAL_CLAIMANTS: &str = "several connected agents claim this session";
+pub(crate) const NO_CLAIMANT: &str = "no connected agent receives commands for this session; the agent must first publish to the session over a \
+     WebSocket";
+pub(crate) const SEVERAL_CLAIMANTS: &str =
+    "several connected agents publish to this session, so the relay cannot tell which one should receive the command";
 pub(crate) const NOT_ACCEPTED: &str =
     "the agent does not accept this command: its hello message does not list the command in control.accepts";
 pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the command could be sent";

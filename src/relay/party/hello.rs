@@ -84,7 +84,8 @@ impl Hello {
     /// # Errors
     /// The message is not a hello, or it offers no supported version (§6.1).
     pub fn parse(message: &[u8]) -> Result<Self, HelloFault> {
-        const REQUIRED: HelloFault = fault(Code::HelloRequired, "the first message must be a hello");
+        const REQUIRED: HelloFault =
+            fault(Code::HelloRequired, "the first message must be a JSON object whose type is \"hello\"");
         let document = json::scan(message).map_err(|_| REQUIRED)?;
         let object = document.root;
         if object.member("type").and_then(Value::string).as_deref() != Some("hello") {

@@ -141,7 +141,8 @@ impl Requester<'_> {
             refused(
                 &id,
                 Code::Unauthorized,
-                "a client with the role emitter cannot request the roster of agents; use the role consumer or both",
+                "a client with the role emitter cannot list the connected agents; connect with the role \
+                 consumer or both",
             )
         }
     }

@@ -36,8 +36,10 @@ use crate::relay::reader::Reader;
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 
 /// No hello within the hello time.
-pub(in crate::relay) const TOO_LATE: HelloFault =
-    HelloFault { code: Code::HelloRequired, detail: "AEP_HELLO_TIME: no hello arrived before the timeout" };
+pub(in crate::relay) const TOO_LATE: HelloFault = HelloFault {
+    code: Code::HelloRequired,
+    detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
+};
 
 /// A message that takes several turns to be read.
 #[derive(Debug)]
@@ -177,7 +179,7 @@ impl Relay {
             let detail = if allowed {
                 "this relay is watch-only; set AEP_TOKEN on the relay to enable commands"
             } else {
-                "the token's grants do not allow this command"
+                "the token does not have permission to send this command"
             };
             let error = message::event_error(Some(event.id()), Code::Unauthorized, detail);
             refuse(&mut self.reader, out, conn, Code::Unauthorized, &error);

@@ -204,7 +204,7 @@ impl Admin {
     fn claim(&self, id: &str) -> Result<LetterClaim, Response> {
         self.claims
             .claim(id.to_owned())
-            .ok_or_else(|| error::refusal(409, "another request is redriving or deleting this dead letter"))
+            .ok_or_else(|| error::refusal(409, "another request is resending or deleting this dead letter"))
     }
 
     fn ask(&mut self, conn: ConnId, why: AskedFor, question: Question, tenant: Option<&str>) {
@@ -297,8 +297,8 @@ impl Admin {
                     "no tracked subscription matches the dead letter's event; create one, then redrive (resend) \
                      the event"
                 } else {
-                    "the dead letter's session has no matching tracked subscription; subscribe again in that session, \
-                     or redrive to other sessions with to=all (--to-all)"
+                    "the dead letter's session has no matching tracked subscription; subscribe again in that \
+                     session, or resend the event to other sessions with to=all (--to-all)"
                 };
                 Some((conn, error::refusal(409, why)))
             }

@@ -270,7 +270,7 @@ impl<'a> Envelope<'a> {
         }
         let start = self.end();
         json::unescape_into(written.of(self.json), &mut self.more)
-            .map_err(|_| invalid(format!("{name} must not hold a lone surrogate")))?;
+            .map_err(|_| invalid(format!("{name} must not hold invalid Unicode (a lone surrogate)")))?;
         Ok(Place { start, end: self.end() })
     }
 

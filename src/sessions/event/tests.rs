@@ -108,7 +108,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
         (event_with("id", "7"), "id must be a string"),
         (event_with("target", "[]"), "target must be a string"),
         (event_with("payload_schema", "{}"), "payload_schema must be a string"),
-        (event_with("topic", r#""\udc00""#), "topic must not hold a lone surrogate"),
+        (event_with("topic", r#""\udc00""#), "topic must not hold invalid Unicode (a lone surrogate)"),
         (event_with("created_at", r#""2026-07-09""#), "created_at must be an RFC 3339 time"),
         (event_with("expires_at", r#""""#), "expires_at must be an RFC 3339 time"),
         (event_with("type", r#""task.started\u007f""#), "type must not hold control characters"),
@@ -124,7 +124,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
         cases.push((event_with("id", &format!("\"a{escape}\"")), "id must not hold control characters"));
         cases.push((event_with("tenant_id", &format!("\"a{escape}\"")), "tenant_id must not hold control characters"));
     }
-    cases.push((event_with("id", r#""\ud800""#), "id must not hold a lone surrogate"));
+    cases.push((event_with("id", r#""\ud800""#), "id must not hold invalid Unicode (a lone surrogate)"));
     for (line, message) in cases {
         assert_eq!(fault(&line), (ErrorCode::InvalidEnvelope, message.to_owned()), "{line}");
     }

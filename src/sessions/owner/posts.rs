@@ -267,12 +267,15 @@ fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRe
         SessionStanding::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
         SessionStanding::Ended(SessionEnd::Left) => match opening(part) {
             Some((wanted, heartbeat)) => lives::open(desk, at, &wanted, heartbeat).map(Some),
-            None => refusal(410, "session_id: the session timed out; begin the body with session.opened to reopen it"),
+            None => refusal(
+                410,
+                "session_id: the session timed out; begin the body with a session.opened event to reopen it",
+            ),
         },
         SessionStanding::Unknown if part.events.is_empty() && &*part.session.name == LOCAL => Ok(None),
         SessionStanding::Unknown => match opening(part) {
             Some((wanted, heartbeat)) => lives::open(desk, at, &wanted, heartbeat).map(Some),
-            None => refusal(404, "session_id: no such session; begin the body with session.opened to open it"),
+            None => refusal(404, "session_id: no such session; begin the body with a session.opened event to open it"),
         },
     }
 }

@@ -197,8 +197,9 @@ fn replay_start(session: &OpenSession, cursor: Value<'_>, mode: DeliveryMode) ->
     let after = cursor.string().and_then(|cursor| session.sequence_of(&cursor));
     after.filter(|after| *after >= earliest || mode == DeliveryMode::AtLeastOnce).ok_or_else(|| {
         let detail = Some(("earliest_cursor", format!("\"{}\"", session.cursor(earliest))));
-        let message =
-            "from_cursor: not in this session's retained log; resume from details.earliest_cursor in this error".into();
+        let message = "from_cursor: the session's log does not contain this cursor; resume from the cursor in this \
+             error's details.earliest_cursor"
+            .into();
         SessionFault { detail, ..rejected(message) }
     })
 }

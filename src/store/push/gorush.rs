@@ -102,12 +102,15 @@ fn refused(batch: &PushBatch, reason: String) -> PushFault {
 
 /// Finds the failures in a response with status 200.
 fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
-    let foreign = |_| refused(batch, "the response is not from Gorush; check --push-url".to_owned());
+    let foreign = |_| refused(batch, "the response is not from a Gorush push server; check --push-url".to_owned());
     let response: GorushResponse = simd_json::from_slice(body).map_err(foreign)?;
     if response.counts == Some(0) {
         return Err(refused(
             batch,
-            format!("Gorush sent nothing; set {}.enabled in Gorush's configuration", batch.platform.word()),
+            format!(
+                "the push server (Gorush) sent no notifications; set {}.enabled in Gorush's configuration",
+                batch.platform.word()
+            ),
         ));
     }
     let failures: Vec<_> = response.logs.iter().flatten().filter(|entry| entry.kind == "failed-push").collect();

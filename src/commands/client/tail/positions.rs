@@ -135,7 +135,7 @@ impl FollowedSessions {
         let json = simd_json::to_string(&self.all()).map_err(io::Error::other)?;
         fs::write(&next, json + "\n").and_then(|()| fs::rename(&next, file)).map_err(|error| {
             let file = file.display();
-            io::Error::other(format!("cannot save positions to {file}: {error}; its directory must be writable"))
+            io::Error::other(format!("cannot save progress to {file}: {error}; its directory must be writable"))
         })?;
         self.is_changed = false;
         Ok(())

@@ -50,7 +50,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "push-topic",
         chapter: DEVICES,
-        help: "Bundle id of the iOS app, sent as the APNs topic. Required if Gorush uses a .p8 key",
+        help: "Bundle id of the iOS app, sent to Apple as the APNs topic. Required if the push server authenticates with a .p8 key",
         default: Some("default: no topic"),
         reloadable: false,
         kind: SettingKind::Own("BUNDLE_ID"),
@@ -124,7 +124,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-sweep-interval",
-        "How often to free the memory of devices' expired resume tokens and of phones' expired calls to desktops",
+        "How often the device relay removes expired resume tokens and timed-out calls from memory",
         |limits| &mut limits.devices.sweep_interval,
     ),
     seconds(
@@ -139,13 +139,13 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-lease-time",
-        "How long a phone's subscription to a desktop session's updates lasts unless the phone renews it",
+        "How long a phone keeps receiving a desktop session's updates without renewing its subscription",
         |limits| &mut limits.devices.lease_time,
     ),
     seconds(
         "device-flush-interval",
-        "Minimum time between two updates to one phone. After an update N times the size of --device-event-bytes, \
-         the relay waits N times as long (N is rounded up)",
+        "Minimum time between two updates to one phone. The wait is longer after a large update: for example, an \
+         update 2.5 times the size of --device-event-bytes triples the wait",
         |limits| &mut limits.devices.flush_interval,
     ),
     bytes(
