@@ -28,7 +28,7 @@
 //!
 //! | Topic | Files |
 //! |---|---|
-//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/drain.rs` |
+//! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/closing.rs`, `core/drain.rs` |
 //! | Calls into the service | `core/hosted.rs`, `core/feed.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |

@@ -59,6 +59,13 @@ impl Socket {
         Ok(Self { tls, ..Self::new(stream) })
     }
 
+    /// Closes the socket, after one attempt to send its remaining TLS records.
+    pub(super) fn close(mut self) {
+        if self.tls.is_some() {
+            let _best_effort = self.write_unsent();
+        }
+    }
+
     pub(super) fn descriptor(&self) -> RawFd {
         self.stream.as_raw_fd()
     }

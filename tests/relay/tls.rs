@@ -198,6 +198,28 @@ fn a_request_that_arrives_with_close_notify_is_answered_and_then_closed() {
 }
 
 #[test]
+fn a_mass_disconnect_closes_every_socket_cleanly_and_frees_its_place() {
+    const CLIENTS: usize = 200;
+    let Some(relay) = start(&[("AEP_CORES", "1"), ("AEP_MAX_CONNECTIONS", &CLIENTS.to_string())]) else { return };
+    let connect = |_| {
+        let mut client = established(&relay);
+        client.write_all(&request("GET", "/healthz", &[], b"")).unwrap();
+        read_until(&mut client, "HTTP/1.1 200 ");
+        client
+    };
+    for _ in 0..2 {
+        let clients: Vec<Client> = (0..CLIENTS).map(connect).collect();
+        // The relay sees all disconnects in one iteration.
+        relay.signal("STOP");
+        clients.iter().for_each(|client| client.sock.shutdown(Shutdown::Write).unwrap());
+        relay.signal("CONT");
+        for client in clients {
+            assert!(rest(client).trim_end().ends_with('}'));
+        }
+    }
+}
+
+#[test]
 fn damaged_input_ends_only_its_own_connection() {
     let Some(relay) = start(&[]) else { return };
     let mut damaged = established(&relay);

@@ -70,12 +70,9 @@ impl Connections {
     pub(in crate::engine) fn remove(&mut self, id: ConnId, means: &mut Means) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
         means.opening.unread -= usize::from(!conn.flags.known);
-        if let Some(tls) = conn.socket.tls_mut() {
-            // `close_notify` tells the peer that nothing was cut off.
-            if conn.queue.bytes() == conn.queue.encrypted() {
-                tls.close();
-            }
-            let _best_effort = conn.socket.write_unsent();
+        // `close_notify` tells the peer that nothing was cut off.
+        if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
+            tls.close();
         }
         let backlog = conn.queue.backlog_bytes();
         conn.queue.clear(means.output.blocks());

@@ -13,6 +13,7 @@ use crate::engine::connection::Half;
 use crate::engine::connection::reception::Standing;
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::outbox::Context;
+use crate::engine::core::closing::CloseQueue;
 use crate::engine::mailbox::Letter;
 use crate::engine::reached::Limit;
 use crate::engine::service::{
@@ -30,6 +31,7 @@ pub(super) struct Hosted<S: Service> {
     /// What the service said when it was last asked; [`Work::Left`] if it was called since.
     work: Work,
     ends: Ends,
+    closing: CloseQueue,
 }
 
 /// Cores that have ended their lanes. Another core may have done so before this one knows that the process drains.
@@ -42,7 +44,7 @@ pub(super) struct Ends {
 impl<S: Service> Hosted<S> {
     /// A service that has not been called yet.
     pub(super) fn new(service: S, context: Context<S::Mail>) -> Self {
-        Self { service, context, work: Work::Idle, ends: Ends::default() }
+        Self { service, context, work: Work::Idle, ends: Ends::default(), closing: CloseQueue::default() }
     }
 
     /// The service, to be asked.
@@ -153,7 +155,7 @@ impl<S: Service> Hosted<S> {
 
     // ── what the service is told of ──
 
-    /// Tells of ends that were decided, drops the connections that are over and tells of those too.
+    /// Notifies the service of closing connections, and removes those that have ended.
     pub(super) fn remove_ended(&mut self) {
         while let Some(cut) = self.context.means.cuts.pop() {
             let cut = CutConnection { who: self.service.who(cut.conn), ..cut };
@@ -170,17 +172,28 @@ impl<S: Service> Hosted<S> {
             let Some(conn) = self.context.connections.remove(id, means) else { continue };
             let ending = conn.course.ending().unwrap_or(Ending::Peer);
             if conn.flags.counted {
-                means.process.unplace(means.core);
                 means.metrics.connections.lower(conn.kind());
             }
             means.metrics.endings.increment(ending);
             means.trails.end(means.core, id, &conn, ending, &who);
-            let known = conn.flags.known;
-            drop(conn);
-            if known {
+            if conn.flags.counted {
+                self.closing.push(conn.socket, means);
+            } else {
+                conn.socket.close();
+            }
+            if conn.flags.known {
                 self.call(|service, context| service.on_gone(context, id, ending));
             }
         }
+    }
+
+    /// Closes the next sockets of removed connections. Called once per iteration.
+    pub(super) fn close_sockets(&mut self) {
+        self.closing.end_turn(&self.context.means);
+    }
+
+    pub(super) fn has_sockets_to_close(&self) -> bool {
+        !self.closing.is_empty()
     }
 
     /// Tells of queues that have run empty.

@@ -8,6 +8,7 @@
 //! has to wake a core that is awake.
 
 pub(super) mod accept;
+mod closing;
 pub(super) mod drain;
 mod expiry;
 mod feed;
@@ -161,6 +162,7 @@ impl<S: Service> Core<S> {
         connections.count_lagging(means);
         connections.pace(means);
         self.hosted.remove_ended();
+        self.hosted.close_sockets();
         let context = self.hosted.context_mut();
         for publisher in opening::end_turn(&context.connections, &mut context.means) {
             context.resume(publisher);
@@ -257,6 +259,7 @@ impl<S: Service> Core<S> {
         let context = self.hosted.context();
         let lists = context.connections.lists();
         let busy = lists.has_work()
+            || self.hosted.has_sockets_to_close()
             || self.acceptance.is_ready()
             || self.hosted.work() == Work::Left
             || (lists.is_starving() && context.means.process.has_room())
