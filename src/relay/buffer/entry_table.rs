@@ -63,6 +63,13 @@ impl EntryTable {
         self.fingerprints.find(fingerprint, |id| self.entry(id).fingerprint == fingerprint)
     }
 
+    /// Loads the buckets for inserting `fingerprints`, and for evicting the entries that then exceed `entries_max`.
+    pub(super) fn prefetch(&self, fingerprints: impl ExactSizeIterator<Item = u128>, entries_max: usize) {
+        let evicted = (self.len() + fingerprints.len()).saturating_sub(entries_max).min(fingerprints.len());
+        self.fingerprints.prefetch(fingerprints);
+        self.fingerprints.prefetch(self.order.iter().take(evicted).map(|&id| self.entry(id).fingerprint));
+    }
+
     /// The entry that stands first.
     pub(super) fn lowest(&self) -> Option<&Entry> {
         self.order.front().map(|&id| self.entry(id))

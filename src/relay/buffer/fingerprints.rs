@@ -53,6 +53,12 @@ impl Fingerprints {
             .map(|at| self.buckets[at].id)
     }
 
+    /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their cache misses overlap.
+    pub(super) fn prefetch(&self, fingerprints: impl Iterator<Item = u128>) {
+        let buckets = fingerprints.filter_map(|fingerprint| self.buckets.get(self.home(tag(fingerprint))));
+        std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.id));
+    }
+
     /// Adds an entry that is not in it. A bucket must be left.
     pub(super) fn insert(&mut self, fingerprint: u128, id: u32) {
         self.place(FingerprintBucket { tag: tag(fingerprint), id });

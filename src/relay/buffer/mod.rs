@@ -162,6 +162,11 @@ impl SessionBuffer {
         Ok(Admission::Placed { placement, kept: true, evicted })
     }
 
+    /// Warms the CPU cache for admitting events with these fingerprints.
+    pub(crate) fn prefetch(&self, fingerprints: impl ExactSizeIterator<Item = u128>, events_max: usize) {
+        self.table.prefetch(fingerprints, events_max);
+    }
+
     /// Admits an event for which there is no room anywhere: it is evicted on arrival, and resumes are told. A duplicate
     /// stays a duplicate, though its forwarding cannot be noted.
     pub fn admit_unkept(&mut self, event: &NewEvent<'_>) -> Admission {

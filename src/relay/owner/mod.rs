@@ -17,6 +17,7 @@ pub mod claims;
 pub(crate) mod cold;
 pub(crate) mod commands;
 pub mod directory;
+mod prefetch;
 mod replay;
 pub mod snapshot;
 mod told;
@@ -277,6 +278,7 @@ impl Owner {
         let Current { from, batch: owned, next, owed, notes, interested } = current;
         while *next < owned.batch.len() {
             let index = *next;
+            prefetch::before_event(&self.directory, &owned.batch, index, self.shared.limits.buffer_events_max);
             let event = owned.batch.event(index);
             if many {
                 self.interest.candidates(&event, &mut |core: CoreId| interested.insert(core));

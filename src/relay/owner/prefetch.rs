@@ -1,0 +1,30 @@
+//! Warms the CPU cache ahead of a batch of events.
+//!
+//! Admitting an event probes its session's hash table for a duplicate, and evicting one probes it again. With many
+//! sessions, both probes miss the cache. Loading the buckets of several events at once lets those misses overlap.
+
+use crate::relay::event::Batch;
+use crate::relay::owner::directory::Directory;
+
+/// Events whose buckets are loaded together.
+const WINDOW_EVENTS: usize = 64;
+/// Fewer events do not repay the extra session lookup.
+const WINDOW_EVENTS_MIN: usize = 4;
+
+/// Prefetches for the next window of events, if one begins at `index`.
+#[inline]
+pub(super) fn before_event(directory: &Directory, batch: &Batch, index: usize, events_max: usize) {
+    if index.is_multiple_of(WINDOW_EVENTS) && index + WINDOW_EVENTS_MIN <= batch.len() {
+        load_window(directory, batch, index, events_max);
+    }
+}
+
+/// Assumes that a window has one session if its first and last events do. A wrong guess only wastes the loads.
+#[inline(never)]
+fn load_window(directory: &Directory, batch: &Batch, start: usize, events_max: usize) {
+    let end = batch.len().min(start + WINDOW_EVENTS);
+    let session = batch.event(start).session().filter(|name| batch.event(end - 1).session() == Some(name));
+    if let Some(buffer) = session.and_then(|name| directory.buffer(directory.session(name)?)) {
+        buffer.prefetch(batch.fingerprints(start..end), events_max);
+    }
+}
