@@ -36,6 +36,28 @@ struct LogRecord<M> {
     note: M,
 }
 
+/// Records that are laid out once and then appended to many logs.
+#[derive(Debug)]
+pub(crate) struct PackedRecords<M> {
+    records: Vec<LogRecord<M>>,
+    bytes: Vec<u8>,
+}
+
+impl<M> PackedRecords<M> {
+    pub(crate) fn new<'a>(records: impl Iterator<Item = (M, &'a [u8])>) -> Self {
+        let mut packed = Self { records: Vec::new(), bytes: Vec::new() };
+        for (note, bytes) in records {
+            packed.records.push(LogRecord { start: packed.bytes.len() as u64, note });
+            packed.bytes.extend_from_slice(bytes);
+        }
+        packed
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.records.len()
+    }
+}
+
 #[derive(Debug)]
 struct LogPiece {
     start: u64,
@@ -67,13 +89,13 @@ impl<T> ChargedQueue<T> {
         self.room * size_of::<T>()
     }
 
-    /// Makes room for one more.
-    fn reserve(&mut self, pool: &mut SegmentPool) -> Result<(), NoRoom> {
-        if self.items.len() == self.room {
+    /// Makes room for `count` more items.
+    fn reserve(&mut self, pool: &mut SegmentPool, count: usize) -> Result<(), NoRoom> {
+        while self.items.len() + count > self.room {
             let more = self.room / 2 + 1;
             pool.charge(more * size_of::<T>())?;
-            self.items.reserve_exact(more);
             self.room += more;
+            self.items.reserve_exact(self.room - self.items.len());
         }
         Ok(())
     }
@@ -113,36 +135,54 @@ impl<M: Copy> SegmentLog<M> {
     /// # Errors
     /// [`NoRoom`] if the pool has no memory for it; the log has the records it had.
     pub fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), NoRoom> {
-        let before = self.pieces.items.len();
-        let len = parts.iter().map(|part| part.len()).sum();
-        if let Err(no_room) = self.reserve(pool, len) {
-            self.pieces.items.drain(before..).for_each(|piece| pool.put(piece.segment));
-            self.shrink(pool);
-            return Err(no_room);
-        }
+        self.reserve(pool, 1, parts.iter().map(|part| part.len()).sum())?;
         self.records.items.push_back(LogRecord { start: self.end, note });
-        for part in parts {
-            let mut rest = *part;
-            let end = self.end + part.len() as u64;
-            for (segment, range) in self.span(self.end..end) {
-                let (piece, behind) = rest.split_at(range.len());
-                pool.bytes_mut(segment)[range].copy_from_slice(piece);
-                rest = behind;
-            }
-            self.end = end;
-        }
+        parts.iter().for_each(|part| self.write(pool, part));
         Ok(())
     }
 
-    /// Lets the oldest record go. Its note is returned.
+    /// Appends all of `records` with one copy per segment, or none of them if the pool has no room.
+    pub(crate) fn extend(&mut self, pool: &mut SegmentPool, records: &PackedRecords<M>) -> Result<(), NoRoom> {
+        self.reserve(pool, records.len(), records.bytes.len())?;
+        let placed = |record: &LogRecord<M>| LogRecord { start: self.end + record.start, note: record.note };
+        self.records.items.extend(records.records.iter().map(placed));
+        self.write(pool, &records.bytes);
+        Ok(())
+    }
+
+    /// Copies bytes to the end of the log, into reserved segments.
+    #[inline]
+    fn write(&mut self, pool: &mut SegmentPool, mut bytes: &[u8]) {
+        let end = self.end + bytes.len() as u64;
+        for (segment, range) in self.span(self.end..end) {
+            let (piece, rest) = bytes.split_at(range.len());
+            pool.bytes_mut(segment)[range].copy_from_slice(piece);
+            bytes = rest;
+        }
+        self.end = end;
+    }
+
+    /// Removes the oldest record and returns its note.
     pub fn pop(&mut self, pool: &mut SegmentPool) -> Option<M> {
         let record = self.records.items.pop_front()?;
+        self.release_unused(pool);
+        Some(record.note)
+    }
+
+    /// Removes the `count` oldest records, or all if there are fewer.
+    pub(crate) fn discard(&mut self, pool: &mut SegmentPool, count: usize) {
+        self.records.items.drain(..count.min(self.len()));
+        self.release_unused(pool);
+    }
+
+    /// Returns the segments before the oldest record to the pool.
+    #[inline]
+    fn release_unused(&mut self, pool: &mut SegmentPool) {
         let start = self.records.items.front().map(|oldest| oldest.start);
         while let Some(piece) = self.pieces.items.pop_front_if(|piece| start.is_none_or(|start| piece.end() <= start)) {
             pool.put(piece.segment);
         }
         self.shrink(pool);
-        Some(record.note)
     }
 
     /// Lets all records go.
@@ -200,13 +240,23 @@ impl<M: Copy> SegmentLog<M> {
         self.pieces.items.back().map_or(self.end, LogPiece::end)
     }
 
-    /// Takes what one more record of that length needs.
-    fn reserve(&mut self, pool: &mut SegmentPool, len: usize) -> Result<(), NoRoom> {
-        self.records.reserve(pool)?;
+    /// Reserves memory for `records` more records of `len` bytes in total. On failure, returns what it has taken.
+    #[inline]
+    fn reserve(&mut self, pool: &mut SegmentPool, records: usize, len: usize) -> Result<(), NoRoom> {
+        let before = self.pieces.items.len();
+        self.records.reserve(pool, records).and_then(|()| self.add_segments(pool, len)).inspect_err(|_| {
+            self.pieces.items.drain(before..).for_each(|piece| pool.put(piece.segment));
+            self.shrink(pool);
+        })
+    }
+
+    /// Adds segments until `len` more bytes fit.
+    #[inline]
+    fn add_segments(&mut self, pool: &mut SegmentPool, len: usize) -> Result<(), NoRoom> {
         let end = self.end + len as u64;
         let class = class_for(self.bytes_to(self.end) + len);
         while self.limit() < end {
-            self.pieces.reserve(pool)?;
+            self.pieces.reserve(pool, 1)?;
             let segment = take(pool, class)?;
             self.pieces.items.push_back(LogPiece { start: self.limit(), segment });
         }
@@ -244,13 +294,17 @@ mod tests {
     #[derive(Debug, Clone)]
     enum Step {
         Push(Vec<usize>),
+        Extend(Vec<usize>),
         Pop(usize),
+        Discard(usize),
         Clear,
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
         let len = prop_oneof![8 => 0usize..2000, 1 => 0usize..100_000, 1 => Just(1024), 1 => Just(0)];
         let step = prop_oneof![
+            3 => prop::collection::vec(len.clone(), 0..12).prop_map(Step::Extend),
+            3 => (0usize..12).prop_map(Step::Discard),
             20 => prop::collection::vec(len, 0..4).prop_map(Step::Push),
             8 => (1usize..4).prop_map(Step::Pop),
             1 => (0usize..100).prop_map(Step::Pop),
@@ -334,6 +388,17 @@ mod tests {
                                 prop_assert!(wanted + 3 * CHUNK_BYTES > budget.capacity_bytes(), "{wanted}");
                             }
                         }
+                    }
+                    Step::Extend(lens) => {
+                        let records: Vec<_> = (number..).zip(lens).map(|(note, len)| (note, part(note, len))).collect();
+                        let packed = PackedRecords::new(records.iter().map(|(note, bytes)| (*note, &bytes[..])));
+                        if log.extend(&mut pool, &packed).is_ok() {
+                            expected.extend(records);
+                        }
+                    }
+                    Step::Discard(count) => {
+                        log.discard(&mut pool, count);
+                        expected.drain(..count.min(expected.len()));
                     }
                     Step::Pop(times) => for _ in 0..times {
                         prop_assert_eq!(log.pop(&mut pool), expected.pop_front().map(|(note, _)| note));

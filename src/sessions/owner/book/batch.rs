@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use super::message::write_message;
 use super::session_log::LogNote;
-use super::{SessionBook, flow, push_to_log};
+use super::{SessionBook, TRIMMED_MAX, flow, push_to_log};
+use crate::base::segment_log::PackedRecords;
 use crate::base::time::Now;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
@@ -44,14 +45,37 @@ impl PreparedEvent {
     }
 }
 
-/// Logs `events` in a session and sends them to its live streams. Returns the approximate number of bytes.
-pub(crate) fn append(book: &mut SessionBook, to: SessionRef, events: &[&PreparedEvent], now: Now) -> usize {
+/// Lays out `events` for session logs.
+pub(crate) fn pack(events: &[PreparedEvent]) -> PackedRecords<LogNote> {
+    PackedRecords::new(events.iter().map(|one| (one.note, one.event.json().as_bytes())))
+}
+
+/// Appends `events` to a session's log in one step. Returns `None`, and changes nothing, if memory must be freed first.
+fn extend_log(book: &mut SessionBook, to: SessionRef, events: &PackedRecords<LogNote>) -> Option<()> {
+    let log = &mut book.sessions.get_mut(to)?.log;
+    log.extend(&mut book.pool, events).ok()?;
+    let excess = log.held().saturating_sub(book.shared.limits.buffer_events_max);
+    log.discard(&mut book.pool, excess.min(events.len() * TRIMMED_MAX));
+    Some(())
+}
+
+/// Logs `events` in a session and sends them to its live streams. `packed`, if given, has the same events. Returns the
+/// approximate number of bytes.
+pub(crate) fn append(
+    book: &mut SessionBook,
+    to: SessionRef,
+    events: &[&PreparedEvent],
+    packed: Option<&PackedRecords<LogNote>>,
+    now: Now,
+) -> usize {
     let bytes = events.iter().map(|one| one.head.len() + one.tail.len()).sum();
     if book.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
         flow::pause_if_behind(book, to, bytes);
     }
-    for one in events {
-        push_to_log(book, to, one.note, &one.event);
+    if packed.and_then(|packed| extend_log(book, to, packed)).is_none() {
+        for one in events {
+            push_to_log(book, to, one.note, &one.event);
+        }
     }
     book.metrics.session_entries.add(events.len() as u64);
     book.resize(to);

@@ -4,7 +4,7 @@
 //!
 //! Invariant: the newest record has the sequence before `next`, and each older one the sequence before that.
 
-use crate::base::segment_log::SegmentLog;
+use crate::base::segment_log::{PackedRecords, SegmentLog};
 use crate::base::segment_pool::{NoRoom, SegmentPool};
 use crate::base::time::Deadline;
 
@@ -67,6 +67,18 @@ impl SessionLog {
         self.records.push(pool, note, &[posted.as_bytes()])?;
         self.next += 1;
         Ok(())
+    }
+
+    /// Appends all of `events`, or none of them if the pool has no room.
+    pub(crate) fn extend(&mut self, pool: &mut SegmentPool, events: &PackedRecords<LogNote>) -> Result<(), NoRoom> {
+        self.records.extend(pool, events)?;
+        self.next += events.len() as u64;
+        Ok(())
+    }
+
+    /// Removes the `count` oldest events.
+    pub(crate) fn discard(&mut self, pool: &mut SegmentPool, count: usize) {
+        self.records.discard(pool, count);
     }
 
     /// The next event has been, and there is no room for it: nor, then, for any before it.

@@ -8,11 +8,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::base::segment_log::PackedRecords;
 use crate::protocol::moment::Moment;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::filter::Subject;
 use crate::sessions::mail::SessionRef;
 use crate::sessions::owner::book::batch::{self, PreparedEvent};
+use crate::sessions::owner::book::session_log::LogNote;
 use crate::sessions::owner::desk::Desk;
 use crate::sessions::owner::ledger::rows;
 use crate::sessions::owner::matching::{Matched, Origin, subject};
@@ -30,6 +32,8 @@ type EventBits = u64;
 #[derive(Debug)]
 pub(crate) struct BatchFanout {
     events: Vec<PreparedEvent>,
+    /// The same events, for the logs of sessions that receive all of them.
+    packed: PackedRecords<LogNote>,
     /// Each session, the number of its subscription (none for the publishing session) and its events, by session.
     targets: Vec<(SessionRef, Option<u32>, EventBits)>,
     /// How many targets have been served.
@@ -71,7 +75,8 @@ impl BatchFanout {
         }
         targets.sort_by_key(|(session, ..)| *session);
         let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&desk.book, Arc::clone(event)));
-        Some(Self { events: events.collect(), targets, done: 0 })
+        let events: Vec<_> = events.collect();
+        Some(Self { packed: batch::pack(&events), events, targets, done: 0 })
     }
 
     /// Returns how many events the batch has.
@@ -100,7 +105,8 @@ impl BatchFanout {
             }
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
-            bytes += batch::append(&mut desk.book, to, &events, at.now);
+            let packed = (events.len() == self.events.len()).then_some(&self.packed);
+            bytes += batch::append(&mut desk.book, to, &events, packed, at.now);
             desk.spent += events.len();
             desk.book.review(to);
         }
