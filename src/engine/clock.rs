@@ -72,7 +72,7 @@ impl Clock {
         self.exactly = exactly;
         self.now = Now(whole_ms(exactly));
         if asleep.is_some_and(|asleep| before.after(asleep.saturating_add(STANDSTILL_MIN)).is_due(self.now)) {
-            info!(core = core.0, "this core has not run for {} ms; was the process paused?", self.now.0 - before.0);
+            info!(core = core.0, "this thread has not run for {} ms; was the process paused?", self.now.0 - before.0);
             self.awake_since = self.now;
         }
         exactly

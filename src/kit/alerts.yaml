@@ -21,7 +21,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is not ready: it is draining, a core is stuck, or an operator ran aep-relay ready off."
+          summary: "{{ $labels.instance }} is not ready: it is draining, an event loop is stuck, or an operator ran aep-relay ready off."
       - alert: AepRelayCoreHangs
         expr: aep_relay_hanging_cores > 0
         labels: { severity: critical }

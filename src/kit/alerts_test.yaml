@@ -23,7 +23,7 @@ tests:
         eval_time: 25m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "r is not ready: it is draining, a core is stuck, or an operator ran aep-relay ready off." }
+            exp_annotations: { summary: "r is not ready: it is draining, an event loop is stuck, or an operator ran aep-relay ready off." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_hanging_cores{job="aep-relay", instance="r"}', values: 0x10 1x20 }

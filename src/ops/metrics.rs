@@ -142,11 +142,11 @@ table! {
     session_acknowledged: Counter,
     /// Tracked deliveries that became dead letters.
     session_dead_letters: Counter,
-    /// Events marked at_least_once that matched no tracked subscription.
+    /// Events marked at_least_once or replayable that matched no tracked subscription.
     session_unmatched: Counter,
-    /// Tracked subscriptions whose session has no client.
+    /// Tracked subscriptions whose session has timed out.
     session_dormant_subscriptions: Gauge,
-    /// Tracked subscriptions that ended after AEP_SUBSCRIPTION_EXPIRY without a client.
+    /// Tracked subscriptions of absent workers that ended because of AEP_SUBSCRIPTION_EXPIRY or AEP_SESSION_MAX_DORMANT.
     session_subscriptions_expired: Counter,
     /// Open connections of registered devices.
     device_routes: Gauge,

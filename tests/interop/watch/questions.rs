@@ -210,7 +210,7 @@ fn a_question_that_cannot_be_answered_says_why() {
     let deaf = Agent::connect(&relay, r#"{"control":{"accepts":[]}}"#, 10);
     expect(&mut page, "coder does not accept control.attention.respond");
     let mut agent = Agent::connect(&relay, &ACCEPTS_ALL.replace("60000", "100"), 20);
-    expect(&mut page, "Several agents claim this session");
+    expect(&mut page, "Several agents serve this session");
     deaf.ws.close();
 
     // An answer that is not acknowledged can be repeated, with the same id.

@@ -106,7 +106,7 @@ class Channel {
     if (!this.claims && !this.hasFailed) return "Looking for the agent…";
     if (!this.claims)
       return `Cannot open a WebSocket to the relay; retrying. If AEP_ORIGINS is set, it must list ${location.origin}.`;
-    if (this.claims.length > 1) return "Several agents claim this session. Disconnect all but one to send commands and answers.";
+    if (this.claims.length > 1) return "Several agents serve this session. Disconnect all but one to send commands and answers.";
     const [claim] = this.claims;
     // A truncated roster may omit the agent, so leave the decision to the relay.
     if (!claim && this.isTruncated) return "";
