@@ -44,6 +44,7 @@ impl Span {
     /// The span of an absent attribute. An empty string differs from it, because no value starts at offset 0.
     const ABSENT: Self = Self { start: 0, len: 0, unescaped: false };
 
+    #[inline(always)]
     fn of<'a>(self, raw: &'a str, text: &'a str) -> &'a str {
         let store = if self.unescaped { text } else { raw };
         let start = self.start as usize;

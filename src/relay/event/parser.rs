@@ -364,6 +364,7 @@ impl AttributeReader<'_> {
     }
 
     /// A member the envelope does not define.
+    #[inline(always)]
     fn extension(&mut self, name: Span, member: &MemberSpan) -> Result<(), EventRule> {
         const SCALAR: EventRule = "an extension attribute must be a string, a boolean or a 64-bit integer";
         if !is_extension_name(self.resolve(name)) {
@@ -419,11 +420,13 @@ impl AttributeReader<'_> {
         }
     }
 
+    #[inline(always)]
     fn check(&mut self, member: &MemberSpan, rule: EventRule, legal: impl Fn(&str) -> bool) -> Result<(), EventRule> {
         let span = self.string(member, rule)?;
         if legal(self.resolve(span)) { Ok(()) } else { Err(rule) }
     }
 
+    #[inline(always)]
     fn word<T: std::str::FromStr>(&mut self, member: &MemberSpan, rule: EventRule) -> Result<T, EventRule> {
         let span = self.string(member, rule)?;
         self.resolve(span).parse().map_err(|_| rule)
@@ -438,7 +441,8 @@ impl AttributeReader<'_> {
         json::integer(self.resolve(self.raw_span(member.value_start, member.value_end)))
     }
 
-    /// The text of a string member; `rule` is broken if it is none.
+    /// Returns the text of a string member. Fails with `rule` if the member is not a string.
+    #[inline(always)]
     fn string(&mut self, member: &MemberSpan, rule: EventRule) -> Result<Span, EventRule> {
         if member.kind != Kind::String {
             return Err(rule);
@@ -458,12 +462,16 @@ impl AttributeReader<'_> {
         Span { start: start - self.origin as u32, len: end - start, unescaped: false }
     }
 
+    /// Appends the unescaped text of a span to `text`, and returns its span there.
+    // A call would return the span through memory. That makes the CPU stall on the path without escapes too.
+    #[inline(always)]
     fn unescape(&mut self, escaped: Span) -> Result<Span, EventRule> {
         let start = self.text.len();
         json::unescape_into(escaped.of(self.raw, ""), self.text).map_err(|_| LONE_SURROGATE)?;
         Ok(Span { start: start as u32, len: (self.text.len() - start) as u32, unescaped: true })
     }
 
+    #[inline(always)]
     fn resolve(&self, span: Span) -> &str {
         span.of(self.raw, self.text)
     }

@@ -179,8 +179,10 @@ struct Scanner<'a, F, const SLICED: bool> {
     slice: ScanSlice,
 }
 
+// Every method is inlined. One call that took `self` would move the scanner's state from registers to memory.
 impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     /// One value with white space around it; answers its kind, start and end.
+    #[inline(always)]
     fn document(&mut self) -> Result<(Kind, usize, usize), Halt> {
         let (kind, start) = self.begin()?;
         while self.value()? || self.after_value()? {}
@@ -190,6 +192,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// Up to the first byte of the value.
+    #[inline(always)]
     fn begin(&mut self) -> Result<(Kind, usize), Halt> {
         self.skip_white_space()?;
         if self.place.at == self.bytes.len() {
@@ -199,6 +202,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// Nothing but white space follows the value.
+    #[inline(always)]
     fn end(&mut self) -> Result<(), Halt> {
         self.skip_white_space()?;
         match self.bytes.get(self.place.at) {
@@ -209,7 +213,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// Reads a scalar or an empty container whole, or steps into a container. Answers whether a value comes next.
-    #[inline]
+    #[inline(always)]
     fn value(&mut self) -> Result<bool, Halt> {
         let first = self.peek();
         if self.place.depth == 1 {
@@ -236,7 +240,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// Steps into a container, or over it if it is empty.
-    #[inline]
+    #[inline(always)]
     fn open(&mut self, close: u8) -> Result<bool, Halt> {
         if self.place.depth == JSON_DEPTH_MAX {
             return Err(self.fault(JsonFaultKind::TooDeep));
@@ -257,7 +261,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// Behind a value: closes every container that ends here. Answers whether a value comes next.
-    #[inline]
+    #[inline(always)]
     fn after_value(&mut self) -> Result<bool, Halt> {
         while self.place.depth > 0 {
             self.tell();
@@ -269,7 +273,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// Behind a value: if it is that of an outermost member, that member is read.
-    #[inline]
+    #[inline(always)]
     fn tell(&mut self) {
         if self.place.depth == 1 && self.place.objects & 1 == 1 {
             self.place.member.value_end = self.place.at as u32;
@@ -278,7 +282,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// A comma with what belongs to it, or the end of the innermost container. Answers whether a value comes next.
-    #[inline]
+    #[inline(always)]
     fn separator(&mut self) -> Result<bool, Halt> {
         let object = self.place.objects & 1 == 1;
         self.skip_white_space()?;
@@ -303,7 +307,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// A member's name and colon, up to the first byte of its value.
-    #[inline]
+    #[inline(always)]
     fn name(&mut self, expected: &'static str) -> Result<(), Halt> {
         if self.peek() != b'"' {
             return Err(self.unexpected(expected));
@@ -351,6 +355,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// An escape sequence, from its backslash.
+    #[inline(always)]
     fn escape(&mut self) -> Result<(), Halt> {
         self.place.at += 1;
         match self.peek() {
@@ -370,7 +375,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// A number of any length; its value is never computed.
-    #[inline]
+    #[inline(always)]
     fn number(&mut self) -> Result<(), Halt> {
         if self.peek() == b'-' {
             self.place.at += 1;
@@ -397,7 +402,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn digits(&mut self) -> Result<(), Halt> {
         if !self.peek().is_ascii_digit() {
             return Err(self.unexpected("expected a digit"));
@@ -412,7 +417,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         self.pause_in(start, false)
     }
 
-    #[inline]
+    #[inline(always)]
     fn literal(&mut self, word: &'static [u8]) -> Result<(), Halt> {
         if !self.bytes.get(self.place.at..).is_some_and(|rest| rest.starts_with(word)) {
             return Err(self.unexpected("expected a value"));
@@ -422,12 +427,12 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// The next byte; 0, which no rule expects, at the end. [`Scanner::unexpected`] tells the two apart.
-    #[inline]
+    #[inline(always)]
     fn peek(&self) -> u8 {
         self.bytes.get(self.place.at).copied().unwrap_or(0)
     }
 
-    #[inline]
+    #[inline(always)]
     fn skip_white_space(&mut self) -> Result<(), Halt> {
         let start = self.place.at;
         // The run that begins with this byte: a string or a number has one of its own.
@@ -439,14 +444,14 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     }
 
     /// The text, up to where this slice goes.
-    #[inline]
+    #[inline(always)]
     fn within_slice(&self) -> &[u8] {
         if SLICED { self.bytes.get(..self.slice.stop).unwrap_or(self.bytes) } else { self.bytes }
     }
 
     /// Pauses if the slice ended in a run of bytes that began at `start`. A long one is noted, so that it is not walked
     /// again when the scan goes on from the token boundary before it.
-    #[inline]
+    #[inline(always)]
     fn pause_in(&mut self, start: usize, escaped: bool) -> Result<(), Halt> {
         if SLICED {
             let at = self.place.at;
@@ -460,26 +465,31 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(())
     }
 
-    #[cold]
+    #[inline(always)]
     fn fault(&self, kind: JsonFaultKind) -> Halt {
         Halt::Fault(self.fault_at(kind))
     }
 
-    #[cold]
+    #[inline(always)]
     fn fault_at(&self, kind: JsonFaultKind) -> JsonFault {
         JsonFault { kind, at: self.place.at }
     }
 
-    /// The fault that the next byte is, where `rule` names what it breaks unless the byte itself says more.
-    #[cold]
+    /// Returns the error for the next byte, which breaks `rule`.
+    #[inline(always)]
     fn unexpected(&self, rule: &'static str) -> Halt {
-        let rest = self.bytes.get(self.place.at..).unwrap_or_default();
-        self.fault(match rest {
-            [] => JsonFaultKind::Syntax("unexpected end of text"),
-            [0, ..] => JsonFaultKind::Nul,
-            [0xEF, 0xBB, 0xBF, ..] => JsonFaultKind::ByteOrderMark,
-            _ => JsonFaultKind::Syntax(rule),
-        })
+        self.fault(fault_kind(self.bytes, self.place.at, rule))
+    }
+}
+
+/// Classifies the unexpected byte at `at`. `rule` is the reason unless there is a more specific one.
+#[cold]
+fn fault_kind(bytes: &[u8], at: usize, rule: &'static str) -> JsonFaultKind {
+    match bytes.get(at..).unwrap_or_default() {
+        [] => JsonFaultKind::Syntax("unexpected end of text"),
+        [0, ..] => JsonFaultKind::Nul,
+        [0xEF, 0xBB, 0xBF, ..] => JsonFaultKind::ByteOrderMark,
+        _ => JsonFaultKind::Syntax(rule),
     }
 }
 
