@@ -115,6 +115,24 @@ fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
 }
 
 #[test]
+fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
+    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
+    expect(&url(&[port], "plain?prepared_statements=1"), "prepared_statements must be true or false");
+    let server = Server::managed(&url(&[postgres.port], "plain?prepared_statements=true"), &pushes.url);
+    access::pushes_end_with_access(&server, &pushes);
+    postgres.admin("postgres", "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'plain'");
+    account_api::account_lifecycle(&server);
+    drop(server);
+
+    // The pool has one server connection, so another client can see the relay's statements.
+    let server = Server::managed(&url(&[port], "plain?prepared_statements=true"), &pushes.url);
+    access::deleted_phones_stay_out(&server);
+    let reused = "SELECT max(generic_plans + custom_plans) > 1 FROM pg_prepared_statements";
+    assert_eq!(psql(&url(&[port], "plain"), reused), "t");
+}
+
+#[test]
 fn schema_1_is_migrated_by_its_owner_and_then_served_by_a_role_without_create() {
     let Some(postgres) = Postgres::start() else { return };
     let (restricted, pushes) = (url(&[postgres.port], "secure"), PushServer::start(&[]));

@@ -37,6 +37,7 @@ pub(super) struct PostgresEngine {
     /// The host to try first is at the front.
     hosts: Vec<Config>,
     tls: PostgresTls,
+    prepared_statements: bool,
     /// Timeout for a query or a whole transaction.
     time: Duration,
     /// Deadline of the current query or transaction.
@@ -51,7 +52,7 @@ impl PostgresEngine {
     /// Validates the URL without connecting.
     pub(super) fn new(url: &str, time: Duration) -> SqlResult<Self> {
         let invalid = |why| SqlError::Failed(format!("AEP_DATABASE_URL is invalid: {why}"));
-        let (mut hosts, tls) = url::parse(url).map_err(invalid)?;
+        let url::PostgresUrl { mut hosts, tls, prepared_statements } = url::parse(url).map_err(invalid)?;
         if hosts.iter().any(|host| host.get_load_balance_hosts() == LoadBalanceHosts::Random) {
             hosts.sort_by_cached_key(|_| Uuid::new_v4());
         }
@@ -60,6 +61,7 @@ impl PostgresEngine {
             runtime: runtime.map_err(|error| SqlError::Failed(error.to_string()))?,
             hosts,
             tls,
+            prepared_statements,
             time,
             until: Instant::now(),
             is_in_transaction: false,
@@ -94,9 +96,9 @@ impl PostgresEngine {
     }
 
     /// Runs `work` on the current connection, within the current deadline.
-    fn go_on<T>(&mut self, work: impl AsyncFnOnce(&PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+    fn go_on<T>(&mut self, work: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
         let lost = || SqlError::Unreachable("the connection to PostgreSQL was lost".to_owned());
-        let connection = self.connection.as_ref().ok_or_else(lost)?;
+        let connection = self.connection.as_mut().ok_or_else(lost)?;
         let done = self.runtime.block_on(async {
             let Ok(done) = timeout_at(self.until.into(), work(connection)).await else {
                 connection.cancel().await;
@@ -113,7 +115,7 @@ impl PostgresEngine {
     }
 
     /// Runs `work`, which must be safe to repeat. Reconnects if the connection is missing or turns out to be unusable.
-    fn start<T>(&mut self, work: impl AsyncFn(&PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+    fn start<T>(&mut self, work: impl AsyncFn(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
         if self.connection.is_some() {
             self.until = Instant::now() + self.time;
             let done = self.go_on(&work);
@@ -129,12 +131,13 @@ impl PostgresEngine {
 
 impl SqlEngine for PostgresEngine {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>> {
-        let run = async |connection: &PostgresConnection| connection.run(statement, values).await;
+        let prepare = self.prepared_statements;
+        let run = async |connection: &mut PostgresConnection| connection.run(statement, values, prepare).await;
         if self.is_in_transaction { self.go_on(run) } else { self.start(run) }
     }
 
     fn run_all(&mut self, statements: &str) -> SqlResult<()> {
-        let run = async |connection: &PostgresConnection| connection.run_all(statements).await;
+        let run = async |connection: &mut PostgresConnection| connection.run_all(statements).await;
         if self.is_in_transaction { self.go_on(run) } else { self.start(run) }
     }
 

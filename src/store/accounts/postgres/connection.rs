@@ -1,15 +1,16 @@
 //! One connection to one PostgreSQL host.
 //!
-//! The connection keeps no session state: no named prepared statements and no `SET`. A pooler such as PgBouncer may
-//! therefore run each transaction on a different server connection.
+//! By default, the connection keeps no session state: no named prepared statements and no `SET`. A pooler such as
+//! PgBouncer may therefore run each transaction on a different server connection.
 
+use std::collections::hash_map::{Entry, HashMap};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Column, Config, Error, Row};
+use tokio_postgres::{Client, Column, Config, Error, Row, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::tls::PostgresTls;
@@ -25,6 +26,8 @@ pub(super) struct PostgresConnection {
     connector: MakeRustlsConnect,
     /// The task that reads and writes the socket.
     task: JoinSet<()>,
+    /// Prepared statements, by their text and parameter types.
+    prepared: HashMap<(&'static str, Vec<Type>), Statement>,
 }
 
 impl PostgresConnection {
@@ -49,7 +52,7 @@ impl PostgresConnection {
                     let mut task = JoinSet::new();
                     // If the socket fails, the next query reports it.
                     task.spawn(async { drop(socket.await) });
-                    return Ok(Self { client, connector, task });
+                    return Ok(Self { client, connector, task, prepared: HashMap::new() });
                 }
                 Err(error) => errors.push(sql_error(&error)),
             }
@@ -57,13 +60,30 @@ impl PostgresConnection {
         Err(combined(errors))
     }
 
-    /// Runs one statement in a single round trip.
-    pub(super) async fn run(&self, statement: &str, values: &[SqlValue]) -> Result<Vec<SqlRow>, Error> {
+    /// Runs one statement. With `prepare`, the server keeps the statement's plan for later runs.
+    pub(super) async fn run(
+        &mut self,
+        statement: &'static str,
+        values: &[SqlValue],
+        prepare: bool,
+    ) -> Result<Vec<SqlRow>, Error> {
         let values = values.iter().map(|value| match value {
             SqlValue::Integer(value) => (value as &(dyn ToSql + Sync), Type::INT8),
             SqlValue::Text(value) => (value as _, Type::TEXT),
         });
-        let rows = self.client.query_typed(statement, &values.collect::<Vec<_>>()).await?;
+        let rows = if prepare {
+            let (values, types): (Vec<_>, Vec<_>) = values.unzip();
+            let prepared = match self.prepared.entry((statement, types)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    let prepared = self.client.prepare_typed(statement, &new.key().1).await?;
+                    new.insert(prepared)
+                }
+            };
+            self.client.query(&*prepared, &values).await?
+        } else {
+            self.client.query_typed(statement, &values.collect::<Vec<_>>()).await?
+        };
         rows.iter().map(read).collect()
     }
 

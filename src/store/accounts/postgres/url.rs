@@ -10,15 +10,23 @@ use super::tls::PostgresTls;
 use super::why;
 use crate::wire::url::form_decode;
 
-/// Returns the configuration of each host (at least one) and the TLS parameters. Errors never contain the password.
-pub(super) fn parse(url: &str) -> Result<(Vec<Config>, PostgresTls), String> {
+/// The settings in a database URL.
+pub(super) struct PostgresUrl {
+    /// At least one.
+    pub hosts: Vec<Config>,
+    pub tls: PostgresTls,
+    pub prepared_statements: bool,
+}
+
+/// Parses a database URL. Errors never contain the password.
+pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     // The driver ends the password at the first `@`, so a password may contain `/` and `?`.
     let hosts_at = url.find('@').map(|at| at + 1).or_else(|| url.find("://").map(|at| at + 3));
     let (login, rest) = url.split_at(hosts_at.ok_or("the URL must start with postgres://")?);
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let database = location.find('/').map_or("", |at| &location[at..]);
 
-    let (mut mode, mut roots) = (None, None);
+    let (mut mode, mut roots, mut prepared_statements) = (None, None, false);
     // A later parameter overrides this default.
     let mut common = String::from("?target_session_attrs=read-write");
     let mut addresses = String::new();
@@ -26,6 +34,9 @@ pub(super) fn parse(url: &str) -> Result<(Vec<Config>, PostgresTls), String> {
         match pair.split_once('=') {
             Some(("sslmode", value)) => mode = Some(decode(value)?),
             Some(("sslrootcert", value)) => roots = Some(decode(value)?).filter(|path| !path.is_empty()),
+            Some(("prepared_statements", value)) => {
+                prepared_statements = value.parse().map_err(|_| "prepared_statements must be true or false")?;
+            }
             Some(("target_session_attrs", "primary")) => {}
             Some(("host" | "hostaddr" | "port", _)) => addresses.extend(["&", pair]),
             _ => common.extend(["&", pair]),
@@ -34,7 +45,7 @@ pub(super) fn parse(url: &str) -> Result<(Vec<Config>, PostgresTls), String> {
     let config = |url: String| url.parse::<Config>().map_err(|error| why(&error));
     let all = config(format!("{login}{location}{common}{addresses}"))?;
     let hosts = per_host(&all, &config(format!("{login}{database}{common}"))?)?;
-    Ok((hosts, PostgresTls::new(mode.as_deref(), roots.as_deref())?))
+    Ok(PostgresUrl { hosts, tls: PostgresTls::new(mode.as_deref(), roots.as_deref())?, prepared_statements })
 }
 
 fn decode(value: &str) -> Result<String, &'static str> {
