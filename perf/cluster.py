@@ -2,7 +2,7 @@
 """Compare a cluster with a lone relay and with bare JetStream, and calculate a sizing table.
 
 Needs nats-server and `cargo build --release --features load`. Each pair is measured back to back on fresh
-processes, and the medians are printed as Markdown. The defaults take about three minutes.
+processes, and the medians are printed as Markdown. The defaults take about five minutes.
 """
 
 import argparse
@@ -12,6 +12,7 @@ import os
 import resource
 import shutil
 import signal
+import socket
 import statistics
 import subprocess
 import sys
@@ -56,17 +57,31 @@ def running(*command: object) -> Iterator["subprocess.Popen[str]"]:
 
 
 @contextmanager
-def nats_server() -> Iterator[Server]:
+def nats_server(*cluster: str) -> Iterator[Server]:
     program = shutil.which("nats-server") or "/usr/sbin/nats-server"
     with tempfile.TemporaryDirectory() as directory:
         options = ["-js", "-a", "127.0.0.1", "-p", "-1", "-sd", directory, "-l", f"{directory}/log"]
-        with running(program, *options, "--ports_file_dir", directory) as child:
+        with running(program, *options, *cluster, "--ports_file_dir", directory) as child:
             deadline = time.monotonic() + 10
             while not (ports := "".join(path.read_text() for path in Path(directory).glob("*.ports"))):
                 if time.monotonic() > deadline:
                     sys.exit("nats-server did not start")
                 time.sleep(0.02)
             yield Server(json.loads(ports)["nats"][0], child.pid)
+
+
+@contextmanager
+def nats_servers(count: int) -> Iterator[Server]:
+    """Run `count` NATS servers as a cluster, and yield the first."""
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+    routes = [f"nats://127.0.0.1:{port}" for port in ports]
+    with ExitStack() as stack:
+        servers = []
+        for index, route in enumerate(routes):
+            cluster = [f"--name=n{index}", "--cluster_name=bench", f"--cluster={route}", f"--routes={','.join(routes)}"]
+            servers.append(stack.enter_context(nats_server(*cluster) if count > 1 else nats_server()))
+        yield servers[0]
 
 
 @dataclass
@@ -111,20 +126,26 @@ class Bench:
             f"remote_{batch}": remote["server_cpu_us_per_event"] / self.consumers,
         }
 
-    def latency(self) -> Figures:
-        with nats_server() as nats:
-            bare = self.measure("aep-jetstream", nats.url, f"--bytes={EVENT_BYTES}")
-            with self.relay(nats) as relay:
-                ours = self.load("ingest", [relay])
-        return {"bare_us": 1e6 / bare["records_per_second"], "answer_us": 1e6 / ours["events_per_s"]}
+    def publishing(self, servers: int, publishers: int, batch: int) -> tuple[float, float]:
+        """Return the events per second that a bare client stores, and that a relay stores."""
+        common = f"--publishers={publishers}"
+        options = [common, f"--bytes={batch * EVENT_BYTES}", f"--replicas={servers}"] + ["--read-back"] * (batch > 1)
+        with nats_servers(servers) as nats:
+            # A relay finishes starting only when JetStream has elected a leader.
+            with self.relay(nats):
+                pass
+            bare = self.measure("aep-jetstream", nats.url, *options)
+        with nats_servers(servers) as nats, self.relay(nats) as relay:
+            ours = self.load("ingest", [relay], common, f"--batch={batch}")
+        return batch * bare["records_per_second"], ours["events_per_s"]
 
-    def ingest(self) -> Figures:
-        publishers = f"--publishers={PUBLISHERS}"
-        with nats_server() as nats:
-            bare = self.measure("aep-jetstream", nats.url, publishers, f"--bytes={BATCH * EVENT_BYTES}", "--read-back")
-        with nats_server() as nats, self.relay(nats) as relay:
-            ours = self.load("ingest", [relay], publishers, f"--batch={BATCH}")
-        return {"bare_rate": BATCH * bare["records_per_second"], "rate": ours["events_per_s"]}
+    def latency(self, servers: int) -> Figures:
+        bare, ours = self.publishing(servers, 1, 1)
+        return {f"bare_us_{servers}": 1e6 / bare, f"answer_us_{servers}": 1e6 / ours}
+
+    def ingest(self, servers: int) -> Figures:
+        bare, ours = self.publishing(servers, PUBLISHERS, BATCH)
+        return {f"bare_rate_{servers}": bare, f"rate_{servers}": ours}
 
     def record_costs(self, relays: int) -> Figures:
         """Measure the CPU time per single event, in NATS and in the last of `relays` relays."""
@@ -156,8 +177,10 @@ def print_targets(figures: Figures, consumers: int, growth: float) -> None:
     for name, ours, baseline, relation, target in [
         (f"CPU µs per delivery, {consumers:,} consumers, single events", "remote_1", "lone_1", "≤", 1.05),
         (f"CPU µs per delivery, batches of {BATCH}", f"remote_{BATCH}", f"lone_{BATCH}", "≤", 1.3),
-        ("Mean µs until the 202 response (baseline: a direct JetStream publish)", "answer_us", "bare_us", "≤", 2),
-        ("Batched events per second (baseline: a direct JetStream client)", "rate", "bare_rate", "≥", 0.7),
+        ("Mean µs until the 202 response, one NATS server", "answer_us_1", "bare_us_1", "≤", 2),
+        ("Mean µs until the 202 response, three NATS servers", "answer_us_3", "bare_us_3", "≤", 2),
+        ("Batched events per second, one NATS server", "rate_1", "bare_rate_1", "≥", 0.7),
+        ("Batched events per second, three NATS servers", "rate_3", "bare_rate_3", "≥", 0.7),
         ("MiB of memory growth with NATS stopped (baseline: the configured limits)", "growth", "budget", "≤", 1),
     ]:
         ratio = figures[ours] / figures[baseline]
@@ -204,7 +227,9 @@ def main() -> None:
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
     samples: dict[str, list[float]] = defaultdict(list)
     for _ in range(arguments.rounds):
-        figures = bench.fanout(1) | bench.fanout(BATCH) | bench.latency() | bench.ingest()
+        figures = bench.fanout(1) | bench.fanout(BATCH)
+        for servers in (1, 3):
+            figures |= bench.latency(servers) | bench.ingest(servers)
         figures |= bench.record_costs(1) | bench.record_costs(3)
         print(json.dumps(figures), file=sys.stderr)
         for name, value in figures.items():

@@ -22,6 +22,9 @@ struct Arguments {
     /// Size of each record
     #[arg(long, default_value_t = 300)]
     bytes: usize,
+    /// Number of NATS servers that store each record
+    #[arg(long, default_value_t = 1)]
+    replicas: usize,
     /// How long to publish
     #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
     duration: Duration,
@@ -32,10 +35,15 @@ struct Arguments {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), async_nats::Error> {
-    let Arguments { url, publishers, bytes, duration, read_back } = Arguments::parse();
+    let Arguments { url, publishers, bytes, replicas, duration, read_back } = Arguments::parse();
     let context = jetstream::new(async_nats::connect(url).await?);
     let name = format!("bare{}", std::process::id());
-    let config = stream::Config { name: name.clone(), subjects: vec![format!("{name}.>")], ..Default::default() };
+    let config = stream::Config {
+        name: name.clone(),
+        subjects: vec![format!("{name}.>")],
+        num_replicas: replicas,
+        ..Default::default()
+    };
     let stream = context.create_stream(config).await?;
     let mut reader = None;
     if read_back {
