@@ -14,6 +14,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::Room;
 use crate::protocol::binding::Binding;
@@ -50,7 +52,7 @@ pub enum Taken {
 pub struct Consumer {
     conn: ConnId,
     binding: Binding,
-    subs: Vec<SubRef>,
+    subs: SmallVec<[SubRef; 1]>,
     weight: usize,
     dropped: u64,
     ended: bool,
@@ -65,7 +67,7 @@ impl Consumer {
     /// A connection without subscriptions.
     #[must_use]
     pub fn new(conn: ConnId, binding: Binding) -> Self {
-        let (subs, weight, dropped, ended) = (Vec::new(), 0, 0, false);
+        let (subs, weight, dropped, ended) = (SmallVec::new(), 0, 0, false);
         Self { conn, binding, subs, weight, dropped, ended, positions: None, commands: None }
     }
 
@@ -89,10 +91,6 @@ impl Consumer {
 
     /// Enters a subscription of so many bytes.
     pub fn enter(&mut self, sub: SubRef, weight: usize) {
-        if self.subs.is_empty() {
-            // Most never make a second one.
-            self.subs.reserve_exact(1);
-        }
         self.subs.push(sub);
         self.weight += weight;
     }
