@@ -146,7 +146,7 @@ table! {
     session_unmatched: Counter,
     /// Tracked subscriptions whose session has timed out.
     session_dormant_subscriptions: Gauge,
-    /// Tracked subscriptions of absent workers that ended because of AEP_SUBSCRIPTION_EXPIRY or AEP_SESSION_MAX_DORMANT.
+    /// Absent workers' tracked subscriptions ended by AEP_SUBSCRIPTION_EXPIRY or AEP_SESSION_MAX_DORMANT.
     session_subscriptions_expired: Counter,
     /// Open connections of registered devices.
     device_routes: Gauge,

@@ -127,9 +127,11 @@ fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
 
     // The pool has one server connection, so another client can see the relay's statements.
     let server = Server::managed(&url(&[port], "plain?prepared_statements=true"), &pushes.url);
-    access::deleted_phones_stay_out(&server);
-    let reused = "SELECT max(generic_plans + custom_plans) > 1 FROM pg_prepared_statements";
-    assert_eq!(psql(&url(&[port], "plain"), reused), "t");
+    for _ in 0..2 {
+        assert_eq!(add_phone(&server.bearer("unknown"), &new_id()), 401);
+    }
+    let reused = "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE statement ~ 'hash_start'";
+    assert_eq!(psql(&url(&[port], "plain"), reused), "2");
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Fingerprints {
             .map(|at| self.buckets[at].id)
     }
 
-    /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their cache misses overlap.
+    /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their misses overlap.
     pub(super) fn prefetch(&self, fingerprints: impl Iterator<Item = u128>) {
         let buckets = fingerprints.filter_map(|fingerprint| self.buckets.get(self.home(tag(fingerprint))));
         std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.id));
