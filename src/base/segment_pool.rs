@@ -171,7 +171,7 @@ fn starts_of_16(free: u64) -> u64 {
 
 /// A piece of the arena on loan. Give it back with [`SegmentPool::put`]: dropped, it stays lent.
 #[derive(Debug, PartialEq, Eq)]
-#[must_use = "a dropped segment stays lent"]
+#[must_use = "return the segment with SegmentPool::put, or the pool can never reuse its memory"]
 pub struct Segment {
     chunk: u32,
     unit: u8,

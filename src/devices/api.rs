@@ -154,28 +154,29 @@ impl UncheckedRequest {
             DeviceEndpoint::Forget => Ok(AccountQuestion::ForgetDevice { user, device: device()? }),
             DeviceEndpoint::Save => {
                 let (device, kind, name) =
-                    self.read("id (UUID), type (desktop or mobile), name (up to 256 bytes)", |body| {
+                    self.read("it needs id (UUID), type (desktop or mobile) and name (up to 256 bytes)", |body| {
                         let kind = DeviceKind::of_word(&body.string("type")?)?;
                         Some((DeviceId::parse(&body.string("id")?)?, kind, name_in(body)?))
                     })?;
                 Ok(AccountQuestion::SaveDevice { user, device, kind, name })
             }
             DeviceEndpoint::Change => {
-                let (name, relay_enabled) = self.read("name (up to 256 bytes) or relayEnabled (boolean)", |body| {
-                    let name = if body.optional("name").is_some() { Some(name_in(body)?) } else { None };
-                    let relay_enabled = match body.optional("relayEnabled").map(|value| value.kind) {
-                        None => None,
-                        Some(Kind::True) => Some(true),
-                        Some(Kind::False) => Some(false),
-                        Some(_) => return None,
-                    };
-                    Some((name, relay_enabled))
-                })?;
+                let (name, relay_enabled) =
+                    self.read("it may set name (up to 256 bytes) and relayEnabled (boolean)", |body| {
+                        let name = if body.optional("name").is_some() { Some(name_in(body)?) } else { None };
+                        let relay_enabled = match body.optional("relayEnabled").map(|value| value.kind) {
+                            None => None,
+                            Some(Kind::True) => Some(true),
+                            Some(Kind::False) => Some(false),
+                            Some(_) => return None,
+                        };
+                        Some((name, relay_enabled))
+                    })?;
                 Ok(AccountQuestion::ChangeDevice { user, device: device()?, name, relay_enabled })
             }
             DeviceEndpoint::PushToken => {
                 let (device, token) =
-                    self.read("deviceId (UUID), platform (ios or android), token (up to 4 KiB)", |body| {
+                    self.read("it needs deviceId (UUID), platform (ios or android) and token (up to 4 KiB)", |body| {
                         let platform = Platform::of_word(&body.string("platform")?)?;
                         let token = body.string("token").filter(|token| !token.is_empty())?;
                         let token = Some(token).filter(|token| is_keepable(token, DEVICE_TEXT_BYTES_MAX))?.into_owned();
@@ -190,8 +191,7 @@ impl UncheckedRequest {
         let mut members = Vec::new();
         let body = FlatObject::read(&self.body, &mut members);
         body.and_then(|body| read(&body)).ok_or_else(|| {
-            Refusal::new(HttpCode::BadRequest, format!("the body must be a JSON object with {wanted}"))
-                .response(Vec::new())
+            Refusal::new(HttpCode::BadRequest, format!("the body must be a JSON object; {wanted}")).response(Vec::new())
         })
     }
 }

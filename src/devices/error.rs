@@ -49,7 +49,7 @@ impl RegistrationFault {
             Self::ClientType => {
                 ("invalidClientType", "set clientType or the X-Client-Type header to desktop or mobile")
             }
-            Self::Forbidden => ("forbidden", "the API key needs the read scope to register"),
+            Self::Forbidden => ("forbidden", "this API key needs the read scope to register a device"),
             Self::Policy(PolicyFault::Unavailable) => (
                 "relayProtocolPolicyUnavailable",
                 "the relay cannot read its AEP_DEVICE_POLICY file; contact the relay's operator",

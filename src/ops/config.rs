@@ -355,8 +355,8 @@ impl Config {
             self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
         if self.data_dir.starts_with("~") {
             warnings.push(format!(
-                "AEP_DATA_DIR refers to the existing directory ./{}, so ~ was not expanded; to use the home \
-                 directory, stop the relay and move the data there",
+                "a directory literally named ./{} exists, so the relay uses it instead of expanding the ~ in \
+                 AEP_DATA_DIR; to use the home directory, stop the relay and move the data there",
                 self.data_dir.display()
             ));
         }
@@ -374,13 +374,14 @@ impl Config {
         let connections = self.machine.connections(self.cores);
         if self.limits.connections_max > connections {
             warnings.push(format!(
-                "AEP_MAX_CONNECTIONS is {}, but {} file descriptors allow only {connections} connections; raise ulimit -n",
+                "AEP_MAX_CONNECTIONS is {}, but the limit of {} file descriptors allows only {connections} \
+                 connections; raise ulimit -n",
                 self.limits.connections_max, self.machine.descriptors
             ));
         }
         if connections < FEW_CONNECTIONS {
             warnings.push(format!(
-                "{} file descriptors allow only {}; raise ulimit -n",
+                "the limit of {} file descriptors allows only {}; raise ulimit -n",
                 self.machine.descriptors,
                 if connections == 1 { "1 connection".to_owned() } else { format!("{connections} connections") }
             ));

@@ -38,7 +38,8 @@ pub(super) fn load(path: &Path, relays: &mut [Relay]) {
             if let Err(error) = fs::rename(path, beside(path, "read")) {
                 warn!(
                     %error,
-                    "cannot rename the snapshot after loading it; after a crash, its old events would be loaded again"
+                    "cannot rename the snapshot to mark it as loaded; if the relay crashes, it will load the same \
+                     outdated events again"
                 );
             }
         }

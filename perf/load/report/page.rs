@@ -83,7 +83,9 @@ impl Report {
                 let below = match samples.filter(|_| name.starts_with("latency")) {
                     Some(samples) => format!("of {} deliveries", samples.shown().0),
                     None if figure.value == 0.0 => {
-                        "the server's memory use did not grow; restart the server and measure again".into()
+                        "no growth: the server may have reused memory from an earlier run; restart it and measure \
+                         again"
+                            .into()
                     }
                     None => figure.range(),
                 };

@@ -107,7 +107,7 @@ pub(super) fn commands() -> [Command; 9] {
             .group(ArgGroup::new("whom").args(["id", "q", "kind"]).required(true).multiple(true)),
         command("drain", "Stop a relay gracefully, as SIGTERM does", "--spread 1m")
             .arg(seconds("spread", "Disconnect clients gradually over this period [default: AEP_DRAIN_SPREAD]")),
-        command("ready", "Set the readiness that load balancers see at /readyz", "off")
+        command("ready", "Mark a relay as ready or not ready for load balancers", "off")
             .arg(ready.help("'on' marks the relay as ready; 'off' marks it as not ready")),
         command("reload", "Reload a relay's configuration, as SIGHUP does", "--admin-token-file admin-token"),
         command("log", "Change a relay's log level temporarily", "debug --for 5m")

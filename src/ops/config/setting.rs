@@ -223,8 +223,8 @@ impl<'a> Settings<'a> {
         // `aep`.
         let linked = |setting: Setting| setting.name == variable_of(flag) && setting.value.starts_with("tcp://");
         let accepted = if self.given(flag).is_some_and(linked) {
-            "0 to 65535 (0 takes any free port); Kubernetes sets a tcp:// value for a Service named aep: set AEP_PORT in the \
-             container's env, or set enableServiceLinks: false, or rename the Service"
+            "0 to 65535 (0 takes any free port); Kubernetes sets AEP_PORT to a tcp:// URL when a Service is named aep; \
+             set AEP_PORT yourself in the container's env, or set enableServiceLinks: false, or rename the Service"
         } else {
             "0 to 65535 (0 takes any free port)"
         };

@@ -187,7 +187,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "buffer-bytes",
         chapter: "Replay",
-        help: "Total memory for replay buffers. The minimum is four times --max-body per core, and the default is raised if it is below that minimum",
+        help: "Total memory for replay buffers. Each core needs at least four times --max-body. If the default is too \
+               small for that, the relay raises it",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
@@ -250,7 +251,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "body-time",
         chapter: "Requests",
-        help: "Time allowed for receiving a body or WebSocket message. After it, a sender slower than 1 KiB/s gets 408 or close code 1008",
+        help: "Time allowed for receiving a request body or WebSocket message. A client that takes longer must keep \
+               sending at least 1 KiB/s, or it gets 408 or close code 1008",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.body_time, range: TIMES },
@@ -323,7 +325,9 @@ const TABLE: &[SettingRow] = &[
         flag: "queue-bytes",
         chapter: "Memory",
         help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
-        default: Some("default: 64 KiB more than the size limit for a body or device frame; cannot be set lower"),
+        default: Some(
+            "default: the largest allowed request body or device frame plus 64 KiB, which is also the minimum",
+        ),
         reloadable: false,
         kind: SettingKind::Memory {
             bound: |limits| &mut limits.write_queue_bytes_max,

@@ -184,7 +184,7 @@ impl SessionBuffer {
     }
 
     /// Gives everything back. All events count as evicted.
-    #[must_use = "the marks are what remains of the session"]
+    #[must_use = "the returned marks record which of the session's events were evicted"]
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {
         for entry in self.table.take_all(pool) {
             self.marks.on_evicted(entry.key(), entry.sequenced);

@@ -72,7 +72,9 @@ impl GrantList {
             Kind::Array if value.elements().count() <= ENTRIES_MAX => {
                 value.elements().map(entry).collect::<Result<_, _>>().map(Self)
             }
-            _ => Err(format!("must be true, false or a list of at most {ENTRIES_MAX} entries")),
+            _ => Err(format!(
+                "this grant must be true (allow all), false (allow none) or a list of at most {ENTRIES_MAX} entries"
+            )),
         }
     }
 
@@ -132,7 +134,8 @@ impl GrantList {
 }
 
 fn read_entry(entry: Value<'_>) -> Result<(Filter, Capture), String> {
-    const RULE: &str = "each entry must be an object whose only keys are filter and capture, neither repeated";
+    const RULE: &str =
+        "each entry of this grant must be an object with only the keys filter and capture, each at most once";
     let (mut filter, mut ceiling) = (None, None);
     if entry.kind != Kind::Object {
         return Err(RULE.to_owned());

@@ -408,7 +408,7 @@ impl Rules {
             (Opcode::Continuation, None) => {
                 return Err(Fault::protocol("continuation frame without a first frame").into());
             }
-            (_, Some(_)) => return Err(Fault::protocol("new message inside a fragmented one").into()),
+            (_, Some(_)) => return Err(Fault::protocol("a message began before the previous one ended").into()),
             (Opcode::Binary, None) => return Err(Fault::not_text().into()),
             (_, None) => 0,
         };

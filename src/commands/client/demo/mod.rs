@@ -129,7 +129,7 @@ impl SimulatedAgent {
         let chosen = command.data.and_then(|data| data.member("answer")?.member("option")?.string());
         let reaction = script::REACTIONS.into_iter().find(|(option, _)| chosen.as_deref() == Some(*option));
         let Some((option, reaction)) = reaction else {
-            return self.acknowledge(command, Err("the option must be allow or deny"));
+            return self.acknowledge(command, Err("answer with the option allow or deny"));
         };
         let Some(question) = self.question.take_if(|id| *id == command.about) else {
             return self.acknowledge(command, Err("subject must be the id of an unanswered question from the agent"));
@@ -150,7 +150,7 @@ impl SimulatedAgent {
             Some("session") => self.has_ended = true,
             Some("run") if names_current_run => {}
             Some("run") => return self.acknowledge(command, Err("the agent run to cancel is not in progress")),
-            _ => return self.acknowledge(command, Err("the scope must be run or session")),
+            _ => return self.acknowledge(command, Err("a cancel command's scope must be run or session")),
         }
         self.acknowledge(command, Ok(()))?;
         let cause = ("cause", &*command.id);

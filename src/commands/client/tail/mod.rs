@@ -206,8 +206,8 @@ fn connect(
     if resumed.len() < sessions.count() {
         let count = sessions.count() - resumed.len();
         notice(&format!(
-            "cannot check {count} of the sessions for missing events; reading all retained events again to catch \
-             up on those sessions"
+            "cannot resume {count} of the sessions from their last position; tail is reading all retained events again \
+             to catch up, but cannot report gaps in those sessions"
         ));
     }
     Ok((feed, Some((asked.replay(link)?, plan))))

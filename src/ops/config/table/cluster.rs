@@ -32,7 +32,8 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "cluster-url",
         "URL",
         "default: no cluster",
-        "NATS servers that join several relays into one, separated by commas: nats://host:port or tls://host:port",
+        "Comma-separated NATS servers through which the relays of a cluster share events: nats://host:port or \
+         tls://host:port",
     ),
     row("cluster-name", "NAME", "default aep", "Name of the cluster. Relays with the same name share one NATS stream"),
     row("relay-id", "NAME", "default: random", "Unique name of this relay in the cluster's list of members"),
@@ -167,7 +168,8 @@ fn urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
     }
     if let Some(snapshot) = settings.given("snapshot") {
         return Err(ConfigError::new(format!(
-            "{name} and {0} cannot be combined, because NATS keeps the history; unset {0}",
+            "{name} and {0} cannot be combined, because a cluster keeps its events in NATS instead of a snapshot file; \
+             unset {0}",
             snapshot.name
         )));
     }

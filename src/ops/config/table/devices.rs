@@ -129,12 +129,13 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-record-time",
-        "How long the relay tracks a phone's call to a desktop while waiting for the final reply",
+        "How long the relay waits for a desktop's final reply to a phone's call before it forgets the call",
         |limits| &mut limits.devices.call_time,
     ),
     count(
         "device-max-records",
-        "Maximum unanswered calls from one phone to desktops. Above it, the relay stops tracking the oldest call",
+        "Maximum unanswered calls from one phone to desktops. Above it, the relay forgets the oldest call and no \
+         longer forwards replies to that call",
         |limits| &mut limits.devices.calls_max,
     ),
     seconds(
@@ -144,8 +145,8 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-flush-interval",
-        "Minimum time between two updates to one phone. The wait is longer after a large update: for example, an \
-         update 2.5 times the size of --device-event-bytes triples the wait",
+        "Minimum time between two updates to one phone. A large update counts as several: after one that is three \
+         times --device-event-bytes, the relay waits three times as long",
         |limits| &mut limits.devices.flush_interval,
     ),
     bytes(
@@ -171,7 +172,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     }),
     count(
         "device-max-history",
-        "Presence changes (such as going online or offline) stored per device. Older ones are deleted",
+        "How many status changes, such as going offline, the relay stores per device. Older ones are deleted",
         |limits| &mut limits.devices.history_max,
     ),
     seconds("device-drain-time", "How long shutdown waits for pending account database queries", |limits| {

@@ -87,7 +87,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-recovery-time",
         chapter: SESSIONS,
-        help: "How long sessions stay open after a restart while their clients reconnect",
+        help: "How long a restarted relay keeps sessions open while it waits for their clients to reconnect",
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds { bound: |limits| &mut limits.session_recovery_time, range: TIMES },
