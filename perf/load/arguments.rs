@@ -394,7 +394,7 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
         "one" => Ok(Filter::Sessions(1)),
         count => match count.parse() {
             Ok(count @ 1..) => Ok(Filter::Sessions(count)),
-            _ => Err("expected all, one or a number of sessions".into()),
+            _ => Err("expected `all`, `one` or a positive number of sessions".into()),
         },
     }
 }

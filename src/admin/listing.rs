@@ -87,7 +87,7 @@ impl CoreList {
             Some("queue") => Some(Ranking::Queue),
             Some("lag") => Some(Ranking::Lag),
             Some("out") => Some(Ranking::Out),
-            Some(_) => return Err(refused("sort: must be queue, lag or out")),
+            Some(_) => return Err(refused("sort: must be `queue`, `lag` or `out`")),
         };
         let which = Selection { only: None, kind, most, text: text(target, "q")? };
         let order = if most.is_some() { ListKind::Top } else { ListKind::Page };

@@ -116,7 +116,7 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
         let max = bounds.from_positions_max;
         return Err(Refusal::new(
             Code::LimitExceeded,
-            format!("AEP_MAX_FROM: from lists more than {max} sessions to resume"),
+            format!("AEP_MAX_FROM: the `from` parameter lists more than {max} sessions to resume"),
         ));
     }
     let mut asked: Vec<Asked> = Vec::new();

@@ -126,7 +126,12 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
     // The process may have died while an earlier session of this name was ending or timing out.
     if let Some(earlier) = dormant::exact(&owner.desk().book, &wanted) {
-        timeouts::expire(owner, at, earlier, "the session was ending when the relay stopped");
+        timeouts::expire(
+            owner,
+            at,
+            earlier,
+            "the session was already closing or timing out before the relay restarted",
+        );
     }
     let desk = owner.desk();
     if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, START) {
