@@ -374,7 +374,7 @@ fn out_of_descriptors_it_still_says_how_the_process_is() {
         options.descriptors(100).env("AEP_MAX_CONNECTIONS", 1000);
     });
     let idle: Vec<Http> = (0..120).map(|_| Http::connect(&watched.relay)).collect();
-    wait_until("a limit is reached", || watched.relay.stderr().contains("descriptors"));
+    wait_until("a limit is reached", || watched.relay.stderr().contains("out of file descriptors"));
     for target in ["/livez", "/readyz"] {
         assert_eq!(watched.ask("GET", target, &[], "").status, 200, "{target}");
     }
