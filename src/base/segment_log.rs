@@ -240,7 +240,7 @@ impl<M: Copy> SegmentLog<M> {
         self.pieces.items.back().map_or(self.end, LogPiece::end)
     }
 
-    /// Reserves memory for `records` more records of `len` bytes in total. On failure, returns what it has taken.
+    /// Reserves memory for `records` more records of `len` bytes in total. On failure, frees the new segments.
     #[inline]
     fn reserve(&mut self, pool: &mut SegmentPool, records: usize, len: usize) -> Result<(), NoRoom> {
         let before = self.pieces.items.len();

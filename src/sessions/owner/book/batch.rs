@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::message::write_message;
 use super::session_log::LogNote;
-use super::{SessionBook, TRIMMED_MAX, flow, push_to_log};
+use super::{SessionBook, flow, push_to_log};
 use crate::base::segment_log::PackedRecords;
 use crate::base::time::Now;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
@@ -54,8 +54,7 @@ pub(crate) fn pack(events: &[PreparedEvent]) -> PackedRecords<LogNote> {
 fn extend_log(book: &mut SessionBook, to: SessionRef, events: &PackedRecords<LogNote>) -> Option<()> {
     let log = &mut book.sessions.get_mut(to)?.log;
     log.extend(&mut book.pool, events).ok()?;
-    let excess = log.held().saturating_sub(book.shared.limits.buffer_events_max);
-    log.discard(&mut book.pool, excess.min(events.len() * TRIMMED_MAX));
+    log.trim(&mut book.pool, book.shared.limits.buffer_events_max, events.len());
     Some(())
 }
 

@@ -42,9 +42,6 @@ use session_log::LogNote;
 /// How long the end of a session is remembered.
 const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
-/// Events that leave a log at most when another one comes.
-const TRIMMED_MAX: usize = 1000;
-
 /// How a session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEnd {
@@ -383,10 +380,6 @@ fn push_to_log(book: &mut SessionBook, at: SessionRef, note: LogNote, event: &Se
     if !has_room {
         session.log.pass_over(&mut book.pool);
     }
-    // One, unless the bound was lowered: then up to a thousand leave with each event that comes.
-    let over = session.log.held().saturating_sub(book.shared.limits.buffer_events_max);
-    for _ in 0..over.min(TRIMMED_MAX) {
-        session.log.pop(&mut book.pool);
-    }
+    session.log.trim(&mut book.pool, book.shared.limits.buffer_events_max, 1);
     Some(session.log.next() - 1)
 }

@@ -10,6 +10,9 @@ use crate::base::time::Deadline;
 
 use crate::sessions::mode::DeliveryMode;
 
+/// Maximum events removed for each appended one. This spreads out the work after a reload lowers the limit.
+const TRIMMED_MAX: usize = 1000;
+
 /// What stands beside an event of the log.
 #[derive(Debug, Clone, Copy)]
 pub struct LogNote {
@@ -76,9 +79,12 @@ impl SessionLog {
         Ok(())
     }
 
-    /// Removes the `count` oldest events.
-    pub(crate) fn discard(&mut self, pool: &mut SegmentPool, count: usize) {
-        self.records.discard(pool, count);
+    /// Removes the oldest events above `events_max`, after `appended` events were added.
+    #[inline]
+    pub(crate) fn trim(&mut self, pool: &mut SegmentPool, events_max: usize, appended: usize) {
+        if self.held() > events_max {
+            self.records.discard(pool, (self.held() - events_max).min(appended * TRIMMED_MAX));
+        }
     }
 
     /// The next event has been, and there is no room for it: nor, then, for any before it.
