@@ -100,7 +100,7 @@ fn a_bad_value_is_one_line_that_names_setting_value_and_what_is_accepted() {
 fn a_port_of_kubernetes_is_refused_with_where_it_comes_from() {
     let line = refused(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
     assert!(line.starts_with("aep-relay: AEP_PORT is \"tcp://10.0.0.1:8787\"; accepted: 0 to 65535"), "{line}");
-    assert!(line.contains("Kubernetes sets AEP_PORT"), "{line}");
+    assert!(line.contains("Kubernetes sets AEP_PORT to a tcp:// URL"), "{line}");
 }
 
 /// A stack larger than the address space stands for whatever else keeps a thread from starting.
