@@ -173,6 +173,7 @@ class Bench:
 def print_targets(figures: Figures, consumers: int, growth: float) -> None:
     budget = PUBLISH_MIB + RECEIVE_MIB
     figures = {**figures, "growth": growth, "budget": budget}
+    print("The baseline for deliveries is a lone relay. For publishing, it is a direct JetStream client.\n")
     print("| Scenario | Cluster | Baseline | Ratio | Target | Met |\n|---|---|---|---|---|---|")
     for name, ours, baseline, relation, target in [
         (f"CPU µs per delivery, {consumers:,} consumers, single events", "remote_1", "lone_1", "≤", 1.05),
