@@ -102,7 +102,8 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
     let charts = charts(&document);
     if charts.is_empty() {
         return Err(format!(
-            "{}: nothing to draw; a chart needs a single-* or batch-* scenario that includes the bare server",
+            "{}: nothing to draw; the chart needs fan-out results, such as those of `perf/compare --only \
+             single,batch --peers bare,relay`",
             arguments.from.display()
         ));
     }
@@ -183,8 +184,8 @@ fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> Drawn {
     area.draw(&Rectangle::new([(MARGIN, y - 7), (MARGIN + 34, y + 7)], OTHER.filled()))?;
     whisker(area, (MARGIN + 24, MARGIN + 46), y)?;
     let legend = match rounds {
-        1 => "a single round; shorter is better".into(),
-        _ => format!("median of {rounds} rounds, with min and max; shorter is better"),
+        1 => "measured once; shorter bars are better".into(),
+        _ => format!("median of {rounds} rounds, with min and max; shorter bars are better"),
     };
     words(area, &legend, (MARGIN + 54, y), HPos::Left, &TEXT)
 }

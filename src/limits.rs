@@ -434,10 +434,10 @@ impl Limits {
                 ("replay buffers", self.replay_bytes_max),
                 ("events being delivered", self.delivery_bytes_max.saturating_mul(cores)),
                 ("backlogs of slow consumers", self.backlog_bytes_max),
-                ("requests and messages being received", self.receiving_bytes_max.saturating_add(lent)),
-                ("events on their way between cores", on_their_way.saturating_mul(cores)),
+                ("receive buffers", self.receiving_bytes_max.saturating_add(lent)),
+                ("queues between threads", on_their_way.saturating_mul(cores)),
                 ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
-                ("subscriptions, client details and command routes", self.remembered_bytes_max),
+                ("subscriptions and routing tables", self.remembered_bytes_max),
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
             ],
         };

@@ -320,18 +320,25 @@ impl DeviceArgs {
         }
         let [calls, events] = [self.calls, self.events].map(|frequency| frequency != Frequency::Never);
         if !is_relay && (events || self.drops > 0.0) {
-            return usage("--events and --drops require --kind aep, because aep-forward has no accounts");
+            return usage(
+                "--events and --drops require --kind aep, because the baseline server (--kind bare) does not \
+                 support them",
+            );
         }
         if self.desktops == 0 && (calls || events || self.updates > 0.0) {
             return usage("--desktops: must be at least 1 to use --calls, --updates or --events");
         }
         if self.drops > 0.0 && events {
-            return usage("--drops cannot be used with --events, because disconnected devices miss events");
+            return usage(
+                "--drops cannot be used with --events: --drops disconnects devices, which would then \
+                 miss the events",
+            );
         }
         let most = |size: usize, least: usize| (least..=EVENT_BYTES_MAX * 2).contains(&size);
         if !most(self.size, 200) || !most(self.reply_size, 120) || !most(self.update_size, 240) {
             return usage(
-                "--size must be at least 200 bytes, --reply-size 120 and --update-size 240; the maximum is 32 MiB",
+                "sizes must be at most 32 MiB, and at least 200 bytes for --size, 120 for --reply-size and 240 \
+                 for --update-size",
             );
         }
         Ok(())

@@ -131,7 +131,7 @@ impl Check {
         let sequence = self.follows.index(mark.session).and_then(|index| self.sequences.get_mut(index));
         let Some(sequence) = sequence else {
             self.on_damage();
-            return Err("the consumer did not subscribe to the event's session");
+            return Err("a consumer received an event from a session that it did not subscribe to");
         };
         let new = sequence.note(mark.seq, &mut self.tally);
         self.tally.delivered += u64::from(new);

@@ -145,7 +145,7 @@ impl AccountCall {
 
 fn issue(account: String, is_token: bool, body: Vec<u8>) -> Result<Management, Response> {
     let NewCredentialBody { scopes, expires_in_s } =
-        parse(body, "expires_in_s (whole seconds) and, when issuing an API key, scopes (an array)")?;
+        parse(body, "expires_in_s (whole seconds), and scopes (an array) for an API key")?;
     if expires_in_s.is_some_and(|seconds| !LIFETIME_SECONDS.contains(&seconds)) {
         return Err(refused("expires_in_s: must be between 1 second and 100 years"));
     }

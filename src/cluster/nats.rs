@@ -352,8 +352,9 @@ fn compare(found: &stream::Config, wanted: &stream::Config) -> Result<(), String
     };
     match describe(found).into_iter().zip(describe(wanted)).find(|(found, wanted)| found != wanted) {
         None => Ok(()),
-        Some(((what, has), (_, needs))) => Err(format!(
-            "the NATS stream {} has {what} {has}, but this relay needs {needs}; change the relay's setting, edit the \
+        Some(((setting, actual), (_, expected))) => Err(format!(
+            "the NATS stream {} has {setting} set to {actual}, but this relay needs {expected}; change the \
+             relay's setting, edit the \
              stream with the NATS tools, or choose another AEP_CLUSTER_NAME",
             found.name
         )),

@@ -153,16 +153,18 @@ impl UncheckedRequest {
             DeviceEndpoint::Logout => Ok(AccountQuestion::Revoke(bearer.credential)),
             DeviceEndpoint::Forget => Ok(AccountQuestion::ForgetDevice { user, device: device()? }),
             DeviceEndpoint::Save => {
-                let (device, kind, name) =
-                    self.read("it needs id (UUID), type (desktop or mobile) and name (up to 256 bytes)", |body| {
+                let (device, kind, name) = self.read(
+                    "required fields: id (UUID), type (desktop or mobile), name (up to 256 bytes)",
+                    |body| {
                         let kind = DeviceKind::of_word(&body.string("type")?)?;
                         Some((DeviceId::parse(&body.string("id")?)?, kind, name_in(body)?))
-                    })?;
+                    },
+                )?;
                 Ok(AccountQuestion::SaveDevice { user, device, kind, name })
             }
             DeviceEndpoint::Change => {
                 let (name, relay_enabled) =
-                    self.read("it may set name (up to 256 bytes) and relayEnabled (boolean)", |body| {
+                    self.read("optional fields: name (up to 256 bytes), relayEnabled (boolean)", |body| {
                         let name = if body.optional("name").is_some() { Some(name_in(body)?) } else { None };
                         let relay_enabled = match body.optional("relayEnabled").map(|value| value.kind) {
                             None => None,
@@ -175,13 +177,15 @@ impl UncheckedRequest {
                 Ok(AccountQuestion::ChangeDevice { user, device: device()?, name, relay_enabled })
             }
             DeviceEndpoint::PushToken => {
-                let (device, token) =
-                    self.read("it needs deviceId (UUID), platform (ios or android) and token (up to 4 KiB)", |body| {
+                let (device, token) = self.read(
+                    "required fields: deviceId (UUID), platform (ios or android), token (up to 4 KiB)",
+                    |body| {
                         let platform = Platform::of_word(&body.string("platform")?)?;
                         let token = body.string("token").filter(|token| !token.is_empty())?;
                         let token = Some(token).filter(|token| is_keepable(token, DEVICE_TEXT_BYTES_MAX))?.into_owned();
                         Some((DeviceId::parse(&body.string("deviceId")?)?, PushToken { platform, token }))
-                    })?;
+                    },
+                )?;
                 Ok(AccountQuestion::SavePushToken { user, device, token })
             }
         }

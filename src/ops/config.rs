@@ -355,8 +355,8 @@ impl Config {
             self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
         if self.data_dir.starts_with("~") {
             warnings.push(format!(
-                "a directory literally named ./{} exists, so the relay uses it instead of expanding the ~ in \
-                 AEP_DATA_DIR; to use the home directory, stop the relay and move the data there",
+                "using the existing data directory ./{}, whose name contains a literal ~; if AEP_DATA_DIR was \
+                 meant to be in your home directory, stop the relay and move the data",
                 self.data_dir.display()
             ));
         }
@@ -381,7 +381,7 @@ impl Config {
         }
         if connections < FEW_CONNECTIONS {
             warnings.push(format!(
-                "the limit of {} file descriptors allows only {}; raise ulimit -n",
+                "the file descriptor limit ({}) is very low and allows only {}; raise ulimit -n",
                 self.machine.descriptors,
                 if connections == 1 { "1 connection".to_owned() } else { format!("{connections} connections") }
             ));

@@ -118,9 +118,11 @@ pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
     match target.first("to") {
         None => Ok(false),
         Some(Ok(to)) if to == "all" => Ok(true),
-        Some(_) => {
-            Err(error::refusal(400, "to: must be \"all\"; omit it to resend the event only to its original session"))
-        }
+        Some(_) => Err(error::refusal(
+            400,
+            "to: this parameter accepts only \"all\"; omit it to resend the dead letter \
+                 to its original session",
+        )),
     }
 }
 

@@ -152,7 +152,7 @@ impl Desk {
         let acks: Vec<Vec<u8>> = line.posted.iter().map(|name| line.course.ack(*name)).collect();
         self.target.push_session_post(line.publisher.out(), &line.session, acks.iter().map(|ack| &ack[..]));
         line.publisher.on_sent(now, acks.len() as u64, 1, None);
-        line.publisher.flush().map_err(|error| Failure::Local("a connection used for acknowledgements", error))
+        line.publisher.flush().map_err(|error| Failure::Local("sending acknowledgements", error))
     }
 
     /// Closes the accounts: what has no outcome is a fault, unless the run was ended before.

@@ -87,7 +87,8 @@ impl Watch {
     }
 
     fn try_read(&mut self, reader: &mut Reader, event: &[u8], labels: &Labels<'_>) -> Result<Received, &'static str> {
-        let delivered = Delivered::read(event, labels).ok_or("the event is not in the session stream format")?;
+        let delivered =
+            Delivered::read(event, labels).ok_or("a received event is not in the session transport's format")?;
         let is_logged = !labels.id.is_empty();
         if is_logged {
             let sequence = delivered.sequence.ok_or("the event has no sequence number")?;
@@ -105,7 +106,7 @@ impl Watch {
                 let Received::Whole(mark) = received else { return Ok(received) };
                 let name = Name { strand: mark.session, seq: mark.seq };
                 if !self.course.is_delivered(name.strand, &delivered) {
-                    return Err("the event's delivery options differ from those requested");
+                    return Err("a received event has different delivery options than aep-load requested");
                 }
                 if is_logged {
                     self.begin(name);

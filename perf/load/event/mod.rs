@@ -227,7 +227,7 @@ impl Reader {
         let Some(mark) = self.mark(event).filter(|mark| mark.run == self.run) else {
             let is_ours = self.name.find(event).is_some();
             return if is_ours {
-                Received::Damaged("the tracking data that aep-load put in the event was changed")
+                Received::Damaged("a received event is corrupt: the test data that aep-load put in it has changed")
             } else {
                 Received::Foreign
             };

@@ -83,7 +83,8 @@ impl Report {
                 let below = match samples.filter(|_| name.starts_with("latency")) {
                     Some(samples) => format!("of {} deliveries", samples.shown().0),
                     None if figure.value == 0.0 => {
-                        "no growth: the server may have reused memory from an earlier run; restart it and measure \
+                        "memory did not grow: the server may have reused memory from an earlier run; restart it \
+                         and measure \
                          again"
                             .into()
                     }

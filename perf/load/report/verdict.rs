@@ -30,7 +30,7 @@ impl Report {
         let faults = self.faults.join(", ");
         match self.verdict() {
             Verdict::Sound if self.delivered == 0 => {
-                ("PASSED", "all requests succeeded; no event was delivered".into())
+                ("PASSED", "all requests succeeded, and there were no deliveries to check".into())
             }
             Verdict::Sound => ("PASSED", "nothing lost, duplicated, out of order or damaged".into()),
             Verdict::Faulty => ("FAILED", faults),
@@ -76,7 +76,7 @@ mod tests {
         for told in [report.text(), report.page(), report.json().to_string()] {
             assert!(!told.contains("lost"), "{told}");
         }
-        assert!(report.text().ends_with("PASSED: all requests succeeded; no event was delivered\n"));
+        assert!(report.text().ends_with("PASSED: all requests succeeded, and there were no deliveries to check\n"));
         report.tally(&Tally { lost: 3, ..Tally::default() }, 3);
         assert!(report.text().ends_with("FAILED: 3 lost\n"), "{}", report.text());
     }

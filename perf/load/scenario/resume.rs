@@ -24,15 +24,19 @@ pub(super) fn run(
     let usage = |what: String| Err(Failure::Usage(what));
     if preload == 0 && cut_every == 0 {
         return usage(
-            "nothing to test: with --cut-every 0, consumers only replay events published in advance; add --preload \
-             N to publish N events"
+            "nothing to measure: reconnects are off (--cut-every 0) and no events are stored for replay; add \
+             --preload N to store N events"
                 .into(),
         );
     }
     let rig = Rig::new(common, load.sessions_for(Some(consumers))?)?;
     let replays = rig.target.kind == Kind::Bare && cut_every == 0;
     if !rig.target.is_relay() && !replays {
-        return usage("the resume scenario requires an AEP relay, or --kind bare with --cut-every 0".into());
+        return usage(
+            "the resume scenario requires an AEP relay; the baseline server (--kind bare) works only \
+             without reconnects (--cut-every 0)"
+                .into(),
+        );
     }
     let kept = rig.target.replay_events_max()?.unwrap_or(u64::MAX);
     if preload.div_ceil(rig.sessions.into()) > kept {

@@ -28,8 +28,8 @@ pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, sh
     report.figure("stalled_shed_announced", with.stalled_shed as f64);
     if with.stalled_cut + with.stalled_shed == 0 {
         report.notes.push(
-            "no stalled consumer's queue filled up, so the server never dropped events or disconnected one; \
-             to test that, raise --duration, --rate or --size, or lower the relay's \
+            "the load was too light to fill a stalled consumer's queue, so slow-consumer handling was not tested; \
+             raise --duration, --rate or --size, or lower the relay's \
              AEP_QUEUE_BYTES and AEP_MAX_BODY"
                 .into(),
         );

@@ -346,9 +346,8 @@ impl ClusterNode {
     async fn on_gap(&mut self) {
         tracing::error!(
             after_sequence = self.view.sequence,
-            "records that this relay has not read are missing from the NATS stream, so the relay tells its consumers to \
-             reconnect; if the records expired, raise AEP_CLUSTER_BYTES or AEP_CLUSTER_AGE, and otherwise check the \
-             NATS servers' logs for a deleted stream or for storage or replication errors"
+            "unread records are missing from the NATS stream, so consumers must reconnect; raise \
+             AEP_CLUSTER_BYTES or AEP_CLUSTER_AGE if they expired, or check the NATS servers' logs for data loss"
         );
         self.view.has_joined = false;
         self.health.check(&self.writer, &self.view, &self.cores);

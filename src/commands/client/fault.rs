@@ -63,7 +63,7 @@ impl fmt::Display for RelayRefusal {
         f.write_str(match (self.status, self.code.as_str()) {
             (401, _) => "; set the relay's token with AEP_TOKEN or --token-file",
             (_, "control-requires-duplex") => "; use `aep-relay send` for commands",
-            (_, "no-route" | "ambiguous" | "unsupported") => "; `aep-relay roster` lists agents and their commands",
+            (_, "no-route" | "ambiguous" | "unsupported") => "; run `aep-relay roster` to list the connected agents",
             _ => "",
         })
     }

@@ -77,7 +77,8 @@ fn payload(Steering { kind, attributes, data, .. }: &Steering) -> Result<Option<
             check_member(answer, "values", Kind::Object)?;
             if !has("subject") && !has("cause") {
                 return Err(
-                    "respond needs the id of the agent's question; pass --subject with the id that `tail` shows"
+                    "the respond command needs the id of the agent's question; pass --subject with the id that \
+                     `tail` shows"
                         .to_owned(),
                 );
             }

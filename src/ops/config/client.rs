@@ -375,7 +375,8 @@ fn send(command: Command) -> Command {
         attribute(
             "subject",
             "ID",
-            "Id of what the command refers to. For respond, use the id of the agent's question, which `tail` shows",
+            "The command's subject attribute. When answering an agent's question, pass the question id that \
+             `tail` shows",
         ),
         valued("option", "ID", "With the respond command: the option to choose as the answer to the agent's question")
             .conflicts_with("data"),

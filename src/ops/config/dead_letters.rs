@@ -88,7 +88,7 @@ pub(super) fn command() -> Command {
     ]);
     let to_all = flag(
         "to-all",
-        "Resend to matching tracked subscriptions in all of the tenant's sessions, not only in the original session",
+        "Resend the event to every matching tracked subscription of the tenant, not only the one that failed",
     );
     let redrive = verb("redrive", "Deliver dead letters again (needs a running relay)", "redrive --session worker");
     verb(

@@ -19,7 +19,8 @@ use crate::ops::scoped::AuthSettings;
 /// Bytes of a file: thousands of times what all settings take.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-const SYNTAX_HINT: &str = "write each setting once as name = value, with quotes around text and values with units";
+const SYNTAX_HINT: &str =
+    "write each setting once as name = value, and put the value in quotes unless it is a plain number, true or false";
 
 /// Reads the file that the `config` setting names. Returns no entries if it names none.
 pub(super) fn read(

@@ -247,8 +247,12 @@ impl<'a> Settings<'a> {
         why: &str,
     ) -> Result<usize, ConfigError> {
         let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
-        let accepted =
-            format!("bytes, from {}{why} to {}, optionally with a unit such as MiB or GB", range.start(), range.end());
+        let accepted = format!(
+            "a size in bytes, from {}{why} to {}, optionally with a unit such as MiB or \
+                 GB",
+            range.start(),
+            range.end()
+        );
         let bytes = self.parsed(flag, &accepted, |text| parse_bytes(text).filter(|n| range.contains(n)))?;
         Ok(bytes.unwrap_or(default))
     }
@@ -260,7 +264,7 @@ impl<'a> Settings<'a> {
         [least, most]: [Duration; 2],
     ) -> Result<Duration, ConfigError> {
         let accepted = format!(
-            "seconds, from {} to {}, optionally with a unit such as ms, s, m or h",
+            "a duration in seconds, from {} to {}, optionally with a unit such as ms, s, m or h",
             least.as_secs_f64(),
             most.as_secs_f64()
         );

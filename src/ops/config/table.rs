@@ -325,9 +325,7 @@ const TABLE: &[SettingRow] = &[
         flag: "queue-bytes",
         chapter: "Memory",
         help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
-        default: Some(
-            "default: the largest allowed request body or device frame plus 64 KiB, which is also the minimum",
-        ),
+        default: Some("default and minimum: 64 KiB more than the largest allowed request body or device frame"),
         reloadable: false,
         kind: SettingKind::Memory {
             bound: |limits| &mut limits.write_queue_bytes_max,
@@ -370,7 +368,9 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "subscription-bytes",
         chapter: "Memory",
-        help: "Total memory for subscriptions, each WebSocket's first message (hello) and the table that routes commands to agents. Above it, new subscriptions and large hello messages are refused, and old routes are removed",
+        help: "Total memory for subscriptions, WebSocket hello messages and command routing. When it is full, new \
+               subscriptions and large hello messages are refused, and agents can stop receiving commands for \
+               their older sessions",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {

@@ -164,7 +164,9 @@ fn strict_filter(value: Value<'_>) -> Result<Filter, String> {
         || has_unknown("capture", |level| level.parse::<Capture>().is_ok())
         || has_unknown("severity", |level| level.parse::<Severity>().is_ok())
     {
-        return Err("a filter has an unknown severity or capture level, or a value that no event can have".to_owned());
+        return Err(
+            "a filter in this grant has an invalid value, such as an unknown severity or capture level".to_owned()
+        );
     }
     Ok(filter)
 }

@@ -255,7 +255,7 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
     for member in value.members() {
         budget.take()?;
         let operator = json::unescape(member.name)
-            .map_err(|_| invalid(name, "an operator contains invalid Unicode (a lone surrogate)"))?;
+            .map_err(|_| invalid(name, "a filter operator's name contains invalid Unicode (a lone surrogate)"))?;
         let bound = match operator.as_ref() {
             "gte" => &mut gte,
             "lte" => &mut lte,

@@ -297,8 +297,8 @@ impl Admin {
                     "no tracked subscription matches the dead letter's event; create one, then redrive (resend) \
                      the event"
                 } else {
-                    "the dead letter's session has no matching tracked subscription; subscribe again in that \
-                     session, or resend the event to other sessions with to=all (--to-all)"
+                    "cannot resend the dead letter: its session has no matching tracked subscription; subscribe \
+                     again, or use to=all (--to-all) to resend it to other sessions"
                 };
                 Some((conn, error::refusal(409, why)))
             }

@@ -155,7 +155,7 @@ fn read_values(
         let text = value.string().filter(|text| !text.is_empty());
         let text = text.ok_or_else(|| format!("{name} must be a non-empty string or an array of them"))?;
         if member == FilterMember::Types && !pattern::is_valid(&text) {
-            return Err("types must be dotted names, in which * stands for a whole segment".into());
+            return Err("types must be dotted names such as task.failed, or patterns such as task.* or *.failed".into());
         }
         rules.push((member, text.into()));
     }

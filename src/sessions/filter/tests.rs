@@ -44,7 +44,7 @@ fn all_members_must_match_and_of_each_any_value() {
 #[test]
 fn a_malformed_filter_names_the_rule() {
     const NONE: &str = "a filter needs at least one of types, source, target or topic";
-    const PATTERN: &str = "types must be dotted names, in which * stands for a whole segment";
+    const PATTERN: &str = "types must be dotted names such as task.failed, or patterns such as task.* or *.failed";
     for (payload, rule) in [
         ("{}", NONE),
         ("null", NONE),

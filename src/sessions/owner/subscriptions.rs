@@ -197,8 +197,8 @@ fn replay_start(session: &OpenSession, cursor: Value<'_>, mode: DeliveryMode) ->
     let after = cursor.string().and_then(|cursor| session.sequence_of(&cursor));
     after.filter(|after| *after >= earliest || mode == DeliveryMode::AtLeastOnce).ok_or_else(|| {
         let detail = Some(("earliest_cursor", format!("\"{}\"", session.cursor(earliest))));
-        let message = "from_cursor: the session's log does not contain this cursor; resume from the cursor in this \
-             error's details.earliest_cursor"
+        let message = "from_cursor: this position is not in the session's log; details.earliest_cursor gives the \
+             oldest available position"
             .into();
         SessionFault { detail, ..rejected(message) }
     })

@@ -108,7 +108,7 @@ fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
         return Err(refused(
             batch,
             format!(
-                "the push server (Gorush) sent no notifications; set {}.enabled in Gorush's configuration",
+                "the push server (Gorush) sent no notifications; enable the platform in its configuration ({}.enabled)",
                 batch.platform.word()
             ),
         ));

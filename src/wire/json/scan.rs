@@ -62,7 +62,7 @@ impl fmt::Display for JsonFault {
         let at = self.at;
         match self.kind {
             JsonFaultKind::Empty => f.write_str("no JSON value"),
-            JsonFaultKind::ByteOrderMark => write!(f, "byte order mark at byte {at}"),
+            JsonFaultKind::ByteOrderMark => write!(f, "unexpected byte order mark at byte {at}"),
             JsonFaultKind::Nul => write!(f, "NUL byte at byte {at}"),
             JsonFaultKind::InvalidUtf8 => write!(f, "invalid UTF-8 at byte {at}"),
             JsonFaultKind::TooDeep => {

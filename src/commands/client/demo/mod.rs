@@ -132,7 +132,10 @@ impl SimulatedAgent {
             return self.acknowledge(command, Err("answer with the option allow or deny"));
         };
         let Some(question) = self.question.take_if(|id| *id == command.about) else {
-            return self.acknowledge(command, Err("subject must be the id of an unanswered question from the agent"));
+            return self.acknowledge(
+                command,
+                Err("no such open question; set the command's subject field to the question's id"),
+            );
         };
         self.acknowledge(command, Ok(()))?;
         let answer = format!(r#"{{"answer":{{"option":"{option}"}},"via":"control"}}"#);

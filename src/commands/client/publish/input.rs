@@ -111,7 +111,7 @@ impl EventSplitter {
             (false, b'{') => {
                 return Err(invalid(
                     self.event_line,
-                    "the event is incomplete, or a ',' or ':' is missing before a '{'",
+                    "unexpected '{': the event is incomplete, or lacks a comma or colon",
                 ));
             }
             (false, b'}') => self.depth -= 1,

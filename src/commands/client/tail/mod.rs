@@ -206,8 +206,8 @@ fn connect(
     if resumed.len() < sessions.count() {
         let count = sessions.count() - resumed.len();
         notice(&format!(
-            "cannot resume {count} of the sessions from their last position; tail is reading all retained events again \
-             to catch up, but cannot report gaps in those sessions"
+            "cannot resume {count} of the sessions, so tail is rereading all retained events; if the relay has \
+             evicted events of those sessions, tail cannot warn you"
         ));
     }
     Ok((feed, Some((asked.replay(link)?, plan))))
@@ -233,7 +233,7 @@ fn filter(wish: &TailWish) -> Result<String, Box<dyn Error>> {
         let more = compose::object_argument("--filter", text)?;
         let mut flags = wish.having.iter().map(|(name, _)| *name).chain(wish.severity.as_ref().map(|_| "severity"));
         if let Some(name) = flags.find(|name| more.member(name).is_some()) {
-            return Err(format!("--{name} and --filter both select by {name}; use only one of them").into());
+            return Err(format!("--{name} conflicts with the {name} key in --filter; use only one of them").into());
         }
         for member in more.members() {
             filter.raw(&unescape(member.name).unwrap_or_default(), member.value.text.as_bytes());

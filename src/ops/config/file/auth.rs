@@ -53,20 +53,21 @@ impl AuthReader<'_> {
         let mut inline = self.table(node, "[[auth.token]]", TOKEN_KEYS)?.clone();
         let (name, token) = (self.string(node, "name")?, self.file(node, "file")?);
         if Token::parse(token.as_bytes()).is_none() {
-            return Err(self.error(node, &format!("the token's file must hold {}", Token::ACCEPTED)));
+            return Err(self.error(node, &format!("the token file is invalid; expected {}", Token::ACCEPTED)));
         }
         inline.remove("name");
         inline.remove("file");
-        let grants =
-            match inline.remove("grants") {
-                None => grants_json(&DeValue::Table(inline)),
-                Some(grants) if inline.is_empty() => grants_json(grants.get_ref()),
-                Some(grants) => return Err(self.error(
+        let grants = match inline.remove("grants") {
+            None => grants_json(&DeValue::Table(inline)),
+            Some(grants) if inline.is_empty() => grants_json(grants.get_ref()),
+            Some(grants) => {
+                return Err(self.error(
                     &grants,
-                    "this token has both a grants key and separate keys such as read or publish; use only one of the \
-                 two forms",
-                )),
-            };
+                    "this token's permissions are given twice; use either the grants key or separate keys such as \
+                     read and publish",
+                ));
+            }
+        };
         Ok(NamedToken { name, hash: hash(token.as_bytes()), grants })
     }
 
@@ -100,7 +101,7 @@ impl AuthReader<'_> {
         let table = node
             .get_ref()
             .as_table()
-            .ok_or_else(|| self.error(node, &format!("expected a TOML table; write it as {name}")))?;
+            .ok_or_else(|| self.error(node, &format!("expected a TOML table with the header {name}")))?;
         let Some((key, value)) = table.iter().find(|(key, _)| !keys.contains(&&**key.get_ref())) else {
             return Ok(table);
         };

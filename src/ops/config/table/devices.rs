@@ -119,7 +119,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-resume-time",
-        "How long the token that lets a device resume after a disconnect stays valid after its last use",
+        "How long an unused resume token stays valid. Devices present this token when they reconnect",
         |limits| &mut limits.devices.resume_time,
     ),
     seconds(
@@ -145,13 +145,13 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     seconds(
         "device-flush-interval",
-        "Minimum time between two updates to one phone. A large update counts as several: after one that is three \
-         times --device-event-bytes, the relay waits three times as long",
+        "Minimum time between two updates to one phone. After an update larger than --device-event-bytes, the \
+         pause grows in proportion to its size",
         |limits| &mut limits.devices.flush_interval,
     ),
     bytes(
         "device-event-bytes",
-        "Size above which an update for a phone counts as large. Each phone's queue holds at most one large update",
+        "Size above which an update counts as large. The relay queues only the newest large update for each phone",
         |limits| &mut limits.devices.event_bytes,
     ),
     count("device-max-updates", "Maximum updates queued per phone. Above it, the oldest is dropped", |limits| {

@@ -53,8 +53,12 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<TlsSett
             let identity = TlsIdentity::new(chain, read(settings, &key, KEY_ACCEPTED, parse_key)?);
             Some(identity.map_err(|problem| ConfigError::unusable(&cert, &problem, CHAIN_ACCEPTED))?)
         }
-        (Some(cert), None) => return Err(needs(&cert.name, "AEP_TLS_KEY; one file may hold both certificate and key")),
-        (None, Some(key)) => return Err(needs(&key.name, "AEP_TLS_CERT; one file may hold both certificate and key")),
+        (Some(cert), None) => {
+            return Err(needs(&cert.name, "AEP_TLS_KEY (the same file may hold the certificate and key)"));
+        }
+        (None, Some(key)) => {
+            return Err(needs(&key.name, "AEP_TLS_CERT (the same file may hold the certificate and key)"));
+        }
         (None, None) if admin => return Err(needs("AEP_ADMIN_TLS", "AEP_TLS_CERT and AEP_TLS_KEY")),
         (None, None) => None,
     };

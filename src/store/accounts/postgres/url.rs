@@ -62,9 +62,7 @@ fn per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'static str> 
     }
     let fits = |length| length == 0 || length == count;
     if !(fits(names.len()) && fits(addresses.len()) && (fits(ports.len()) || ports.len() == 1)) {
-        return Err(
-            "a URL with several hosts needs one port or a port per host, and a hostaddr per host if it sets hostaddr",
-        );
+        return Err("the number of ports or hostaddr values in the URL does not match the number of hosts");
     }
     let host = |index: usize| {
         let mut config = common.clone();
