@@ -236,17 +236,19 @@ impl Sockets {
         }
     }
 
-    /// Something new of the session that a phone shows waits for its time.
+    /// Queues an update for a phone, and counts the updates that are dropped for lack of space.
     fn update(&mut self, out: &mut dyn Outbox, conn: ConnId, update: Arc<TimelineUpdate>) {
         let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) else { return };
         let Some(timeline) = &mut socket.timeline else { return };
         if !self.shared.has_room(timeline.bytes_with(&update)) {
-            return;
+            return self.metrics.device_updates_dropped.increment();
         }
         let (now, limits) = (out.now(), &self.shared.limits);
-        if timeline.push(update, now, limits).is_err() {
-            self.close(out, conn, DeviceClose::Conflict);
-        } else if let Some(due) = timeline.due() {
+        let Ok(dropped) = timeline.push_counting_drops(update, now, limits) else {
+            return self.close(out, conn, DeviceClose::Conflict);
+        };
+        self.metrics.device_updates_dropped.add(dropped as u64);
+        if let Some(due) = timeline.due() {
             out.arm(conn, due);
         }
     }

@@ -129,13 +129,23 @@ impl Timeline {
         self.due
     }
 
-    /// An update has come.
+    /// Queues an update, replacing an older version of the same thread.
     ///
     /// # Errors
-    /// One that waits has the same revision and another snapshot. Nothing waits any more.
+    /// A queued update has the same version but a different snapshot. The queue is then emptied.
     pub fn push(&mut self, update: Arc<TimelineUpdate>, now: Now, limits: &DeviceLimits) -> Result<(), Conflict> {
+        self.push_counting_drops(update, now, limits).map(drop)
+    }
+
+    /// Queues an update like [`Timeline::push`], and returns how many updates were dropped to stay within the limits.
+    pub(super) fn push_counting_drops(
+        &mut self,
+        update: Arc<TimelineUpdate>,
+        now: Now,
+        limits: &DeviceLimits,
+    ) -> Result<usize, Conflict> {
         if self.lease.as_ref().is_none_or(|(session, _)| *session != update.session) {
-            return Ok(());
+            return Ok(0);
         }
         let is_large = |update: &Arc<TimelineUpdate>| update.text.len() > limits.event_bytes;
         let place = self.waiting.iter().position(|waiting| waiting.is_of_thread_of(&update));
@@ -145,20 +155,21 @@ impl Timeline {
                 return Err(Conflict);
             }
             if update.order <= waiting.order {
-                return Ok(());
+                return Ok(0);
             }
             *waiting = Arc::clone(&update);
         } else {
             self.waiting.push(Arc::clone(&update));
         }
+        let queued = self.waiting.len();
         if is_large(&update) {
-            // There is one place for these.
+            // Only the newest large update is kept.
             self.waiting.retain(|waiting| !is_large(waiting) || Arc::ptr_eq(waiting, &update));
         }
         self.evict(limits);
         let pause_until = self.pause_until.filter(|until| !until.is_due(now));
         self.due.get_or_insert(pause_until.unwrap_or(now.after(limits.flush_interval)));
-        Ok(())
+        Ok(queued - self.waiting.len())
     }
 
     /// The oldest leave until the others fit.

@@ -152,6 +152,8 @@ table! {
     device_routes: Gauge,
     /// Timeline updates sent to phones.
     device_updates: Counter,
+    /// Updates dropped because a phone's queue or the memory for updates was full, counted once per phone.
+    device_updates_dropped: Counter,
     /// Desktop replies ignored because they matched no pending call.
     device_replies_ignored: Counter,
     /// Device frames dropped by the rate limit.

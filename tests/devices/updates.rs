@@ -215,6 +215,7 @@ fn a_newer_revision_replaces_the_waiting_one_and_keeps_its_place() {
         held.show(thread, revision, 1);
     }
     assert_eq!(held.read_on(), told(&[("a", 3, 1), ("b", 5, 1), ("c", 1, 1)]), "older and identical ones are ignored");
+    assert_eq!(server.metric("device_updates_dropped_total", ""), 0);
 }
 
 #[test]
@@ -238,6 +239,7 @@ fn more_than_16_keys_evict_the_oldest() {
     // The last one, which ends the reading, is a key as well.
     let kept: Vec<String> = held.read_on().into_iter().map(|(thread, ..)| thread).collect();
     assert_eq!(kept, threads[5..]);
+    assert_eq!(server.metric("device_updates_dropped_total", ""), 5);
 }
 
 #[test]
@@ -249,6 +251,7 @@ fn more_than_1_mib_evicts_the_oldest() {
         held.show(thread, 1, PART);
     }
     assert_eq!(held.read_on(), told(&[("c", 1, PART), ("d", 1, PART), ("e", 1, PART)]));
+    assert_eq!(server.metric("device_updates_dropped_total", ""), 2);
 }
 
 #[test]
@@ -261,6 +264,7 @@ fn one_oversized_snapshot_waits_beside_the_others_and_a_newer_one_replaces_it() 
         held.show(thread, 1, bytes);
     }
     assert_eq!(held.read_on(), told(&[("a", 1, REGULAR), ("y", 1, OVERSIZED), ("b", 1, REGULAR)]));
+    assert_eq!(server.metric("device_updates_dropped_total", ""), 1);
 }
 
 #[test]

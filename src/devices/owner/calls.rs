@@ -75,8 +75,8 @@ impl Calls {
         Some(call)
     }
 
-    /// A desktop's connection answers a call. Returns the phone that made it; none if there is no such call there, or
-    /// the answer is for another phone.
+    /// Matches a desktop's reply to its call, without checking the call's timeout. Returns the calling phone, or `None`
+    /// if that connection has no such call or the reply is for another phone.
     pub fn answer(
         &mut self,
         desktop: (DeviceId, Address),
@@ -84,9 +84,21 @@ impl Calls {
         is_final: bool,
         is_for: impl FnOnce(DeviceId) -> bool,
     ) -> Option<DeviceId> {
+        self.answer_at(Now(0), desktop, id, is_final, is_for)
+    }
+
+    /// Matches a reply like [`Calls::answer`], but returns `None` if the call has timed out by `now`.
+    pub(super) fn answer_at(
+        &mut self,
+        now: Now,
+        desktop: (DeviceId, Address),
+        id: CallId,
+        is_final: bool,
+        is_for: impl FnOnce(DeviceId) -> bool,
+    ) -> Option<DeviceId> {
         let key = (desktop.0, id);
-        let call = self.by_key.get(&key).filter(|call| call.desktop == desktop.1 && is_for(call.phone))?;
-        let phone = call.phone;
+        let call = self.by_key.get(&key).filter(|call| !call.until.is_due(now));
+        let phone = call.filter(|call| call.desktop == desktop.1 && is_for(call.phone))?.phone;
         if is_final {
             self.end(&key);
         }

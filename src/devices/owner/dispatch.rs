@@ -106,7 +106,7 @@ fn reply(
 ) -> bool {
     let (shared, user) = (context.shared(), account.user);
     let is_for = |phone| route.is_none_or(|route| route == shared.tag_of(user, phone));
-    let Some(phone) = account.calls.answer(desktop, id, is_final, is_for) else { return false };
+    let Some(phone) = account.calls.answer_at(context.now(), desktop, id, is_final, is_for) else { return false };
     // A phone that is away meanwhile loses what is said now, as it would over a link of its own.
     if let Some(route) = account.route(phone) {
         context.tell(route.at, SocketCommand::Text(text));

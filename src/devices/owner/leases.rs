@@ -82,7 +82,7 @@ pub fn all_of(context: &OwnerContext<'_>, account: &mut Account, desktop: Device
     shown.iter().map(|(session, told)| state(context, account, session, told)).collect()
 }
 
-/// A desktop has something new of a session: it goes to the phones that show it.
+/// Forwards a desktop's update to the subscribed phones, or drops it if the account has used its share of the memory.
 pub fn update(context: &mut OwnerContext<'_>, account: &Account, desktop: DeviceId, head: UpdateHead, text: Vec<u8>) {
     let phones = account.leases.phones(desktop, &head.session, &head.authorization, context.now());
     let routes: Vec<_> = phones.filter_map(|phone| account.route(phone)).map(|route| route.at).collect();
@@ -90,8 +90,12 @@ pub fn update(context: &mut OwnerContext<'_>, account: &Account, desktop: Device
     let free = context.limits().waiting_bytes_max.saturating_sub(all_bytes.get());
     // An account may always have one update queued if it fits. Further ones must stay within its share.
     let is_fair = own_bytes.get() == 0 || is_within_share(own_bytes.get(), free.saturating_sub(text.len()));
-    if routes.is_empty() || !is_fair {
+    if routes.is_empty() {
         return;
+    }
+    if !is_fair {
+        let core = usize::from(context.shared().owners.owner_of(account.user.0.as_bytes()).0);
+        return context.shared().metrics.core(core).device_updates_dropped.add(routes.len() as u64);
     }
     let update = Arc::new(TimelineUpdate::new(head, text, all_bytes.clone()).charged_to(own_bytes));
     for at in routes {

@@ -195,9 +195,8 @@ fn a_newer_state_takes_the_place_of_the_waiting_one_however_little_room_there_is
     assert_eq!(times.machine.cores[0].protocol.shared.waiting_bytes.get(), 0);
 }
 
-#[test]
-fn one_account_cannot_fill_the_memory_for_queued_updates() {
-    let mut times = Times::with(|limits| limits.waiting_bytes_max = 10_000);
+/// Sends 16 updates of different threads to a phone that does not read, and returns the phone's connection.
+fn flood_stalled_phone(times: &mut Times) -> At {
     let (desktop, _) = times.connect_to(DESKTOP, DESKTOP, None);
     let (phone, _) = times.connect_to(DESKTOP, PHONE, None);
     times.show(phone);
@@ -208,6 +207,43 @@ fn one_account_cannot_fill_the_memory_for_queued_updates() {
                              "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(850)});
         times.say(desktop, &event("chat:timeline-updated", payload));
     }
+    phone
+}
+
+#[test]
+fn one_account_cannot_fill_the_memory_for_queued_updates() {
+    let mut times = Times::with(|limits| limits.waiting_bytes_max = 10_000);
+    flood_stalled_phone(&mut times);
     let queued = times.machine.cores[0].protocol.shared.waiting_bytes.get();
     assert!((7_000..=8_500).contains(&queued), "{queued}");
+}
+
+#[test]
+fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
+    // The first size reaches the account's share of the memory, and the second reaches the phone's share.
+    for event_bytes in [100_000, 2_000] {
+        let mut times = Times::with(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (event_bytes, 10_000));
+        let phone = flood_stalled_phone(&mut times);
+        times.machine.socket(phone).unwrap().window = usize::MAX;
+        (0..40).for_each(|_| times.go_to(times.now() + 250));
+        let frames = times.hear(phone);
+        let delivered = frames.iter().filter(|frame| frame["eventType"] == "chat:timeline-updated").count() as u64;
+        let dropped = times.machine.cores[0].protocol.shared.metrics.sum(|core| core.device_updates_dropped.value());
+        assert!(dropped > 0);
+        assert_eq!(delivered + dropped, 16);
+    }
+}
+
+#[test]
+fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
+    let mut times = Times::with(|limits| limits.call_time = std::time::Duration::from_secs(10));
+    let (desktop, _) = times.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = times.connect_to(DESKTOP, PHONE, None);
+    times.say(phone, &json!({"type": "rpc.request", "id": 1, "method": "m"}));
+    let called_at = times.now();
+    for (delay_ms, forwarded) in [(9_000, 1), (11_000, 0)] {
+        times.go_to(called_at + delay_ms);
+        times.say(desktop, &json!({"type": "rpc.response", "id": 1, "final": false}));
+        assert_eq!(times.hear(phone).len(), forwarded, "after {delay_ms} ms");
+    }
 }
