@@ -184,8 +184,8 @@ fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> Drawn {
     area.draw(&Rectangle::new([(MARGIN, y - 7), (MARGIN + 34, y + 7)], OTHER.filled()))?;
     whisker(area, (MARGIN + 24, MARGIN + 46), y)?;
     let legend = match rounds {
-        1 => "measured once; shorter bars are better".into(),
-        _ => format!("median of {rounds} rounds, with min and max; shorter bars are better"),
+        1 => "a single round; shorter is better".into(),
+        _ => format!("median of {rounds} rounds, with min and max; shorter is better"),
     };
     words(area, &legend, (MARGIN + 54, y), HPos::Left, &TEXT)
 }

@@ -530,8 +530,8 @@ mod tests {
         assert_eq!(
             budget.to_string(),
             "at most 51 MiB: replay buffers 4 MiB, events being delivered 6 MiB, backlogs of slow consumers 2 MiB, \
-             requests and messages being received 3 MiB, events on their way between cores 4 MiB, connections 17 MiB, \
-             subscriptions, client details and command routes 5 MiB, the process itself 10 MiB"
+             receive buffers 3 MiB, queues between threads 4 MiB, connections 17 MiB, subscriptions and routing \
+             tables 5 MiB, the process itself 10 MiB"
         );
     }
 

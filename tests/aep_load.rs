@@ -139,7 +139,7 @@ fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
     let [text, page] = told(&[&idle[..], &pace].concat(), &relay);
     let [least, value, greatest] = ratio(&text, "cpu, with / without");
     assert!(least <= value && value <= greatest, "{text}");
-    assert!(text.ends_with("no event was delivered\n") && !text.contains("lost"), "{text}");
+    assert!(text.ends_with("no deliveries to check\n") && !text.contains("lost"), "{text}");
     assert_eq!(page.matches("<figcaption>Response time by percentile<").count(), 1);
     for run in ["without subscriptions", "with subscriptions"] {
         assert_eq!(page.matches(&format!("</svg> {run}")).count(), 2, "{run}: {page}");
@@ -277,7 +277,7 @@ fn slow_says_whether_anybody_was_too_slow() {
         assert_eq!(status, Some(0), "{stderr}{report:#}");
         assert_eq!(report["figures"]["stalled"], 2);
         assert_eq!(report["figures"]["delivered"], report["figures"]["expected"]);
-        report["notes"].to_string().contains("no stalled consumer's queue")
+        report["notes"].to_string().contains("too light to fill a stalled consumer's queue")
     };
     assert!(noted(&["100"]));
     assert!(!noted(&["400", "--size", "60000", "--window", "1"]));

@@ -125,7 +125,7 @@ impl AccountCall {
         let is_token = matches!(route, AccountRoute::IssueToken | AccountRoute::ListTokens | AccountRoute::RevokeToken);
         Ok(match route {
             AccountRoute::Add => {
-                let NewAccountBody { name } = parse(body, "name (string)")?;
+                let NewAccountBody { name } = parse(body, "the only allowed field is name (a string)")?;
                 check_name(&name).map_err(refused)?;
                 Management::AddAccount(name)
             }
@@ -145,7 +145,7 @@ impl AccountCall {
 
 fn issue(account: String, is_token: bool, body: Vec<u8>) -> Result<Management, Response> {
     let NewCredentialBody { scopes, expires_in_s } =
-        parse(body, "expires_in_s (whole seconds), and scopes (an array) for an API key")?;
+        parse(body, "the allowed fields are expires_in_s (whole seconds) and, for an API key, scopes (an array)")?;
     if expires_in_s.is_some_and(|seconds| !LIFETIME_SECONDS.contains(&seconds)) {
         return Err(refused("expires_in_s: must be between 1 second and 100 years"));
     }
@@ -166,7 +166,7 @@ fn parse<T: DeserializeOwned>(body: Vec<u8>, members: &str) -> Result<T, Respons
     let mut body = if body.trim_ascii().is_empty() { b"{}".to_vec() } else { body };
     let is_object = body.trim_ascii().starts_with(b"{");
     let parsed = simd_json::from_slice(&mut body).ok().filter(|_| is_object);
-    parsed.ok_or_else(|| refused(format!("body: must be a JSON object with only these fields: {members}")))
+    parsed.ok_or_else(|| refused(format!("body: must be a JSON object; {members}")))
 }
 
 /// Describes an operation for the log. Returns `None` if it changes nothing.

@@ -352,9 +352,9 @@ pub trait Protocol {
         _request: &Request<'_>,
         _principal: &Arc<Principal>,
     ) -> Verdict {
-        Verdict::Respond(self.access_refusal(AccessRefusal::NotGranted(
-            "this path does not accept scoped tokens or JWTs; use the relay's main token, AEP_TOKEN",
-        )))
+        Verdict::Respond(
+            self.access_refusal(AccessRefusal::NotGranted("this path does not accept scoped tokens or JWTs")),
+        )
     }
 
     /// Writes the response for an [`AccessRefusal`] in the protocol's error format.

@@ -19,7 +19,7 @@ fn mistakes_in_the_configuration_stop_the_start() {
     for (config, message) in [
         (named("one", "raed = true"), ":4: unknown key raed"),
         (named("one", "read = [{ capture = 'meta' }]"), "capture must be"),
-        (named("one", "read = true\ngrants = {}"), "both a grants key and separate keys"),
+        (named("one", "read = true\ngrants = {}"), "permissions are given twice"),
         (named("one", r#"grants = '{"read":false,"read":true}'"#), "repeated"),
         (named("missing", ""), "No such file"),
         (named("one", "").repeat(2), "same token"),

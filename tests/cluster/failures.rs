@@ -30,7 +30,12 @@ fn startup_errors_name_their_cause() {
     expect_failure(&small.url(), &[], 1, "too little storage");
     expect_failure(&small.url(), &[("AEP_CLUSTER_BYTES", "4MiB")], 1, "must be at least 8388608");
     let _first = relay(&small.url(), &[("AEP_CLUSTER_BYTES", "8MiB")]);
-    expect_failure(&small.url(), &[], 1, "has max_bytes (AEP_CLUSTER_BYTES) 8388608, but this relay needs 268435456");
+    expect_failure(
+        &small.url(),
+        &[],
+        1,
+        "has max_bytes (AEP_CLUSTER_BYTES) set to 8388608, but this relay needs 268435456",
+    );
 }
 
 #[test]

@@ -473,7 +473,7 @@ fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
         ("tail --from=all --from=s:0:1", 2, "not both"),
         ("check unix:/nonexistent/a --url=unix:/nonexistent/b", 2, "given twice"),
         ("pub - --session=s", 2, "cannot be used with"),
-        (r#"tail --agent=a --filter={"agent":"b"}"#, 1, "both select by agent"),
+        (r#"tail --agent=a --filter={"agent":"b"}"#, 1, "--agent conflicts with the agent key"),
     ] {
         let arguments: Vec<&str> = arguments.split(' ').collect();
         let mut command = Running::start(client(free_port(), None, &arguments));

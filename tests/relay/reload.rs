@@ -208,7 +208,7 @@ fn a_wrong_file_or_one_that_needs_a_restart_changes_nothing() {
     let two = || relay.post_lines([event("s", 1).build(), event("s", 2).build()].join("\n")).status;
     for (settings, said) in [
         ("max-batch = 1\nmax-boddy = 5", ":2: unknown setting max-boddy; did you mean max-body?"),
-        ("max-batch = 1\nheartbeat = 0", ":2: heartbeat is \"0\"; accepted: seconds, from 1 to 25"),
+        ("max-batch = 1\nheartbeat = 0", ":2: heartbeat is \"0\"; accepted: a duration in seconds, from 1 to 25"),
         ("max-batch = 1\ntoken-file = \"/nowhere\"", ":2: token-file is \"/nowhere\": "),
         (
             "max-batch = 1\nmax-body = \"1GiB\"",

@@ -26,7 +26,7 @@ const WORDING: [(&str, &str); 15] = [
     ("latencies", "latency samples"),
     ("answer_", "response time "),
     ("generator_share", "aep-load cpu share"),
-    ("generator_busiest_thread_share", "cpu use of aep-load's busiest thread"),
+    ("generator_busiest_thread_share", "aep-load busiest thread cpu share"),
     ("generator_lag", "aep-load send delay"),
     ("share_held", "share while idle"),
     ("opening", "connection setup"),

@@ -77,7 +77,10 @@ fn log(level: HealthLevel, lag_ms: u64, error: Option<String>) {
         HealthLevel::Ready => return tracing::info!("this relay is up to date with the NATS stream"),
         HealthLevel::NotReady => "/readyz answers 503",
         HealthLevel::Unavailable => "new requests get 503 (AEP_CLUSTER_PUBLISH_TIME)",
-        HealthLevel::Isolated => "all SSE and WebSocket connections are being closed (AEP_CLUSTER_ISOLATION_TIME)",
+        HealthLevel::Isolated => {
+            "all SSE and WebSocket connections are being closed: the NATS outage has \
+             exceeded AEP_CLUSTER_ISOLATION_TIME"
+        }
     };
     tracing::warn!(lag_ms, error, "this relay cannot write to NATS or is behind in reading from NATS, so {effect}");
 }

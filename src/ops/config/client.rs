@@ -348,7 +348,12 @@ fn publish(command: Command) -> Command {
             .conflicts_with("type")
             .help("Events as NDJSON, pretty-printed JSON or a JSON array; omit it or use - for standard input"),
         attribute("type", "TYPE", "Build and publish one event of this type; id, time, source and seq are filled in"),
-        of_event(attribute("session", "SESSION", "Session of the event; required except for agent.* types")),
+        of_event(attribute(
+            "session",
+            "SESSION",
+            "Session to publish the event to; required unless the type \
+             starts with 'agent.'",
+        )),
         of_event(attribute("agent", "AGENT", "Agent name of the event [default: aep-relay]")),
         of_event(valued("severity", "LEVEL", "Severity of the event").value_parser(SEVERITIES)),
         of_event(valued("data", "JSON", "Payload of the event, as a JSON object")),
@@ -378,8 +383,12 @@ fn send(command: Command) -> Command {
             "The command's subject attribute. When answering an agent's question, pass the question id that \
              `tail` shows",
         ),
-        valued("option", "ID", "With the respond command: the option to choose as the answer to the agent's question")
-            .conflicts_with("data"),
+        valued(
+            "option",
+            "ID",
+            "Answer the agent's multiple-choice question with this choice (for the respond command)",
+        )
+        .conflicts_with("data"),
         valued("text", "TEXT", "With the respond command: the text to send as the answer to the agent's question")
             .conflicts_with("data"),
         attribute("cause", "ID", "Id of the event that caused the command"),

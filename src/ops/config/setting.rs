@@ -248,8 +248,7 @@ impl<'a> Settings<'a> {
     ) -> Result<usize, ConfigError> {
         let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
         let accepted = format!(
-            "a size in bytes, from {}{why} to {}, optionally with a unit such as MiB or \
-                 GB",
+            "a size in bytes, from {}{why} to {}, optionally with a unit such as MiB or GB",
             range.start(),
             range.end()
         );

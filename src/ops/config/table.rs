@@ -325,7 +325,7 @@ const TABLE: &[SettingRow] = &[
         flag: "queue-bytes",
         chapter: "Memory",
         help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
-        default: Some("default and minimum: 64 KiB more than the largest allowed request body or device frame"),
+        default: Some("default: the maximum message size plus 64 KiB, which is also the smallest allowed value"),
         reloadable: false,
         kind: SettingKind::Memory {
             bound: |limits| &mut limits.write_queue_bytes_max,

@@ -171,7 +171,8 @@ fn a_refusal_names_setting_value_and_what_is_accepted() {
     assert_eq!(refused(&["--port", "-1"], &[]), "--port is \"-1\"; accepted: 0 to 65535 (0 takes any free port)");
     assert_eq!(
         refused(&[], &[("AEP_HEARTBEAT", "26")]),
-        "AEP_HEARTBEAT is \"26\"; accepted: seconds, from 1 to 25, optionally with a unit such as ms, s, m or h"
+        "AEP_HEARTBEAT is \"26\"; accepted: a duration in seconds, from 1 to 25, optionally with a unit such as \
+         ms, s, m or h"
     );
 }
 
@@ -476,7 +477,7 @@ fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
     assert_eq!(config.limits.write_queue_bytes_max, (4 << 20) + FRAMING_BYTES);
     let raised = reloaded(&short, "max-body = \"2MiB\"", "max-body = \"3MiB\"").unwrap_err();
     assert!(
-        raised.starts_with("queue-bytes (which cannot change without a restart) is \"2112KiB\"; accepted: bytes, "),
+        raised.starts_with("queue-bytes (which cannot change without a restart) is \"2112KiB\"; accepted: a size "),
         "{raised}"
     );
     let unset = reloaded(&short, "session-max-open = 5", "").unwrap_err();

@@ -134,7 +134,7 @@ impl SimulatedAgent {
         let Some(question) = self.question.take_if(|id| *id == command.about) else {
             return self.acknowledge(
                 command,
-                Err("no such open question; set the command's subject field to the question's id"),
+                Err("the agent is not waiting for this answer; set subject to its question's id"),
             );
         };
         self.acknowledge(command, Ok(()))?;

@@ -111,7 +111,7 @@ impl EventSplitter {
             (false, b'{') => {
                 return Err(invalid(
                     self.event_line,
-                    "unexpected '{': the event is incomplete, or lacks a comma or colon",
+                    "the event is incomplete or lacks a comma or colon (unexpected '{')",
                 ));
             }
             (false, b'}') => self.depth -= 1,

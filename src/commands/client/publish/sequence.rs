@@ -34,7 +34,8 @@ pub(super) fn lock(session: &str) -> Result<OwnedFd, String> {
         }
         if Instant::now() >= deadline {
             return Err(format!(
-                "session {session} is still locked after {LOCK_TIMEOUT:?}; look for a suspended `aep-relay pub`"
+                "session {session} is still locked by another `aep-relay pub` after {LOCK_TIMEOUT:?}; check \
+                 whether that process is suspended"
             ));
         }
         thread::sleep(LOCK_POLL_INTERVAL);

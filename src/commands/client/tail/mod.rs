@@ -206,8 +206,8 @@ fn connect(
     if resumed.len() < sessions.count() {
         let count = sessions.count() - resumed.len();
         notice(&format!(
-            "cannot resume {count} of the sessions, so tail is rereading all retained events; if the relay has \
-             evicted events of those sessions, tail cannot warn you"
+            "cannot resume {count} of the sessions, so tail is rereading all retained events; older events may be \
+             missing"
         ));
     }
     Ok((feed, Some((asked.replay(link)?, plan))))

@@ -94,7 +94,8 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "cluster-cold-bytes",
         chapter: CLUSTER,
-        help: "Memory for history read from NATS for resuming consumers. One session may use a third of this memory",
+        help: "Memory for old events that the relay loads from NATS when a consumer resumes. One session may use \
+               a third of this memory",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {

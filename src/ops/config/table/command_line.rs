@@ -206,9 +206,9 @@ impl SettingRow {
     fn argument_in(&self, scope: SettingScope) -> Arg {
         let arg = self.argument().help_heading("Settings");
         match (scope, self.flag) {
-            (SettingScope::Client, "host") => arg.help("Connect to this host instead of a URL"),
-            (SettingScope::Client, "port") => arg.help("Connect to this port instead of a URL"),
-            (SettingScope::Client, "listen") => arg.help("Connect to this Unix socket instead of a URL"),
+            (SettingScope::Client, "host") => arg.help("Host of the relay, as an alternative to --url"),
+            (SettingScope::Client, "port") => arg.help("Port of the relay, as an alternative to --url"),
+            (SettingScope::Client, "listen") => arg.help("Unix socket of the relay, as an alternative to --url"),
             (SettingScope::Operator, "admin") => {
                 arg.help("Connect to the admin API at this PORT or HOST:PORT, instead of --admin-url")
             }

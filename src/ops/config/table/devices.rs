@@ -34,7 +34,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "device-policy",
         chapter: DEVICES,
-        help: "File with the oldest accepted protocol version, such as {\"minimumVersion\":\"1.0\"}",
+        help: "File with the oldest protocol version that devices may use, such as {\"minimumVersion\":\"1.0\"}",
         default: Some("default: version 1.0"),
         reloadable: false,
         kind: SettingKind::Own("PATH"),

@@ -40,9 +40,9 @@ fn names_the_rule_and_the_place() {
     for (text, message) in [
         (&b""[..], "no JSON value"),
         (b" \r\n", "no JSON value"),
-        (b"\xEF\xBB\xBF{}", "byte order mark at byte 0"),
-        (b" \xEF\xBB\xBF{}", "byte order mark at byte 1"),
-        (b"[\xEF\xBB\xBF1]", "byte order mark at byte 1"),
+        (b"\xEF\xBB\xBF{}", "unexpected byte order mark at byte 0"),
+        (b" \xEF\xBB\xBF{}", "unexpected byte order mark at byte 1"),
+        (b"[\xEF\xBB\xBF1]", "unexpected byte order mark at byte 1"),
         (b"{\"a\":\x001}", "NUL byte at byte 5"),
         (b"\"a\x00b\"", "NUL byte at byte 2"),
         (b"{}\x00", "NUL byte at byte 2"),
