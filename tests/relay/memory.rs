@@ -310,7 +310,10 @@ fn what_is_being_received_costs_what_is_counted() {
         })
         .collect();
     wait_until("the room is used up", || measured.relay.metric("bytes_in", "") >= sent + (BUDGET - MIB) as u64);
-    measured.expect_counted("bodies", "receiving_bytes", BUDGET - MIB, BUDGET + 3 * MIB);
+    // Two bodies may exceed the budget, and every upload may read 16 KiB. The metric counts buffer capacity, which
+    // grows by doubling, so the last read of each of the two cores can add up to a whole body.
+    let most = BUDGET + 2 * MIB + held.len() * (16 << 10) + 2 * MIB;
+    measured.expect_counted("bodies", "receiving_bytes", BUDGET - MIB, most);
     drop(held);
 }
 
