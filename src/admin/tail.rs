@@ -123,7 +123,7 @@ fn reachable(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-/// Asks for the stream and hands on its messages until either side is over.
+/// Requests the event stream and forwards its messages until the viewer or the relay closes.
 fn follow(
     mut stream: TcpStream,
     head: &str,
@@ -141,6 +141,8 @@ fn follow(
             Ok(0) => break,
             Ok(read) => read,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
+            // Pausing and resuming the process interrupts a read that has a timeout.
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
         for message in messages.take(buffer.get(..read).unwrap_or_default()) {

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, NamedGroup, StreamOwned};
@@ -67,7 +67,10 @@ fn expect_health(client: &mut Client) {
 #[track_caller]
 fn read_until(client: &mut Client, text: &str) {
     let mut read = Vec::new();
+    // Heartbeats keep the socket's read timeout from firing.
+    let deadline = Instant::now() + DEADLINE;
     while !read.ends_with(text.as_bytes()) {
+        assert!(Instant::now() < deadline, "no {text:?} in {}", read.escape_ascii());
         let mut byte = [0];
         client.read_exact(&mut byte).unwrap();
         read.extend(byte);
@@ -362,6 +365,8 @@ fn commands_and_the_admin_listener_work_with_a_private_ca() {
 
     let mut viewer = client(admin, Certificate::client(&TLS13));
     viewer.write_all(b"GET /tail HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    // The second comment confirms the subscription.
+    read_until(&mut viewer, ": open");
     read_until(&mut viewer, ": open");
     let fields = [("Authorization", "Bearer sesame"), ("Content-Type", "application/json")];
     assert_eq!(relay.request("POST", "/events", &fields, event("watched", 1).build().as_bytes()).status, 202);
