@@ -15,7 +15,7 @@ use crate::engine::service::{
 };
 use crate::protocol::moment::{date_time, milliseconds};
 use crate::protocol::principal::TokenLapse;
-use crate::wire::json::ObjectWriter;
+use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
 /// What one answer looks at: a connection passed over is one look, one that is told of as many as that costs.
 const LOOKS_MAX: usize = 4096;
@@ -54,7 +54,7 @@ pub enum About {
     },
     /// To be told of connections that were cut.
     Cuts {
-        /// Of those in whose entry this stands.
+        /// Text to search for in the entries.
         text: Option<String>,
         /// At most so many.
         limit: usize,
@@ -70,7 +70,7 @@ pub struct Selection {
     pub kind: Option<ConnectionKind>,
     /// Those who have most of that; who has none is not meant.
     pub most: Option<Ranking>,
-    /// In what is told of whom this stands: an address, an agent, a session.
+    /// Text to search for, such as an address, an agent or a session name.
     pub text: Option<String>,
 }
 
@@ -129,9 +129,23 @@ impl Ranking {
     }
 }
 
-/// Whether that stands in an entry; nothing does in each.
-fn stands_in(json: &[u8], text: Option<&String>) -> bool {
-    text.is_none_or(|text| memchr::memmem::find(json, text.as_bytes()).is_some())
+/// Checks whether a JSON entry matches the search text, if there is one.
+///
+/// Plain text matches only string values: every entry has the same keys, so a search for `age` would otherwise select
+/// every connection. Text with a double quote, such as `"agent":"coder"`, matches anywhere in the JSON.
+fn matches_search(entry: &[u8], text: Option<&String>) -> bool {
+    text.is_none_or(|text| {
+        memchr::memmem::find(entry, text.as_bytes()).is_some()
+            && (text.contains('"') || json::scan(entry).is_ok_and(|entry| has_string_containing(entry.root, text)))
+    })
+}
+
+fn has_string_containing(value: Value<'_>, text: &str) -> bool {
+    match value.kind {
+        Kind::Object => value.members().any(|member| has_string_containing(member.value, text)),
+        Kind::Array => value.elements().any(|element| has_string_containing(element, text)),
+        _ => value.raw_string().is_some_and(|string| string.contains(text)),
+    }
 }
 
 /// What is watched.
@@ -187,7 +201,7 @@ pub(super) fn report<M>(
             let out = out.out();
             let cuts = out.survey().into_iter().flat_map(|survey| survey.cuts().iter().rev());
             let rows = cuts.map(|cut| ReportRow { rank: milliseconds(cut.at), json: entry_of(cut, out.core()) });
-            let rows = rows.filter(|row| stands_in(&row.json, text.as_ref())).take(limit);
+            let rows = rows.filter(|row| matches_search(&row.json, text.as_ref())).take(limit);
             Report { rows: rows.collect(), next: None }
         }
     }
@@ -237,7 +251,7 @@ fn connections<M>(
         members.optional("filter", who.filter.as_deref());
         watched.describe(conn, &mut members, which.only.is_some());
         let json = members.finish();
-        if stands_in(&json, which.text.as_ref()) {
+        if matches_search(&json, which.text.as_ref()) {
             report.rows.push(ReportRow { rank: which.most.map_or(0, |ranking| ranking.of(&facts)), json });
             found.push(conn);
         }

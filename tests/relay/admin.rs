@@ -199,6 +199,24 @@ fn a_session_is_told_of_in_full_by_its_name() {
 }
 
 #[test]
+fn search_ignores_field_names_and_counters() {
+    let watched = Watched::start(|_| {});
+    let mut clients = ["manager", "coder"].map(|agent| Ws::hello(&watched.relay, "emitter", agent));
+    clients[1].text(event("build", 0).build());
+    clients.iter_mut().for_each(Ws::sync);
+    let agents = |text: &str| {
+        let found = watched.get(&format!("/connections?q={text}"));
+        found["connections"].as_array().unwrap().iter().map(|conn| conn["agent"].clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(agents("age"), ["manager"], "every entry has the keys `agent` and `age_s`");
+    assert_eq!(agents("build"), ["coder"], "a session name in an array");
+    assert_eq!(agents("%22agent%22:%22coder%22"), ["coder"], "a quoted key and value");
+    assert!(agents(":0,").is_empty(), "every entry has a counter that is 0");
+    assert_eq!(watched.post("/disconnect", r#"{"q":"bytes"}"#).json()["disconnected"], 0);
+    assert_eq!(watched.post("/disconnect", r#"{"q":"age"}"#).json()["disconnected"], 1);
+}
+
+#[test]
 fn a_consumer_is_told_of_with_each_of_its_subscriptions() {
     let watched = Watched::start(|_| {});
     let mut consumer = Ws::hello(&watched.relay, "consumer", "board");

@@ -87,7 +87,9 @@ fn selection(written: &mut ArgMatches, names: &[&'static str]) -> EntrySelection
 
 /// Defines the operator commands and their arguments.
 pub(super) fn commands() -> [Command; 9] {
-    let find = || valued("q", "TEXT", "Select entries that contain TEXT in any field").long("find");
+    let find = || {
+        valued("q", "TEXT", "Select entries that contain TEXT, such as an agent, address or session name").long("find")
+    };
     let kind = || valued("kind", "KIND", "Select connections of this kind").value_parser(["http", "sse", "websocket"]);
     let limit = || valued("limit", "COUNT", "Select at most COUNT entries").value_parser(value_parser!(u64).range(1..));
     let id = Arg::new("id").value_name("ID").conflicts_with_all(["q", "kind", "limit"]);
