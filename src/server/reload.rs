@@ -132,7 +132,10 @@ impl Reloading {
                 tls.replace(identity);
             }
             self.metrics.relimit(&config.limits);
-            log::refilter(&config.log);
+            // Reapplying an unchanged filter would cancel a temporary one from `aep-relay log`.
+            if changed.contains(&"log") {
+                log::refilter(&config.log);
+            }
             config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
         *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);

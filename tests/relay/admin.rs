@@ -374,6 +374,19 @@ fn what_operators_do_is_logged_whatever_they_want_to_hear() {
     wait_until("the action is told", || watched.relay.stderr().contains("action=\"ready\""));
 }
 
+#[test]
+fn a_temporary_log_filter_survives_a_reload_of_other_settings() {
+    let file = format!("{}/{}-log-filter.toml", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    std::fs::write(&file, "max-batch = 1").unwrap();
+    let watched = Watched::start(|options| _ = options.env("AEP_CONFIG", &file));
+    assert_eq!(watched.post("/log", r#"{"filter":"debug"}"#).status, 200);
+    std::fs::write(&file, "max-batch = 2").unwrap();
+    assert_eq!(watched.post("/reload", "").json()["changed"][0], "max-batch");
+    std::fs::remove_file(&file).unwrap();
+    assert_eq!(watched.relay.post("{}").status, 400);
+    wait_until("the rejection is logged at debug level", || watched.relay.stderr().contains("invalid-event"));
+}
+
 // ── while the relay cannot ──
 
 #[test]
