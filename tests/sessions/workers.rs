@@ -66,6 +66,7 @@ fn shared_workers_split_the_tasks_and_take_over_from_each_other() {
         second.redelivery(&a, 2);
         drop(first);
         second.redelivery(&c, 1);
+        assert_eq!(server.metric("session_retries", ""), 1, "moving a task to another worker is not a retry");
         let mut third = Stream::resume(&server, "s", a["id"].as_str().unwrap());
         let mark = [event("tool.call.started", json!({}))];
         server.accept("s", &mark);

@@ -98,6 +98,7 @@ fn fault(why: GivenUp, pending: &Pending) -> Vec<u8> {
 pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, logged: &LoggedEvent) {
     let at_ms = milliseconds(at.time);
     let Some(session) = desk.book.get_mut(of) else { return };
+    let before = session.deliveries.get(key).map_or(0, Pending::attempts);
     let Some(attempt) = session.deliveries.begin_attempt(key, at.now, at_ms) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
     let PendingKey { sequence, subscription: number } = key;
@@ -108,8 +109,8 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
         attempts: attempt.number,
         at_ms,
     });
+    desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
     let notice = attempt.again.then(|| {
-        desk.metrics.session_retries.increment();
         let payload = announce::redelivered(logged.event.id(), &subscription.id, attempt.number);
         let cursor = session.cursor(session.log.next() - 1);
         desk.announcer.unlogged("event.redelivered", &session.name, &cursor, &payload, at.time)

@@ -294,7 +294,7 @@ impl LogReader {
             let Some(attempt) = session.deliveries.begin_attempt(key, at.now, at_ms) else { continue };
             any = true;
             session.last_traffic = at.now;
-            desk.metrics.session_retries.add(u64::from(attempt.again && attempt.number > before));
+            desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
             let delivery = session.deliveries.get(key).zip(session.subscriptions.get(&key.subscription));
             let Some((pending, subscription)) = delivery else { continue };
             if attempt.again {

@@ -88,6 +88,14 @@ pub struct Attempt {
     pub again: bool,
 }
 
+impl Attempt {
+    /// Checks whether this is a retry, given the attempts made before. Resending the current attempt to another stream
+    /// is not a retry.
+    pub(crate) const fn is_retry(self, attempts_before: u32) -> bool {
+        self.again && self.number > attempts_before
+    }
+}
+
 /// Why a delivery has failed for good.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GivenUp {
