@@ -105,12 +105,18 @@ impl Calls {
         Some(phone)
     }
 
-    /// A desktop's connection has ended. Returns the calls that it had, each with its phone.
+    /// Ends the calls sent to a desktop's connection, and returns each call with its phone.
     pub fn interrupt(&mut self, desktop: DeviceId, at: Address) -> Vec<(DeviceId, CallId)> {
+        self.interrupt_at(Now(0), desktop, at)
+    }
+
+    /// Ends calls like [`Calls::interrupt`], but does not return those that have timed out by `now`.
+    pub(super) fn interrupt_at(&mut self, now: Now, desktop: DeviceId, at: Address) -> Vec<(DeviceId, CallId)> {
         let first = (desktop, CallId::first());
         let own = self.by_key.range(first..).take_while(|((of, _), _)| *of == desktop);
         let ended: Vec<CallKey> = own.filter(|(_, call)| call.desktop == at).map(|(key, _)| key.clone()).collect();
-        ended.into_iter().filter_map(|key| Some((self.end(&key)?.phone, key.1))).collect()
+        let end = |key: CallKey| self.end(&key).filter(|call| !call.until.is_due(now)).map(|call| (call.phone, key.1));
+        ended.into_iter().filter_map(end).collect()
     }
 
     /// Forgets those whose time is over.

@@ -83,14 +83,14 @@ pub fn announce(
     }
 }
 
-/// The connection of a device is no more: its calls are answered, or its lease ends. Whether the device counts as gone
-/// is another question.
+/// Cleans up after a device's connection: fails a desktop's unfinished calls, or ends a phone's lease. Does not change
+/// the device's status.
 pub fn end_route(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     leases::end(context, account, device);
     let Some(known) = account.devices.get_mut(&device) else { return };
     let Some(route) = known.route.take() else { return };
     account.cores.remove(route.at.core);
-    for (phone, id) in account.calls.interrupt(device, route.at) {
+    for (phone, id) in account.calls.interrupt_at(context.now(), device, route.at) {
         if let Some(phone) = account.route(phone) {
             context.tell(phone.at, SocketCommand::Text(message::call_error(&id, CallFault::Interrupted)));
         }

@@ -247,3 +247,20 @@ fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
         assert_eq!(times.hear(phone).len(), forwarded, "after {delay_ms} ms");
     }
 }
+
+#[test]
+fn a_desktop_disconnect_fails_only_calls_that_have_not_timed_out() {
+    let mut times = Times::with(|limits| limits.call_time = std::time::Duration::from_secs(10));
+    let (desktop, _) = times.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = times.connect_to(DESKTOP, PHONE, None);
+    for id in [1, 2] {
+        times.say(phone, &json!({"type": "rpc.request", "id": id, "method": "m"}));
+        times.go_to(times.now() + 6_000);
+    }
+    let _unseen = times.machine.disconnect(desktop);
+    times.rest();
+    let frames = times.hear(phone);
+    let failed: Vec<_> =
+        frames.iter().filter(|frame| frame["type"] == "rpc.response").map(|frame| &frame["id"]).collect();
+    assert_eq!(failed, [2]);
+}
