@@ -78,7 +78,7 @@ table! {
     requests: Counters<RequestLabels>,
     /// Time from receiving a complete publish request to queueing its 202 response.
     publish_seconds: Histogram,
-    /// Time from when data for a consumer is ready on a core until it is written to the consumer's socket.
+    /// Time that an event waits for its core to write it to a socket. Excludes delays caused by slow consumers.
     delivery_seconds: Histogram,
     /// Connections whose socket send buffer is full and whose queue exceeds the size in the `over` label.
     lagging: Gauges<LaggingOver>,
@@ -104,21 +104,21 @@ table! {
     receiving_bytes: Gauge,
     /// Bytes used to store hello messages, subscriptions and session claims.
     remembered_bytes: Gauge,
-    /// Events accepted, duplicates included.
+    /// Activity events accepted, duplicates included.
     events_in: Counter,
     /// Accepted events that AEP_VALIDATE=strict would refuse.
     events_nonconforming: Counter,
-    /// Events and batches rejected, by code.
+    /// Activity events and batches rejected, by code.
     rejected: Counters<RejectionCode>,
     /// Duplicate events: the session's replay buffer already held an event with the same source and id.
     duplicates: Counter,
-    /// Events queued for delivery, counted once per consumer.
+    /// Activity events queued for delivery, counted once per consumer.
     deliveries: Counter,
     /// Events dropped because a consumer was too slow, counted once per consumer.
     dropped: Counter,
-    /// Consumers disconnected for being too slow.
+    /// Activity relay consumers disconnected for being too slow.
     slow_consumers: Counter,
-    /// Active SSE streams and WebSocket subscriptions.
+    /// Open SSE streams and WebSocket subscriptions on the activity relay.
     subscriptions: Gauge,
     /// Replays started.
     replays: Counter,
@@ -342,7 +342,7 @@ mod tests {
 
         let text = metrics.exposition(Format::OpenMetrics);
         for line in [
-            "# HELP aep_relay_events_in Events accepted, duplicates included.",
+            "# HELP aep_relay_events_in Activity events accepted, duplicates included.",
             "# TYPE aep_relay_events_in counter",
             "aep_relay_events_in_total 7",
             "aep_relay_connections{kind=\"sse\",core=\"1\"} 1",

@@ -263,6 +263,21 @@ fn a_client_over_the_connection_limit_gets_its_refusal_over_tls() {
 }
 
 #[test]
+fn a_relay_that_is_out_of_descriptors_still_answers_over_tls() {
+    if Certificate::unavailable() {
+        return;
+    }
+    let relay = Relay::start(|options| {
+        options.tls(Certificate::shared()).descriptors(40).env("AEP_CORES", 1);
+        options.env("AEP_MAX_CONNECTIONS", 10_000).env("AEP_HEAD_TIME", 600);
+    });
+    let _crowd: Vec<TcpStream> = (0..60).map(|_| socket(relay.address())).collect();
+    wait_until("the descriptors run out", || relay.stderr().contains("out of file descriptors"));
+    assert_eq!(relay.get("/healthz").status, 200);
+    assert_eq!(relay.get("/stream").status, 503);
+}
+
+#[test]
 fn reload_replaces_the_certificate_keeps_connections_and_refuses_a_bad_pair() {
     if Certificate::unavailable() {
         return;

@@ -324,7 +324,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "queue-bytes",
         chapter: "Memory",
-        help: "Maximum bytes queued for one connection. A consumer that falls this far behind loses debug and info events and is then disconnected",
+        help: "Maximum bytes queued for one connection. When a consumer's queue is nearly full, the relay drops its debug and info events. If a more severe event does not fit, the relay disconnects the consumer",
         default: Some("default: the maximum message size plus 64 KiB, which is also the smallest allowed value"),
         reloadable: false,
         kind: SettingKind::Memory {
