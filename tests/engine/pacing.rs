@@ -6,7 +6,7 @@ use std::time::Duration;
 use aep_relay::engine::Outcome;
 use aep_relay::limits::Limits;
 
-use crate::harness::{Server, dies_of, start, start_with, wait_until};
+use crate::harness::{Client, Server, dies_of, start, start_with, wait_until};
 use crate::service::Settings;
 
 /// A server, and the settings that its services look at.
@@ -22,35 +22,44 @@ fn admits(server: &Server) -> String {
     String::from_utf8(client.answer().1).unwrap()
 }
 
+/// Publishes an event, and waits until the cores have delivered nearly all events so far. A core that the scheduler
+/// holds up would otherwise cause backpressure of its own, which a test could mistake for a reader's.
+fn publish_in_step(publisher: &mut Client, event: &str, settings: &Settings, deliveries_due: usize) {
+    publisher.publish(event);
+    wait_until("the cores keep up", || settings.delivered.load(Ordering::Relaxed) + 2 >= deliveries_due);
+}
+
 #[test]
 fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
     for cores in [1, 2] {
-        let server = start_with(cores, |limits, _| {
+        let mut settings = Settings::default();
+        let server = start_with(cores, |limits, changed| {
             limits.write_queue_bytes_max = 1 << 30;
             limits.backlog_bytes_max = 32 << 20;
             limits.delivery_bytes_max = 256 << 10;
+            settings = changed.clone();
         });
         let mut reader = server.client();
         reader.send("GET /stream?1 HTTP/1.1\r\nHost: x\r\n\r\n");
         reader.read_through(": open\n\n\r\n");
         let filler = "1".repeat(100_000);
         let mut publisher = server.client();
-        let mut published = 0;
+        let mut read_event = || assert_eq!(reader.event().map(|event| event.len()), Some(100_000));
+        let (mut published, mut read) = (0, 0);
         wait_until("its own publishers wait", || {
-            let seen = admits(&server);
-            assert!(seen.starts_with("[Everything, "), "{cores} cores: {seen}");
-            let waits = seen.ends_with(", Nothing]");
-            if !waits {
-                publisher.publish(&filler);
+            while server.metrics.sum(|core| core.backlog_bytes.value()) <= 24 << 20 {
                 published += 1;
+                publish_in_step(&mut publisher, &filler, &settings, published * cores);
+                let seen = admits(&server);
+                assert!(seen.starts_with("[Everything, "), "{cores} cores: {seen}");
             }
-            waits && server.metrics.sum(|core| core.backlog_bytes.value()) > 24 << 20
+            // Only a client that has read recently slows publishers down.
+            read_event();
+            read += 1;
+            admits(&server) == "[Everything, Nothing]"
         });
         assert_eq!(server.cuts(), 0);
-        // It reads on, and all is as before.
-        for _ in 0..published {
-            assert_eq!(reader.event().map(|event| event.len()), Some(100_000));
-        }
+        (read..published).for_each(|_| read_event());
         wait_until("nobody waits any more", || admits(&server) == "[Everything, Everything]");
     }
 }
@@ -58,16 +67,20 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
 /// As the test above: the same reader, on a WebSocket that slows nobody.
 #[test]
 fn a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits() {
-    let server = start_with(2, |limits, settings| {
+    let mut settings = Settings::default();
+    let server = start_with(2, |limits, changed| {
         limits.write_queue_bytes_max = 32 << 20;
         limits.delivery_bytes_max = 256 << 10;
-        settings.rules.slows = false;
+        changed.rules.slows = false;
+        settings = changed.clone();
     });
     let mut reader = server.websocket();
     let filler = "0".repeat(100_000);
     let mut publisher = server.client();
+    let mut published = 0;
     while server.cuts() == 0 {
-        publisher.publish(&filler);
+        published += 1;
+        publish_in_step(&mut publisher, &filler, &settings, published * 2);
         // It reads, though too slowly.
         assert_eq!(reader.read_exactly(1000).len(), 1000);
         if server.metrics.sum(|core| core.backlog_bytes.value()) > 1 << 20 {

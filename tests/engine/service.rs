@@ -36,6 +36,8 @@ pub struct Settings {
     pub rules: WebSocketRules,
     /// How many consumers were cut.
     pub cuts: Arc<AtomicUsize>,
+    /// Events that the cores have delivered, counted once per core.
+    pub delivered: Arc<AtomicUsize>,
     /// How far apart the deadlines are that no connection has, if there are any.
     pub deadline_interval: Option<Duration>,
     /// What was due in a turn, and the time of that turn.
@@ -83,6 +85,7 @@ impl Default for Settings {
                 slows: true,
             },
             cuts: Arc::default(),
+            delivered: Arc::default(),
             deadline_interval: None,
             dues: Arc::default(),
             told: Arc::default(),
@@ -228,7 +231,10 @@ impl Demo {
                     out.mail_fanout(core, Letter::Deliver(event.clone()));
                 }
             }
-            Letter::Deliver(event) => self.deliver(out, &event),
+            Letter::Deliver(event) => {
+                self.deliver(out, &event);
+                self.settings.delivered.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
 
