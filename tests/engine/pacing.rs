@@ -70,6 +70,8 @@ fn a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits() {
     let mut settings = Settings::default();
     let server = start_with(2, |limits, changed| {
         limits.write_queue_bytes_max = 32 << 20;
+        // Low enough that an ordinary reader would slow publishers down before it is disconnected.
+        limits.backlog_bytes_max = 48 << 20;
         limits.delivery_bytes_max = 256 << 10;
         changed.rules.slows = false;
         settings = changed.clone();
