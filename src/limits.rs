@@ -1,14 +1,17 @@
 //! All configurable limits, with their units, their defaults and what a client sees when it reaches one.
 //!
-//! `ops/config.rs` builds one [`Limits`] value and passes it down; lower layers read no other settings. Fixed memory
-//! limits are constants in this module. [`Limits::memory_budget`] adds up the memory that all limits allow.
+//! `ops/config.rs` builds one [`Limits`] value, which is the only configuration that the engine and the protocols read.
+//! Fixed memory limits are constants in this module. [`Limits::memory_budget`] adds up the memory that all limits
+//! allow.
 //!
-//! `ops/config.rs` and the assertions below enforce these relations:
-//! - `body_bytes_max ≤ MESSAGE_BYTES_MAX`, so that offsets into a batch or a block fit 32 bits;
-//! - `largest_message_bytes + FRAMING_BYTES ≤ write_queue_bytes_max ≤ backlog_bytes_max`, and the first of these fits
-//!   `delivery_bytes_max`: one message of the largest accepted size can always be delivered (§9);
-//! - `largest_message_bytes ≤ receiving_bytes_max`: and it can always be received;
-//! - `replay_bytes_min ≤ replay_bytes_max`: an admitted event always finds room once older ones have left.
+//! `ops/config.rs` and the assertions in this module keep the limits consistent with each other:
+//!
+//! - A request body is at most `MESSAGE_BYTES_MAX` long, so that offsets into it fit in 32 bits.
+//! - The largest allowed message fits in the receive buffers (`receiving_bytes_max`).
+//! - The largest allowed message, plus `FRAMING_BYTES`, fits in one connection's write queue (`write_queue_bytes_max`)
+//!   and in a core's delivery buffers (`delivery_bytes_max`), so it can always be delivered (§9).
+//! - The limit on one write queue does not exceed the limit on all write queues (`backlog_bytes_max`).
+//! - The replay buffers are large enough (`replay_bytes_min`) to hold any accepted event after evicting older ones.
 
 mod devices;
 

@@ -1,8 +1,8 @@
 //! Assembles the server from the other modules, starts it and shuts it down.
 //!
 //! Startup installs the signal handlers, checks the configured paths, opens the databases, binds the port, starts the
-//! cores and prints the startup message. A signal that arrives during startup is handled afterwards. At shutdown the
-//! engine drains its connections, and then the snapshot is written and the databases are closed.
+//! cores and prints the startup message. A signal that arrives during startup is handled once startup is complete. At
+//! shutdown the engine drains its connections, and then the snapshot is written and the databases are closed.
 
 mod admin;
 mod auth;

@@ -1,12 +1,12 @@
 //! The admin listener: health checks, live state, operator actions and the account API (`docs/admin-api.md`).
 //!
-//! It is a separate engine with one core and its own port, and [`AdminListener`] is its only protocol. Clients cannot
-//! use up its connections, so it responds even while the relay is overloaded, draining or hung. It is off by default.
-//! It reads the cores' counters directly. For other state it queries one core at a time, in small slices
-//! ([`watch`](crate::gateway::watch)).
+//! The admin listener runs [`AdminListener`] on a dedicated event loop with its own port. The relay's clients cannot
+//! use up the admin listener's connections, so it responds even while the relay is overloaded, shutting down or hung.
+//! The admin listener is disabled by default. The admin thread reads the cores' counters directly. To list connections
+//! or sessions, the admin thread asks one core at a time for a few entries ([`watch`](crate::gateway::watch)).
 //!
-//! Invariants: lists are bounded and contain no payloads or secrets; no request blocks this thread or a core; a client
-//! that does not read its stream misses messages and is then disconnected.
+//! Lists are limited in size, and contain no event payloads or secrets. No admin request blocks the admin thread or a
+//! core. An admin client that does not read its stream misses messages and is then disconnected.
 
 mod accounts;
 mod action;

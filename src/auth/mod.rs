@@ -1,10 +1,10 @@
-//! Turns scoped tokens into principals (`docs/security.md`).
+//! Verifies scoped tokens and JWTs, and returns each client's identity and permissions (`docs/security.md`).
 //!
 //! An [`AccessPolicy`] is an immutable snapshot of the named tokens, JWT keys and revocations. The [`Authority`]
-//! replaces it after a reload or a JWKS fetch. Cores look up named tokens themselves and send JWTs to the threads in
-//! [`verifier`].
+//! replaces the policy after a configuration reload, or after fetching new JWT keys. An event loop checks named tokens
+//! itself, but sends JWTs to the background threads in [`verifier`].
 //!
-//! This module decides who a client is. The gateway and the protocols enforce the grants.
+//! This module decides who a client is. The gateway and the protocols enforce the client's permissions.
 
 mod crypto;
 pub(crate) mod grants;

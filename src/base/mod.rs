@@ -1,4 +1,4 @@
-//! General-purpose containers and value types. They open no files or sockets, read no clock and know no protocol.
+//! General-purpose containers and value types. The module does not use files, sockets, the clock or any protocol.
 
 pub(crate) mod aged_map;
 pub(crate) mod buckets;

@@ -1,16 +1,19 @@
 //! Runs several relays as one, on a NATS JetStream stream (`docs/cluster.md`).
 //!
-//! The stream is the only sequencer. Each relay appends records to it and applies every record in stream order, its own
-//! included. A write is complete when it has come back. That one round trip also serves as the read barrier before a
-//! replay, as the heartbeat, and as the measure of health.
+//! The NATS stream alone decides the order of events. Each relay appends records to the stream, and processes all
+//! records, including its own, in stream order. A write is complete when the relay has read its own record back from
+//! the stream. Each relay also writes heartbeat records, and treats the time until it reads one back as a measure of
+//! its health. Before a replay, the relay waits for one of its heartbeats, to be sure that it has read all earlier
+//! events.
 //!
-//! Everything here runs on one thread with a single-threaded Tokio runtime. The cores' side is
-//! `relay/exchange/cluster.rs`.
+//! This module runs on one dedicated thread with a Tokio runtime. The relay's event loops talk to the cluster thread
+//! through `relay/exchange/cluster.rs`.
 //!
-//! - `record` defines the format, and `nats` connects and manages the stream.
+//! - `record` defines the record format, and `nats` connects to NATS and manages the stream.
 //! - `writer` appends records, `feed` reads them, and `continuity` finds missing and repeated ones.
-//! - `node` is the event loop. It keeps `members`, `claims` and `commands` up to date.
-//! - `history` loads sessions that have left memory.
+//! - `node` is the cluster thread's main loop, which tracks the other relays (`members`), their agents (`claims`) and
+//!   commands in flight (`commands`).
+//! - `history` loads old events from NATS when they are no longer in the relay's memory.
 
 mod claims;
 mod commands;

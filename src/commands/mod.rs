@@ -1,6 +1,6 @@
 //! The subcommands of `aep-relay`, such as `tail`, `dlq` and `backup`.
 //!
-//! [`crate::ops::config`] parses their arguments, and [`run`] executes one.
+//! [`crate::ops::config`] parses the command line, and [`run`] executes the chosen subcommand.
 
 mod accounts;
 mod agent;

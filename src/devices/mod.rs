@@ -3,12 +3,12 @@
 //! Desktops run agents, and phones watch and control them. The relay registers devices, routes calls and replies,
 //! reports presence, and sends each phone the updates of the session that it displays.
 //!
-//! Every core has two roles. [`sockets`] holds the core's connections. The [`owner`] holds the state of the accounts
-//! that hash to the core. They exchange messages ([`mail`]), which are handled immediately and in order if both are on
-//! the same core. HTTP requests ([`api`]) and registrations query the account database ([`questions`]) without
-//! blocking.
+//! Every core runs two components. [`sockets`] holds the core's connections. [`owner`] holds the state of the accounts
+//! whose ids hash to the core. The two components exchange the messages defined in [`mail`]. A message between
+//! components on the same core is handled immediately, without queueing. HTTP requests ([`api`]) and registrations
+//! query the account database ([`questions`]) without blocking.
 //!
-//! This file implements [`Protocol`] and routes those messages.
+//! This file implements [`Protocol`] and passes each message to its component.
 
 pub mod api;
 pub mod context;

@@ -1,28 +1,30 @@
 //! The event loop. This is the only module that uses `mio`.
 //!
-//! A *core* is a thread with its own poll instance, listener, connections, timer wheel, mailbox and [`Service`]. Cores
-//! share a few atomic counters (`process.rs`) and exchange messages, called *mail* (`mailbox/`). They take no locks.
-//! Protocols use the engine only through [`service`].
+//! A *core* is a thread with its own poll instance, listener, connections, timers, message queues and [`Service`].
+//! Cores share a few atomic counters (`process.rs`) and exchange messages (`mailbox/`). Cores take no locks. Protocols
+//! use the engine only through [`service`].
 //!
 //! # One iteration of the event loop
 //!
-//! The code calls an iteration a *turn*. It has these steps:
+//! One iteration of the event loop, called a *turn* in the code, has these steps:
 //!
 //! 1. *Poll.* Read the clock before and after polling, and record each readiness event on its connection.
 //! 2. *Accept* new connections. A core with many more connections than another passes new ones to that core.
-//! 3. *Expire.* Collect the deadlines and alarms that are due.
+//! 3. *Expire.* Collect the timeouts and timers that have expired.
 //! 4. *Read* from readable connections, and pass decoded requests and messages to the service.
-//! 5. *Mail.* Send the outgoing batches. Process all incoming fan-out mail and a limited amount of ingest mail.
-//! 6. *Work.* Call [`Service::on_turn`], then send the mail that it produced.
-//! 7. *Flush.* Write responses first, then each consumer's queued data. Expired deadlines are enforced only now, so
-//!    that progress made during this iteration counts.
-//! 8. *Enforce limits* on backlogs and delivery blocks, update backpressure, and free unreferenced blocks.
+//! 5. *Exchange* messages with other cores. Process all incoming events for consumers, and a limited amount of client
+//!    input that other cores have forwarded.
+//! 6. *Work.* Call [`Service::on_turn`], then send the messages that the service has produced for other cores.
+//! 7. *Flush.* Write responses first, then each consumer's queued data. Timeouts are enforced only after reading and
+//!    writing, so a client whose data has just arrived is not disconnected.
+//! 8. *Enforce limits* on queued output, update backpressure, and free the shared buffers that no write queue refers
+//!    to.
 //!
-//! Each step has a work budget, and so does the service, so that no client can block a core for more than a few
-//! milliseconds. The `turn_seconds` metric records the duration of iterations.
+//! The engine and the service limit the work that they do in one iteration, so that no client can block a core for more
+//! than a few milliseconds. The `turn_seconds` metric records the duration of iterations.
 //!
-//! Work that exceeds a budget is left for the next iteration, which then polls without sleeping. An idle core therefore
-//! adds no delay, and a busy core combines more events into each write.
+//! Unfinished work is left for the next iteration, which then starts without sleeping. A lightly loaded core sends each
+//! event at once, while a busy core combines several events into one write.
 //!
 //! # Files
 //!
@@ -34,10 +36,10 @@
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
 //! | Upload limits and backpressure | `connections/receiving.rs`, `connections/pacing.rs` |
-//! | Order between a new stream and a new publisher | `connections/opening.rs` |
+//! | Handling a new subscription before a publish request that arrives with it | `connections/opening.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
-//! | Mail from other threads | `mailbox/post.rs` |
+//! | Messages from background threads to the cores | `mailbox/post.rs` |
 
 mod blocks;
 mod clock;

@@ -27,22 +27,22 @@ pub use crate::ops::metrics::{ConnectionKind, Ending};
 pub use crate::wire::http1::answer::Response;
 pub use crate::wire::websocket::Payload;
 
-/// A connection of one core: a slot and its generation, so that a stale id misses instead of hitting a stranger.
+/// Identifies a connection on one core. The generation ensures that an old id never matches a newer connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnId {
-    /// Index into the core's connection slab.
+    /// Index in the core's connection table.
     pub slot: u32,
-    /// How often that slot had been used before.
+    /// Number of connections that used this slot before.
     pub generation: u32,
 }
 
 slab_key!(ConnId);
 
-/// A core of the process, `0 .. cores`.
+/// Identifies an event loop thread (*core*). Cores are numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CoreId(pub u16);
 
-/// A connection's name among all that the process ever had: core, slot and generation.
+/// Identifies a connection uniquely within the process, as shown in the log and the admin API.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnName(pub CoreId, pub ConnId);
 
@@ -54,148 +54,154 @@ impl fmt::Display for ConnName {
 }
 
 impl CoreId {
-    /// No core: who mail is from that a thread sent which is none.
+    /// The sender of messages that come from a thread other than a core, such as a database thread.
     pub const OUTSIDE: Self = Self(u16::MAX);
 }
 
-/// One protocol, or a set of them, on one core.
+/// The callbacks through which the engine runs one or more protocols on a core.
 pub trait Service {
-    /// What services of different cores send one another.
+    /// The type of the messages that this service sends to other cores.
     type Mail: Mail;
 
-    /// What holds for whatever answers this request, be it the engine's refusal. Asked once, before anything else is
-    /// asked of the request; without a head if none can be read.
+    /// Returns the CORS headers and metric label for a request's response, even if the engine rejects the request. The
+    /// engine calls this once per request, before any other callback. `head` is `None` if the headers cannot be parsed.
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms;
 
-    /// A whole request head has arrived.
+    /// Handles a request whose headers have arrived.
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict;
 
-    /// Whether that request is answered even though the process has no room for its connection: for who watches whether
-    /// and how it lives. The answer has to be given at once. Others are refused with [`HttpFault::Busy`].
+    /// Returns whether to serve this request even at the connection limit, as for health checks. The service must
+    /// respond to such a request immediately. Other requests above the limit fail with [`HttpFault::Busy`].
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool;
 
-    /// The body asked for by [`Verdict::ReadBody`] is complete. Answered through [`Outbox::respond`], now or later.
+    /// Handles a complete request body that the service asked for with [`Verdict::ReadBody`]. The service responds
+    /// through [`Outbox::respond`], now or later.
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>);
 
-    /// A request cannot be served for a reason the engine found. The engine closes the connection after the answer
-    /// where HTTP asks for it. `conn` is the connection if [`Service::on_request`] has heard of this request.
+    /// Builds the error response for a request that the engine rejects. The engine then closes the connection if HTTP
+    /// requires it. `conn` is set if the request has already been passed to [`Service::on_request`].
     fn refusal(&self, fault: HttpFault, conn: Option<ConnId>) -> Response;
 
-    /// A WebSocket message has arrived, or one that is too large as a first one. Text may be overwritten.
+    /// Handles a WebSocket message, or the notice that a connection's first message is too large. The service may
+    /// overwrite the message's text.
     fn on_message(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, message: Message<'_>) -> Flow;
 
-    /// The queue of a connection that asked for it ([`Outbox::notify_drained`]) has run empty.
+    /// Reports that a connection's write queue is empty, as requested with [`Outbox::notify_drained`].
     fn on_drained(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
-    /// All backlogs together are over their bound and this connection has the largest: it has to be cut
-    /// ([`Outbox::cut`]), with whatever the service wants to say. If it is not, the engine cuts it without a word.
+    /// Reports that the total of all write queues exceeds its limit, and that this connection has the largest queue.
+    /// The service should disconnect the client with [`Outbox::cut`]. Otherwise the engine disconnects the client
+    /// without a closing message.
     fn on_overflow(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
-    /// The service's own alarm of a connection ([`Outbox::arm`]) went off. One shot.
+    /// Reports that the connection's timer, set with [`Outbox::arm`], has fired. The timer does not repeat.
     fn on_alarm(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
-    /// Mail from a service of another core (or this one). What is not dealt with at once is counted on
-    /// ([`Outbox::tell_undone`]).
+    /// Handles a message from a core or another thread. If the service queues the message for later, it must report the
+    /// queued bytes with [`Outbox::tell_undone`].
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
 
-    /// Once per turn, after input and mail and before the flush: budgeted work (admission in slices, fan-out, replay
-    /// pages). Returns whether work is left, in which case the next poll does not sleep.
+    /// Does a limited amount of queued work, such as fan-out or replay. The engine calls this once per event loop
+    /// iteration, after reading input and before writing to sockets. If work remains, the next iteration starts without
+    /// sleeping.
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 
-    /// When this service wants a turn for what is no connection; none: not before something happens. Asked before the
-    /// core sleeps: it then wakes at that time, never early and at most a tick late, and `on_turn` finds what is due.
-    /// One that is due and not moved on by then keeps the core awake.
+    /// Returns the time of the service's next timer that does not belong to a connection. The engine asks before it
+    /// sleeps, and calls `on_turn` at that time: never early, and at most one timer tick late. Returning a time in the
+    /// past keeps the core from sleeping.
     fn next_deadline(&self) -> Option<Deadline>;
 
-    /// Settings have been changed: whatever comes next goes by those that hold now. Returns the engine's, if there are
-    /// others; of these only the times and the bound of a head may differ from those of the start.
+    /// Applies reloaded settings to new requests. Returns the engine's new limits, if they changed. Only the timeouts
+    /// and the header size limit may differ from their values at startup.
     fn on_reload(&mut self) -> Option<Arc<Limits>> {
         None
     }
 
-    /// The end of the connection is decided: its peer has closed or is gone, it broke a rule, a body or message of it
-    /// was refused, it was cut, the service itself ended it, or the process drains. Nothing more of it is handed over,
-    /// and pushes to it are [`Pushed::Gone`]; what is queued may still leave, for seconds. Per connection, not per
-    /// request: behind an answer that keeps the connection there is none.
+    /// Reports that a connection has started to close, because of the peer, an error, the service or a shutdown. The
+    /// service receives no more input from the connection, and attempts to queue data return [`Pushed::Gone`]. Data
+    /// that is already queued may still be sent for a few seconds. This is called once per connection, not once per
+    /// request.
     fn on_closing(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
-    /// The connection is over, whoever ended it.
+    /// Reports that a connection is fully closed, and why.
     fn on_gone(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, ending: Ending);
 
-    /// The process drains: no further request or message will be handed over, apart from bodies in flight and what is
-    /// heard late ([`Service::hears_late`]).
+    /// Reports that a graceful shutdown has begun. From now on the service receives only the request bodies in flight,
+    /// and the input that [`Service::hears_late`] accepts.
     fn on_drain(&mut self, out: &mut dyn Post<Self::Mail>);
 
-    /// Whether this is still handed over while the process drains. Asked only while the port stays open for the work in
-    /// progress ([`Limits::drain_work_time`]); whatever else comes is refused, or thrown away if it is a message.
+    /// Returns whether the service still wants this input during a shutdown. The engine asks only while it keeps the
+    /// port open for work in progress ([`Limits::drain_work_time`]). The engine refuses other requests, and discards
+    /// other WebSocket messages.
     ///
     /// [`Limits::drain_work_time`]: crate::limits::Limits::drain_work_time
     fn hears_late(&self, input: LateInput<'_>) -> bool;
 
-    /// What the log may tell of who is at the other end. Asked only when a line is written, before the connection is
-    /// over; what is not known, or nobody needs to read, is left out.
+    /// Returns the client's identity for a log line. The engine asks only when it logs, and before the connection is
+    /// fully closed.
     fn who(&self, _conn: ConnId) -> Who {
         Who::default()
     }
 
-    /// Whether nothing that this core took in waits for an answer any more: the core may then end its ingest lane.
+    /// Returns whether all work that this core accepted has been answered. During a shutdown, the core then tells the
+    /// other cores that it will send no more requests.
     fn is_quiescent(&self) -> bool;
 
-    /// The core is over, whichever way: nobody is connected any more, and nothing comes.
+    /// Consumes the service when its core exits. No connections remain, and no callback follows.
     fn on_end(self)
     where
         Self: Sized,
     {
     }
 
-    /// Every lane has ended: say goodbye to every stream and WebSocket, a turn's worth of them. Called again until
-    /// nothing is left to do. What is queued is still flushed.
+    /// Sends a closing message to a limited number of streams and WebSockets, after the cores have stopped exchanging
+    /// messages in a shutdown. The engine repeats the call until it returns [`Work::Idle`]. Queued data is still sent.
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 }
 
-/// Who is at the other end of a connection, as they say themselves.
+/// A client's identity, as declared by the client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Who {
-    /// What agent it is, or speaks for.
+    /// The name of the client's agent.
     pub agent: Option<String>,
-    /// What it asked to be told of.
+    /// The filter that the client subscribed with.
     pub filter: Option<String>,
 }
 
-/// What travels between cores.
+/// A message between cores.
 pub trait Mail: Send + 'static {
-    /// Bytes it keeps alive, for the bound of the ingest lane. Asked once, when it is sent.
+    /// Returns the bytes of memory that the message holds, for the queue's size limit. Called once, when the message is
+    /// sent.
     fn weight(&self) -> usize;
 
-    /// Whose it is.
+    /// Returns the backpressure group that the message counts towards.
     fn group(&self) -> Group;
 }
 
-/// What a core was sent of a group and its service has not dealt with yet, in bytes, by lane. Mail to itself that took
-/// no lane is as good as sent.
+/// The bytes of inter-core messages that a service has received for one backpressure group but has not yet processed.
+/// Includes work that the service passed directly to its own core.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Undone {
-    /// What sockets brought: not in order yet.
+    /// Bytes of client input that have not yet been ordered.
     pub ingest: usize,
-    /// What is for consumers: not in their queues yet.
+    /// Bytes of events that have not yet been added to consumers' write queues.
     pub fanout: usize,
 }
 
-/// A pace group: connections and publishers that wait for one another, and for nobody of another group. One per
-/// protocol.
+/// A backpressure group. Slow consumers pause only the publishers of their own group. Each protocol has one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Group(pub u8);
 
-/// How many pace groups there are.
+/// The number of backpressure groups.
 pub const GROUPS: usize = 4;
 
 impl Group {
-    /// All of them.
+    /// Returns all backpressure groups.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..).map(Self).take(GROUPS)
     }
 
-    /// Its place among all.
+    /// Returns the group's number, for use as an array index.
     #[must_use]
     pub fn index(self) -> usize {
         debug_assert!(usize::from(self.0) < GROUPS, "a group that exists");
@@ -203,141 +209,140 @@ impl Group {
     }
 }
 
-/// What holds for whatever answers a request.
+/// The headers and metric label that apply to any response to a request.
 #[derive(Debug, Clone)]
 pub struct Terms {
-    /// Fields that stand in front of the answer's own, in whatever answers: cross-origin rules.
+    /// CORS headers, which are sent before the response's own headers.
     pub fields: Fields,
-    /// What the answer is counted under.
+    /// The `endpoint` label under which the response is counted.
     pub endpoint: Endpoint,
 }
 
-/// What the service wants done with a request after its head.
+/// The service's decision about a request whose headers have arrived.
 #[derive(Debug)]
 pub enum Verdict {
-    /// This is the answer. Body bytes that come are read and thrown away within bounds.
+    /// Send this response. The engine reads and discards a limited amount of any request body.
     Respond(Response),
-    /// Read the whole body (sending `100 Continue` if that is awaited), at most `bytes_max` (else
-    /// [`HttpFault::BodyTooLarge`]), then call `on_body` with `tag`.
+    /// Read the whole body, then call `on_body`. The engine sends `100 Continue` if the client expects it.
     ReadBody {
-        /// Comes back in `on_body`.
+        /// A value that the engine passes back to `on_body`.
         tag: u32,
-        /// Bound of the decoded body in bytes.
+        /// Maximum size of the decoded body in bytes. A larger body fails with [`HttpFault::BodyTooLarge`].
         bytes_max: usize,
     },
-    /// The answer comes later, through `respond`, `open_event_stream` or `upgrade`. The request's body, if any, is
-    /// discarded.
+    /// The service will respond later, with `respond`, `open_event_stream` or `upgrade`. Any request body is discarded.
     Later,
-    /// Answer 101 and speak WebSocket from now on; bytes that came behind the head are its first input.
+    /// Respond with 101 and switch to WebSocket. Bytes that followed the request headers become the WebSocket's first
+    /// input.
     Upgrade(WebSocketUpgrade),
     /// Leave the request unread, and present it again after a later call of [`Outbox::resume`].
     Defer,
 }
 
-/// What comes while the process drains.
+/// Input that arrives during a graceful shutdown.
 #[derive(Debug, Clone, Copy)]
 pub enum LateInput<'a> {
-    /// A request.
+    /// An HTTP request.
     Request(&'a RequestHead<'a>),
-    /// A message of that WebSocket.
+    /// A message on this WebSocket.
     Message(ConnId),
 }
 
-/// How a WebSocket opens.
+/// The parameters for accepting a WebSocket.
 #[derive(Debug, Clone)]
 pub struct WebSocketUpgrade {
-    /// Whose publishers wait for it.
+    /// The backpressure group whose publishers this connection can slow down.
     pub group: Group,
-    /// `Sec-WebSocket-Accept`.
+    /// The value of the `Sec-WebSocket-Accept` header.
     pub accept: [u8; 28],
-    /// What it is bound to: one value for all of a core's, so that a connection keeps no more than a pointer.
+    /// The connection's limits. A core's WebSockets share one value, to save memory.
     pub rules: Arc<WebSocketRules>,
 }
 
-/// What the WebSockets of a protocol are bound to.
+/// The limits and timeouts of a protocol's WebSockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WebSocketRules {
-    /// Bytes of one message; over it close code 1009.
+    /// Maximum bytes in one message. A larger message closes the connection with code 1009.
     pub message_bytes_max: usize,
-    /// Bytes of the first message, if that is less; over it the service hears [`Message::TooLarge`].
+    /// A lower size limit for the first message. For a larger one, the service receives [`Message::TooLarge`].
     pub first_message_bytes_max: usize,
-    /// Frames that one message may come in; over it close code 1009.
+    /// Maximum frames in one message. More frames close the connection with code 1009.
     pub fragments_max: u32,
-    /// Bytes queued toward one of them; beyond it a push is [`Pushed::Full`].
+    /// Maximum bytes queued for one connection. Above this limit, queueing data returns [`Pushed::Full`].
     pub queue_bytes_max: usize,
-    /// How one that is gone without a word is found.
+    /// How the engine detects a peer that disappeared without closing its connection.
     pub liveness: Liveness,
-    /// Whether publishers of its group wait while it reads and needs time, and so does the end of the process. They
-    /// wait in any case while this process is behind with it.
+    /// Whether a slow client that is still reading pauses its group's publishers and delays shutdown. Publishers are
+    /// always paused if the relay itself falls behind in writing to the client.
     pub slows: bool,
 }
 
-/// How silent the peer of a WebSocket may be. Heard is every byte of it, and that it takes some again that it had not
-/// taken; who is not read is not silent.
+/// The ping schedule and idle timeout of a WebSocket. A peer counts as active when it sends a byte or resumes reading.
+/// A peer does not count as idle while the relay has stopped reading from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// By its own silence.
+    /// Ping a peer only when it is idle.
     Silence {
-        /// After so much a ping goes out, and again after as much.
+        /// Idle time before a ping, and between further pings.
         ping_after: Duration,
-        /// After so much it is dropped.
+        /// Idle time after which the peer is disconnected.
         silence_max: Duration,
     },
-    /// Looked at on ticks that count from the upgrade: dropped, or else sent a ping.
+    /// Ping the peer at fixed intervals from the upgrade, and check the idle timeout at each ping.
     Ticks {
-        /// Between two of them.
+        /// Time between pings.
         every: Duration,
-        /// Who has been silent for longer is dropped.
+        /// A peer that has been idle for longer is disconnected instead of pinged.
         silence_max: Duration,
     },
 }
 
-/// How an event stream opens.
+/// The parameters for opening an SSE stream.
 #[derive(Debug, Clone)]
 pub struct EventStreamOpen {
-    /// Whose publishers wait for it.
+    /// The backpressure group whose publishers this stream can slow down.
     pub group: Group,
-    /// Fields beyond status line and framing (`Content-Type` among them).
+    /// Response headers, including `Content-Type`. The engine adds the framing headers.
     pub fields: Fields,
-    /// First message (for example `: open\n\n`), sent with the head; the engine frames it.
+    /// The first message, such as `: open\n\n`. The engine frames it and sends it with the response headers.
     pub first: &'static [u8],
-    /// What goes out after `heartbeat_interval` of silence; the engine frames it.
+    /// The message to send on an idle stream. The engine frames it.
     pub heartbeat: &'static [u8],
-    /// See `heartbeat`.
+    /// How long the stream may be idle before `heartbeat` is sent.
     pub heartbeat_interval: Duration,
 }
 
 /// A WebSocket message.
 #[derive(Debug)]
 pub enum Message<'a> {
-    /// A text message, valid UTF-8. Binary ones are refused with 1003. Who keeps it takes it with
-    /// [`Payload::into_vec`], which copies only what came in one piece.
+    /// A text message in valid UTF-8. The engine rejects binary messages with close code 1003. To keep the text, call
+    /// [`Payload::into_vec`], which copies only a message that arrived in one piece.
     Text(Payload<'a>),
-    /// The connection's first message is over the bound it has, as its length or what has come of it shows. Neither it
-    /// nor a later one is handed over: say so and close.
+    /// The connection's first message exceeds its size limit. The engine delivers neither this message nor later ones,
+    /// so the service must send an error and close the connection.
     TooLarge,
 }
 
-/// Whether a connection is read on.
+/// Whether the engine keeps reading from a WebSocket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
-    /// Go on with the next message.
+    /// Deliver the next message.
     Continue,
-    /// Hand over nothing more of this connection until [`Outbox::resume`].
+    /// Stop delivering this connection's messages until [`Outbox::resume`] is called.
     Park,
 }
 
 /// Whether a service has work left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// Nothing to do before the next input.
+    /// There is nothing to do until more input arrives.
     Idle,
-    /// More work waits; do not sleep.
+    /// Work remains, so the core must not sleep.
     Left,
 }
 
 impl Work {
-    /// What is left where both are to be done.
+    /// Combines two results: work remains if it remains in either.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         match (self, other) {
@@ -347,20 +352,20 @@ impl Work {
     }
 }
 
-/// What may be published while consumers have more or less before them; the least first.
+/// A level of backpressure: which publishers may continue. The variants are ordered from most to least restrictive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Admits {
-    /// Nothing.
+    /// All publishers must wait.
     Nothing,
-    /// What comes from those who publish little.
+    /// Only low-volume publishers may continue.
     Little,
-    /// Everything.
+    /// All publishers may continue.
     Everything,
 }
 
 impl Admits {
-    /// For a place that holds so many bytes and shall hold `bytes_max`: everything up to half of that, little up to the
-    /// whole. So there is always room for those who publish little, however much others bring.
+    /// Returns the backpressure for a queue that holds `bytes` and may hold `bytes_max`. High-volume publishers must
+    /// wait once the queue is half full, which reserves the other half for low-volume publishers.
     #[must_use]
     pub const fn of(bytes: usize, bytes_max: usize) -> Self {
         if bytes < bytes_max / 2 {
@@ -373,53 +378,55 @@ impl Admits {
     }
 }
 
-/// Requests the engine cannot serve.
+/// The reasons for which the engine rejects a request, each with its HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HttpFault {
-    /// Head or body framing breaks HTTP/1.1; the text names the rule. 400.
+    /// 400: the headers or the body framing violate HTTP/1.1. The text describes the violation.
     Malformed(&'static str),
-    /// Another HTTP version. 505.
+    /// 505: the HTTP version is not supported.
     Version,
-    /// The request line alone is over the head limit. 414.
+    /// 414: the request line alone exceeds the header size limit.
     UriTooLong,
-    /// The head is over its limit of bytes. 431.
+    /// 431: the headers exceed their size limit.
     HeadTooLarge,
-    /// The head has more than [`crate::limits::HEADER_FIELDS_MAX`] fields. 431.
+    /// 431: there are more than [`crate::limits::HEADER_FIELDS_MAX`] headers.
     TooManyFields,
-    /// An `Expect` other than `100-continue`. 417.
+    /// 417: the `Expect` header is not `100-continue`.
     Expectation,
-    /// The body is over this many bytes. 413.
+    /// 413: the body is larger than this many bytes.
     BodyTooLarge(usize),
-    /// Head or body came in too slowly. 408.
+    /// 408: the headers or the body arrived too slowly.
     Timeout,
-    /// Over the connection limit. 503 with `Retry-After`.
+    /// 503 with `Retry-After`: the relay is at its connection limit.
     Busy,
-    /// The body has waited in vain for memory that other bodies and messages hold. 503 with `Retry-After`.
+    /// 503 with `Retry-After`: other uploads used all the memory for request bodies for too long.
     NoRoom,
-    /// The process is draining. 503.
+    /// 503: the relay is shutting down.
     Draining,
 }
 
-/// Where pre-serialized bytes are collected: runs of one lane that follow each other are contiguous and join.
+/// Identifies one of a core's output buffers. Data written consecutively to one buffer is contiguous, so a write queue
+/// can merge it into one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Lane(pub u8);
 
-/// How many lanes a core has.
+/// The number of output buffers per core.
 pub const LANES: usize = 16;
 
-/// Pre-serialized bytes in one of the core's delivery blocks. Valid until the end of the turn that wrote them.
+/// A range of serialized bytes in one of the core's shared memory blocks. A `Run` is valid only during the event loop
+/// iteration that wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// The block, counted from the core's start.
+    /// The block's serial number on this core.
     pub block: u64,
-    /// Offset in the block, bytes.
+    /// Offset in the block, in bytes.
     pub start: u32,
     /// Length in bytes.
     pub len: u32,
 }
 
 impl Run {
-    /// Both runs as one, if `next` begins where `self` ends.
+    /// Returns one range that covers both, if `next` begins where `self` ends.
     #[must_use]
     pub fn join(self, next: Self) -> Option<Self> {
         let adjacent = self.block == next.block && self.start + self.len == next.start;
@@ -427,34 +434,34 @@ impl Run {
     }
 }
 
-/// What became of a push.
+/// The result of adding data to a connection's write queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
-    /// In the queue; it leaves in order.
+    /// The data is queued and will be sent in order.
     Queued,
-    /// The queue has no room for it; nothing was queued, and nothing follows by itself. An empty queue is never full.
+    /// The queue is full, so nothing was queued. The engine takes no further action. An empty queue is never full.
     Full,
-    /// The connection is over or closing; nothing was queued.
+    /// The connection is closing or closed, so nothing was queued.
     Gone,
-    /// The connection has neither stream nor WebSocket yet: these open with [`Outbox::open_event_stream`] and
-    /// [`Outbox::upgrade`], or when the call that returns [`Verdict::Upgrade`] is over. Nothing was queued, and the
-    /// fault is the service's.
+    /// The connection is not yet an SSE stream or a WebSocket, so nothing was queued. This is a bug in the service. A
+    /// connection opens with [`Outbox::open_event_stream`] or [`Outbox::upgrade`], or after the callback that returns
+    /// [`Verdict::Upgrade`].
     NotOpen,
-    /// The run is of an earlier turn and its bytes are no more. Nothing was queued, and the fault is the service's.
+    /// The [`Run`] was written in an earlier event loop iteration, so nothing was queued. This is a bug in the service.
     Stale,
 }
 
-/// A piece of a write queue: bytes of one or several pushes with the mark of the last of them.
+/// An entry of a write queue that has not been sent completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unsent {
-    /// The mark given with the push. Pushes join only where the later mark is the earlier one, or exceeds it by the
-    /// bytes of the later push: then the last one tells of all.
+    /// The number that the service attached to the entry's last data. The queue merges new data into an entry only if
+    /// its mark is unchanged or has advanced by the new data's length, so the last mark describes the whole entry.
     pub mark: u64,
-    /// Bytes of the piece that have not been handed to the socket.
+    /// The entry's bytes that have not been written to the socket.
     pub bytes: usize,
 }
 
-/// How a WebSocket is closed from our side.
+/// The code and reason with which the relay closes a WebSocket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WebSocketClose<'a> {
     /// Close code.
@@ -463,79 +470,82 @@ pub struct WebSocketClose<'a> {
     pub reason: &'a str,
 }
 
-/// What there is to tell of a connection.
+/// Statistics of an open connection.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionFacts {
-    /// What it speaks.
+    /// The connection's transport: HTTP, SSE or WebSocket.
     pub kind: ConnectionKind,
-    /// Since it was accepted. This and the next two are 0 unless the engine was started to be watched.
+    /// Time since the connection was accepted. `age`, `bytes_in` and `bytes_out` are 0 unless the engine records
+    /// connection details.
     pub age: Duration,
-    /// Bytes read from it.
+    /// Bytes read from the socket.
     pub bytes_in: u64,
-    /// Bytes written to it.
+    /// Bytes written to the socket.
     pub bytes_out: u64,
-    /// Bytes that wait for its socket.
+    /// Bytes in the write queue.
     pub queued_bytes: usize,
-    /// Those of them that lie in memory of its own.
+    /// Queued bytes that are stored in the connection's private buffer instead of in shared blocks.
     pub backlog_bytes: usize,
-    /// For how long something has waited for it without a break.
+    /// How long the write queue has been continuously non-empty.
     pub lag: Duration,
-    /// Since its socket last took something.
+    /// Time since the socket last accepted data.
     pub quiet: Duration,
 }
 
-/// A connection that was cut, as it stood then.
+/// A record of a connection that the relay disconnected, with its state at that moment.
 #[derive(Debug, Clone)]
 pub struct CutConnection {
-    /// It is no more.
+    /// The id of the closed connection.
     pub conn: ConnId,
-    /// When it was cut.
+    /// The time of the disconnect.
     pub at: SystemTime,
-    /// Where it came from.
+    /// The peer's address.
     pub peer: Option<SocketAddr>,
-    /// What it spoke.
+    /// The connection's transport: HTTP, SSE or WebSocket.
     pub kind: ConnectionKind,
-    /// Who that was.
+    /// The client's declared identity.
     pub who: Who,
-    /// Why.
+    /// The reason for the disconnect.
     pub ending: Ending,
-    /// Bytes that waited for its socket.
+    /// Bytes that were in the write queue.
     pub queued_bytes: usize,
-    /// For how long something had waited without a break.
+    /// How long the write queue had been continuously non-empty.
     pub lag: Duration,
-    /// Since its socket had last taken something.
+    /// Time since the socket had last accepted data.
     pub quiet: Duration,
 }
 
-/// The connections of a core, for who watches the process. Slots are looked at one by one, so that who has many goes on
-/// in another turn.
+/// Read access to a core's connections, for the admin API. Callers visit one slot at a time, so that they can spread a
+/// long listing over several event loop iterations.
 pub trait Survey {
-    /// How many slots there are, in use or not.
+    /// Returns the number of slots in the connection table, including unused ones.
     fn slots(&self) -> u32;
-    /// The connection that has a slot, if one does.
+    /// Returns the connection in a slot, or `None` if the slot is unused.
     fn in_slot(&self, slot: u32) -> Option<ConnId>;
-    /// What there is to tell of a connection that is open.
+    /// Returns the statistics of an open connection.
     fn facts(&self, conn: ConnId) -> Option<ConnectionFacts>;
-    /// Address and port of its peer, and method and path of its last request; nothing unless the engine was started to
-    /// be watched.
+    /// Returns the peer's address, and the method and path of its last request. Both are `None` unless the engine
+    /// records connection details.
     fn came_from(&self, conn: ConnId) -> (Option<String>, Option<&str>);
-    /// Those that were cut last, the newest at the end; none unless the engine was started to be watched.
+    /// Returns the connections that the relay disconnected most recently, oldest first. The list is empty unless the
+    /// engine records connection details.
     fn cuts(&self) -> &VecDeque<CutConnection>;
 }
 
-/// What a service may ask of the engine for its connections. Calls with a dead [`ConnId`] do nothing. Who sends no mail
-/// is given this much, so that it can serve any protocol.
+/// The operations that a service can perform on its core's connections. A call with the [`ConnId`] of a closed
+/// connection does nothing. The trait does not depend on a protocol's message type, so protocols can share code that
+/// uses it.
 pub trait Outbox {
-    /// The time of this turn.
+    /// Returns the monotonic time of the current event loop iteration.
     fn now(&self) -> Now;
-    /// The time of day of this turn, as the wall clock had it: for what people are told. It may jump; what is waited
-    /// for is measured by [`Outbox::now`].
+    /// Returns the wall-clock time of the current event loop iteration. The wall clock can jump, so use [`Outbox::now`]
+    /// for timeouts.
     fn time_of_day(&self) -> SystemTime;
-    /// The core this is.
+    /// Returns the id of this core.
     fn core(&self) -> CoreId;
-    /// How many cores there are.
+    /// Returns the number of cores.
     fn cores(&self) -> usize;
-    /// What there is to see of this core's connections; none where nothing can be seen, as in a simulation.
+    /// Returns read access to this core's connections, or `None` in a simulation.
     fn survey(&self) -> Option<&dyn Survey> {
         None
     }
@@ -545,88 +555,92 @@ pub trait Outbox {
         None
     }
 
-    /// Answers a request ([`Verdict::Later`], or a body).
+    /// Responds to a request that was deferred with [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);
-    /// Answers a request with an event stream: head and first message leave at once.
+    /// Responds to a request with an SSE stream. The headers and the first message are sent at once.
     fn open_event_stream(&mut self, conn: ConnId, open: EventStreamOpen);
-    /// Answers a request with 101: it speaks WebSocket from now on, and what came behind its head is its first input.
+    /// Responds to a request with 101 and switches to WebSocket. Bytes that followed the request headers become the
+    /// WebSocket's first input.
     fn upgrade(&mut self, conn: ConnId, upgrade: WebSocketUpgrade);
-    /// Changes after how much silence an open event stream gets its heartbeat; at once, if it has been silent for so
-    /// long.
+    /// Changes an open SSE stream's heartbeat interval. A stream that has already been idle for that long gets a
+    /// heartbeat at once.
     fn set_heartbeat(&mut self, conn: ConnId, interval: Duration);
-    /// Ends an event stream behind everything queued; `last`, which may be empty and which the
-    /// engine frames, is its last message. [`Service::on_closing`] follows later in the turn, not within this call.
+    /// Ends an SSE stream after its queued data. The engine frames `last`, which may be empty, and sends it as the
+    /// final message. [`Service::on_closing`] is called later in the same event loop iteration, not from within this
+    /// call.
     fn end_event_stream(&mut self, conn: ConnId, last: &[u8]);
-    /// Sends a close frame behind everything queued and completes the close handshake.
+    /// Sends a close frame after the queued data, and completes the close handshake.
     fn close_websocket(&mut self, conn: ConnId, close: WebSocketClose<'_>);
-    /// Cuts a consumer that is too slow, or is not to get the rest: what is queued and unsent goes, except a frame or
-    /// chunk begun; then a WebSocket gets `last` (framed bytes) and the close, an event stream the end of its body;
-    /// then the socket has [`crate::limits::CLOSE_TIME`] to take that. `ending` is the reason that log and metrics
-    /// name.
+    /// Disconnects a client and discards its queued data, except for a partly written frame or chunk. A WebSocket then
+    /// gets `last` (already framed) and a close frame. An SSE stream gets the end of its body. The client has
+    /// [`crate::limits::CLOSE_TIME`] to read these. `ending` is the reason shown in the log and metrics.
     fn cut(&mut self, conn: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending);
     /// Turns the timeout for a peer that accepts no data off (`true`) or back on. Use it only while the service
     /// has other evidence that the peer is alive.
     fn tolerate_stalls(&mut self, _conn: ConnId, _tolerate: bool) {}
 
-    /// Stores framed bytes once for this core; see [`Run`].
+    /// Stores framed bytes in shared memory, so that many connections can queue them without copying.
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run;
-    /// The same for a text, which becomes one WebSocket frame where it is stored.
+    /// Stores text in shared memory as one WebSocket frame, like [`Outbox::write_run`].
     fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run;
-    /// Queues a run, without copying. `mark` is the service's own and comes back in [`Outbox::unsent`]; pushes whose
-    /// marks advance by their length (offsets of one stream) or stay the same may come back joined. Beyond what `room`
-    /// gives it is [`Pushed::Full`], unless nothing is queued: an empty queue takes any one message.
+    /// Queues shared bytes for a connection without copying. [`Outbox::unsent`] later reports `mark`, a number that the
+    /// service chooses. Returns [`Pushed::Full`] if the queue would exceed the limit that `room` selects. An empty
+    /// queue accepts a message of any size.
     fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed;
-    /// Queues framed bytes that only this connection gets.
+    /// Queues framed bytes for this connection only.
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed;
-    /// The same for a text, which becomes one WebSocket frame where it is stored.
+    /// Queues text as one WebSocket frame, for this connection only.
     fn push_text(&mut self, conn: ConnId, text: &[u8], mark: u64) -> Pushed;
-    /// Queues framed bytes whatever the queue's bound: answers, commands, announcements: small, or counted elsewhere.
+    /// Queues framed bytes even if the queue is full. Use this only for small messages, such as replies, or for data
+    /// whose size is limited elsewhere.
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed;
-    /// Bytes queued and not handed to the socket, those of heads, pongs and heartbeats included.
+    /// Returns the bytes that have not been written to the socket, including headers, pongs and heartbeats.
     fn queued_bytes(&self, conn: ConnId) -> usize;
-    /// Everything queued and not handed to the socket, first to last.
+    /// Calls `visit` for each queue entry that has not been written to the socket, oldest first.
     fn unsent(&self, conn: ConnId, visit: &mut dyn FnMut(Unsent));
-    /// Asks for one [`Service::on_drained`] when the connection's queue is empty (in this turn's flush at the soonest).
+    /// Requests one call of [`Service::on_drained`] when the connection's queue is empty. The call comes after this
+    /// iteration's socket writes at the earliest.
     fn notify_drained(&mut self, conn: ConnId);
 
-    /// Hands over input of a parked connection again. Of one that is about to be parked, too: within
-    /// [`Service::on_message`] it cancels the [`Flow::Park`] which that call returns.
+    /// Resumes reading from a paused connection. If called from [`Service::on_message`], this cancels a [`Flow::Park`]
+    /// that the same callback returns.
     fn resume(&mut self, conn: ConnId);
-    /// Sets the connection's one alarm, replacing the former. Nothing for a connection that is ending. Who has not said
-    /// anything yet is read first when it goes off.
+    /// Sets the connection's timer, replacing any earlier setting. Does nothing on a closing connection. If the client
+    /// has sent no message yet, the engine reads its pending input before firing the timer.
     fn arm(&mut self, conn: ConnId, at: Deadline);
-    /// Forgets the connection's alarm; its entry in the timer wheel stays until its time.
+    /// Cancels the connection's timer. Its entry stays in the timer wheel until it expires.
     fn disarm(&mut self, conn: ConnId);
 
-    /// What may be published in that group, as far as all cores are behind with consumers of it that do read: who may
-    /// not must wait. Who is told less than [`Admits::Everything`] has a turn when it may be more, and asks again.
+    /// Returns which of the group's publishers may continue, given how far its consumers are behind on all cores. After
+    /// any result other than [`Admits::Everything`], the engine wakes this core when the backpressure may have eased.
     fn admits(&self, group: Group) -> Admits;
-    /// Tells what this core's service keeps in that group of what it was sent, until it tells otherwise. It counts as
-    /// if it were in the lanes still: who publishes waits while there is too much, on whatever core.
+    /// Reports the bytes of inter-core messages that the service has queued for later. The value applies until the next
+    /// report. These bytes count towards the limits of the inter-core queues, and so cause backpressure on every core.
     fn tell_undone(&mut self, group: Group, undone: Undone);
-    /// Tells that so many bytes of events were taken in for that group: once, by who hands them to their owner. It
-    /// counts while its publishers are slowed down.
+    /// Reports the size of newly accepted events. Call this once, when sending the events to the core that owns them.
+    /// The engine uses the size to limit the group's publishing rate during backpressure.
     fn admitted(&mut self, group: Group, bytes: usize);
 }
 
-/// An [`Outbox`], and mail of one kind. The two are apart so that who wraps one protocol's mail into that of all of
-/// them has no part in pushes.
+/// Gives a service its [`Outbox`] and lets it send messages of type `M` to other cores. The two are separate traits, so
+/// that the gateway can wrap a protocol's messages without intercepting its socket writes.
 pub trait Post<M> {
-    /// The outbox.
+    /// Returns the outbox, for operations on connections.
     fn outbox(&mut self) -> &mut dyn Outbox;
-    /// The outbox, to be asked.
+    /// Returns the outbox, for queries.
     fn out(&self) -> &dyn Outbox;
-    /// Sends mail that only sockets cause: ask [`Post::ingest_room`] in the same turn and park the socket when it does
-    /// not admit it. Not behind the end of the lane.
+    /// Sends client input to a core's ingest queue. First check [`Post::ingest_room`] in the same event loop iteration,
+    /// and stop reading from the client if the queue is full. Must not be called after shutdown has closed the queue.
     fn mail_ingest(&mut self, to: CoreId, mail: M);
-    /// Sends mail that ends in write queues; never waits. Not behind the end of the lane.
+    /// Sends events for consumers to a core's fan-out queue, without blocking. Must not be called after shutdown has
+    /// closed the queue.
     fn mail_fanout(&mut self, to: CoreId, mail: M);
-    /// Sends into the ingest lane what has room reserved: it answers mail, or a connection has at most one of it under
-    /// way. Also behind the end of the lane.
+    /// Sends a message to a core's ingest queue without a capacity check, even after shutdown has closed the queue. Use
+    /// this only for a reply, or for a message of which a connection has at most one in flight.
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M);
-    /// Sends into the fan-out lane what answers mail, also behind the end of the lane.
+    /// Sends a reply to a core's fan-out queue, even after shutdown has closed the queue.
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M);
-    /// What that core has room for, of that group, beside ingest mail that it has not dealt with. As with
-    /// [`Outbox::admits`] who has to wait is woken.
+    /// Returns which of the group's publishers may send to a core, given the unprocessed messages in its ingest queue.
+    /// As with [`Outbox::admits`], the engine wakes this core when there may be more capacity.
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits;
 }

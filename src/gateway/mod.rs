@@ -1,12 +1,14 @@
 //! Checks each HTTP request and routes it to a protocol (`docs/protocol-activity.md` §4).
 //!
-//! [`Gateway`] is the service that the engine runs. It combines up to three protocols ([`Protocols`]). It checks a
-//! request's host and origin, path, method and token, in that order, and chooses the response's CORS headers.
+//! [`Gateway`] is the service that the engine runs. The gateway combines up to three protocols ([`Protocols`]). The
+//! gateway checks a request's host and origin, path, method and token, in that order, and chooses the response's CORS
+//! headers.
 //!
-//! The gateway itself serves `/healthz`, `/metrics`, the watch page and CORS preflights. It also responds to errors
-//! found before the path is known. Later errors use the format of the protocol that owns the path.
+//! The gateway itself serves `/healthz`, `/metrics`, the watch page and CORS preflights. The gateway also sends the
+//! error response for a request that fails before it is routed. Once a request is routed, errors use the format of the
+//! protocol that serves the path.
 //!
-//! For each connection, the gateway stores its protocol and, in `guard.rs`, its scoped token.
+//! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard.rs`).
 
 mod absent;
 mod cors;

@@ -1,6 +1,7 @@
 //! Operational support: configuration, authentication, metrics, logging and signal handling.
 //!
-//! This layer does not depend on the engine or the protocols. The server passes its values to them.
+//! This layer does not depend on the engine or the protocols. At startup, `server` passes the settings to the engine
+//! and the protocols.
 
 pub mod auth;
 pub mod config;

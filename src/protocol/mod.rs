@@ -1,230 +1,260 @@
 //! The [`Protocol`] trait, the rules for implementing it, and components that protocols share.
 //!
-//! The gateway combines the protocols into the engine's [`Service`]. This module may import only
-//! [`engine::service`](crate::engine::service), `wire`, `base`, `limits` and `ops::metrics`. Its components are
-//! generic: each protocol supplies its own types and policies. Code that only one protocol needs belongs in that
-//! protocol.
+//! The gateway combines the protocols into one [`Service`], which the engine runs on each event loop thread (*core*).
+//! This module may import only [`engine::service`](crate::engine::service), `wire`, `base`, `limits` and
+//! `ops::metrics`. Put code here only if several protocols need it.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | [`routes`] | A protocol's paths, methods and authentication requirements |
 //! | [`refusal`] | The default format of error responses |
-//! | [`shares`] | The output lanes and backpressure group assigned to each protocol |
+//! | [`shares`] | Assigning output buffers and a backpressure group to each protocol |
 //! | [`binding`] | Opening an SSE stream, and framing a message for SSE or WebSocket |
-//! | [`run_group`] | Sending the same bytes to many connections, with one push per connection and turn |
-//! | [`paging`] | Replaying one page at a time as the socket drains, then switching to live delivery |
+//! | [`run_group`] | Batching events so that each connection's write queue is updated once per event loop iteration |
+//! | [`paging`] | Replaying past events in batches as fast as a client reads, then switching to live delivery |
 //! | [`by_conn`] | A map from connections to values |
 //! | [`body`] | Checking the headers of a publish request, and splitting its body into events |
-//! | [`owners`] | Mapping a name to the core that owns it; sets of cores |
+//! | [`owners`] | Choosing the core that owns a session or account |
 //! | [`barrier`] | Waiting until other cores have acknowledged all work sent to them |
 //! | [`gather`] | Collecting parts of a response from every core |
-//! | [`inflow`] | Queueing inter-core messages that exceed the current turn's budget |
+//! | [`inflow`] | Queueing inter-core messages that the current event loop iteration has no time to process |
 //!
 //! # Adding a protocol
 //!
 //! 1. Implement [`Protocol`].
-//! 2. Add a row to [`shares`].
-//! 3. In `server.rs`, pass the protocol to `Protocols::new` in place of an `Absent`.
-//! 4. Add its endpoint labels to `ops/metrics/labels.rs`.
+//! 2. Assign the protocol its output buffers and backpressure group in [`shares`].
+//! 3. In `server.rs`, pass the protocol to `Protocols::new`, replacing one of the `Absent` placeholders.
+//! 4. Add the protocol's endpoint labels to `ops/metrics/labels.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
 //! `tests/engine/three/protocols.rs` (two protocols in one process).
 //!
-//! The following sections give the rules. A rule is followed by the test (`file::name`) or the quoted debug assertion
-//! that checks it. A *turn* is one iteration of the event loop. *Mail* is a message between cores. A *push* adds bytes
-//! to a connection's write queue. A *run* is a range of bytes that is written once and pushed to many queues. A service
-//! is *quiescent* when it has no work in flight.
+//! The following sections give the rules for a protocol. Most rules end with the name of the test (`file::name`) or the
+//! text of the debug assertion that checks the rule.
 //!
 //! # Requests and responses
 //!
-//! - A connection's input arrives in order. After [`Verdict::Later`] or [`Flow::Park`], the engine passes on no more of
-//!   its input until the protocol responds or resumes it. Meanwhile, input waits in the kernel and in a bounded buffer.
+//! - The engine delivers a connection's input in order. When a protocol defers a response ([`Verdict::Later`]) or
+//!   pauses a WebSocket ([`Flow::Park`]), the engine holds back that connection's input until the protocol responds or
+//!   resumes. Input that is held back waits in the kernel and in a size-limited buffer.
 //!   `engine/http::pipelined_requests_are_answered_in_order_on_one_connection`,
 //!   `engine/websocket::a_parked_connection_goes_on_where_it_stopped`.
-//! - Only WebSockets can be parked. An HTTP connection is already paused until its request is answered.
-//! - Calling [`Outbox::resume`] during the callback that returns [`Flow::Park`] cancels the park.
-//!   `engine/traps::a_resume_before_the_park_cancels_it`.
-//! - Answer each request exactly once: with the returned verdict, [`Outbox::respond`], [`Outbox::open_event_stream`] or
-//!   [`Outbox::upgrade`] ("a request is answered once"). An unanswered request keeps its connection open until shutdown
-//!   ("a quiescent service has answered every request").
+//! - A protocol can pause only WebSockets. An HTTP connection is already paused until its request is answered.
+//! - If a callback calls [`Outbox::resume`] and then asks to pause the same connection ([`Flow::Park`]), the connection
+//!   is not paused. `engine/traps::a_resume_before_the_park_cancels_it`.
+//! - Answer each request exactly once, either through the return value of `on_request` or later with
+//!   [`Outbox::respond`], [`Outbox::open_event_stream`] or [`Outbox::upgrade`]. An unanswered request keeps its
+//!   connection open until shutdown. "a request is answered once", "a quiescent service has answered every request",
 //!   `engine/traps::an_answer_that_never_comes_is_found_when_the_service_is_quiescent`.
-//! - [`Service::terms`] supplies a request's CORS headers and metric label once, when its headers arrive. The engine
-//!   applies them to any response, so protocols must not add these headers or count responses.
+//! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::terms`]. The
+//!   engine adds the CORS headers to every response and counts every response, so protocols must do neither.
 //!   `engine/http::the_terms_of_a_request_hold_for_whatever_answers_it`.
-//! - When the engine rejects a request, it gets the response from [`Service::refusal`]. It passes the connection if the
-//!   service has already seen the request.
+//! - When the engine rejects a request, it calls [`Service::refusal`] to build the error response. The engine passes
+//!   the connection's id to `refusal` only if the service has already seen the request.
 //!   `engine/http::a_refusal_names_the_connection_whose_request_the_service_has_heard`.
-//! - The engine adds framing headers to a response. The protocol must set `Content-Type` itself.
+//! - The engine adds framing headers, such as `Content-Length`, to a response. The protocol must set `Content-Type`
+//!   itself.
 //! - [`Outbox::respond`] does nothing on a closing connection. A client that has only shut down its sending side still
 //!   receives its whole response or stream. `sse::a_client_that_ended_its_side_and_then_left_is_forgotten`.
-//! - [`Service::on_request`] may call [`Outbox::open_event_stream`] and then return [`Verdict::Later`]. The stream
-//!   accepts pushes as soon as it is opened. Pass `first`, `heartbeat` and the `last` of [`Outbox::end_event_stream`]
-//!   unframed; the engine frames them.
-//! - A protocol can accept a WebSocket immediately ([`Verdict::Upgrade`]) or later ([`Outbox::upgrade`]). In both
-//!   cases, bytes that followed the request headers become the WebSocket's first input.
+//! - To start an SSE stream at once, call [`Outbox::open_event_stream`] from [`Service::on_request`] and return
+//!   [`Verdict::Later`]. The protocol can queue events as soon as the stream is opened. The engine adds HTTP chunk
+//!   framing to a stream's first message, heartbeat and last message, so pass those without framing.
+//! - A protocol can accept a WebSocket immediately ([`Verdict::Upgrade`]) or later ([`Outbox::upgrade`]). Any bytes
+//!   that the client sent after its upgrade request become the WebSocket's first input.
 //!   `engine/websocket::frames_behind_the_head_are_the_first_input_though_the_upgrade_is_decided_later`.
-//! - Each protocol has one [`WebSocketRules`] value per core. It sets the message, fragment and queue limits, the idle
-//!   timeout, and whether slow clients cause backpressure.
-//! - A message that arrived in pieces has its own allocation. Use [`Payload::into_vec`] to keep it without copying.
+//! - A protocol configures its WebSockets with one [`WebSocketRules`] value per core. The rules set the size limits,
+//!   the idle timeout, and whether slow clients cause backpressure.
+//! - The engine allocates a separate buffer for a WebSocket message that arrives in several pieces. Call
+//!   [`Payload::into_vec`] to take over a message's buffer without copying.
 //!
 //! # Writing to connections
 //!
-//! - SSE framing depends on the request's HTTP version: `StreamFraming::of(head.version)`, stored as a
-//!   [`binding::Binding`]. Consumers with different bindings need different runs, on different lanes.
+//! - SSE messages are chunked for HTTP/1.1 clients and unchunked for HTTP/1.0 clients. Store each client's framing as a
+//!   [`binding::Binding`], and serialize an event once for each framing in use.
 //!   `binding::a_message_is_whole_in_every_binding_and_bears_id_and_kind_on_event_streams_alone`.
-//! - Every push and run must consist of whole WebSocket frames or whole framed SSE messages, so that the engine can
-//!   truncate a queue between them. Messages are sent in push order, each completely or not at all.
-//!   `write_queue::a_cut_leaves_whole_messages_only`,
+//! - Queue only whole WebSocket frames or whole SSE messages, so that the engine can discard a slow client's queue
+//!   without splitting a message. Messages are sent in the order in which they were queued, each completely or not at
+//!   all. `write_queue::a_cut_leaves_whole_messages_only`,
 //!   `engine/websocket::a_websocket_that_is_cut_ends_with_whole_frames`.
-//! - A run can be pushed to any number of connections, but only in the turn that wrote it. A later push returns
-//!   [`Pushed::Stale`]. `engine/traps::a_run_kept_past_its_turn_is_not_queued`.
-//! - Runs on the same [`Lane`] are stored consecutively, and a queue merges adjacent runs into one entry. Use different
-//!   lanes for different sets of connections, so that each set's runs stay adjacent.
-//! - Each push carries a *mark*, a number by which the protocol can later identify unsent data. Pushes may be merged if
-//!   their marks are equal or advance by their length. `write_queue::adjacent_runs_of_two_streams_stay_apart`.
-//! - [`Pushed::Full`] means that nothing was queued. The protocol must then wait ([`Outbox::notify_drained`]), drop the
-//!   message and notify the client later, or disconnect ([`Outbox::cut`]) with a reason for the log and metrics.
-//! - [`Service::on_overflow`] means that the total of all queues exceeds its limit, and this connection's queue is the
-//!   largest. If the protocol does not disconnect the client, the engine does so without a closing message.
-//! - [`Outbox::push_text`] and [`Outbox::write_text_run`] frame WebSocket text in place, without an extra copy.
-//!   `engine/websocket::a_text_of_any_length_is_one_frame`.
-//! - A push returns [`Pushed::NotOpen`] until the stream or WebSocket is open. With [`Verdict::Upgrade`], the WebSocket
-//!   opens only after the callback returns. `engine/traps::a_push_before_there_is_a_stream_says_so`.
-//! - [`Outbox::push_always`] ignores the queue limit. The caller must limit or account for those bytes.
+//! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
+//!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
+//!   queueing it later returns [`Pushed::Stale`]. `engine/traps::a_run_kept_past_its_turn_is_not_queued`.
+//! - A core has several output buffers ([`Lane`]), and a write queue merges references to adjacent bytes into one
+//!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
+//!   each other.
+//! - A protocol attaches a number (*mark*) to the data that it queues, so that it can later find out which data is
+//!   still unsent. A write queue merges two entries only if their marks are equal, or differ by the length of the
+//!   second entry, as stream offsets do. `write_queue::adjacent_runs_of_two_streams_stay_apart`.
+//! - If a connection's write queue is full, nothing is queued and the call returns [`Pushed::Full`]. The protocol can
+//!   then wait for the queue to empty ([`Outbox::notify_drained`]), drop the message and notify the client later, or
+//!   disconnect the client ([`Outbox::cut`]).
+//! - When all write queues together exceed their limit, the engine calls [`Service::on_overflow`] for the connection
+//!   with the largest queue. If the protocol does not disconnect that client, the engine does so without a closing
+//!   message.
+//! - [`Outbox::push_text`] and [`Outbox::write_text_run`] add the WebSocket frame header themselves, which saves
+//!   copying the text. `engine/websocket::a_text_of_any_length_is_one_frame`.
+//! - Queueing data before the SSE stream or WebSocket is open returns [`Pushed::NotOpen`]. If a callback accepts a
+//!   WebSocket by returning [`Verdict::Upgrade`], the WebSocket is not yet open during that callback.
+//!   `engine/traps::a_push_before_there_is_a_stream_says_so`.
+//! - [`Outbox::push_always`] ignores the write queue's size limit, so the protocol must limit such data itself.
 //! - [`Outbox::queued_bytes`] includes the engine's own output, such as headers, pongs and heartbeats. To count only
-//!   the protocol's pushes, use [`Outbox::unsent`], where the engine's output has mark 0.
+//!   the protocol's data, iterate over the queue with [`Outbox::unsent`] and skip the engine's entries, whose `mark`
+//!   field is 0.
 //!
 //! # Sharing a process with other protocols
 //!
-//! - A protocol declares its paths ([`Protocol::paths`]) and the authentication for each method ([`routes::Auth`]). It
-//!   receives only matching, authorized requests. Variable path segments are still percent-encoded.
-//!   `engine/three::a_path_says_who_may_ask`.
+//! - A protocol declares its paths ([`Protocol::paths`]) and the authentication for each method ([`routes::Auth`]). The
+//!   gateway passes a protocol only authorized requests for its own paths. The protocol must percent-decode path
+//!   parameters, such as an id, itself. `engine/three::a_path_says_who_may_ask`.
 //! - All callbacks for a connection go to the protocol that handled its latest request. The next request on a
-//!   keep-alive connection may go to another protocol, so keep no state for an HTTP connection after responding. If the
-//!   gateway handled the last request, no protocol is notified of the close.
-//!   `engine/three::each_protocol_hears_its_own_connections_only`,
+//!   keep-alive connection may go to another protocol, so keep no state for an HTTP connection after responding. If a
+//!   connection's last request was for the gateway itself, such as `/healthz`, no protocol is notified when the
+//!   connection closes. `engine/three::each_protocol_hears_its_own_connections_only`,
 //!   `engine/three::a_kept_connection_belongs_to_the_protocol_it_asked_last`.
-//! - Once the path is known, errors use the protocol's format ([`Protocol::refusal`]), including errors that the engine
-//!   finds in the body. Earlier errors use the gateway's format.
+//! - Once a request has been routed to a protocol, all error responses use that protocol's format
+//!   ([`Protocol::refusal`]). Errors that occur before routing use the gateway's format.
 //!   `engine/three::what_the_engine_refuses_has_the_form_of_its_protocol_and_the_fields_of_its_request`.
-//! - Protocols share the event loop. One that is never idle keeps the core from sleeping. One that is never quiescent
-//!   makes the whole drain fail. `engine/three::a_drain_ends_all_three`.
-//! - Each protocol has its own output lanes and backpressure group, assigned in [`shares`]. The group covers its
-//!   connections ([`EventStreamOpen`], [`WebSocketUpgrade`]), publishers ([`Outbox::admits`], [`Outbox::admitted`]) and
-//!   mail ([`Mail::group`]). Unprocessed mail and slow connections slow down only their own group. A connection's rules
-//!   can exempt it from causing backpressure. `shares::a_lane_of_another_is_refused`,
+//! - All protocols share one event loop, so a protocol that always has work keeps the core from sleeping. A protocol
+//!   that never finishes its pending requests makes the graceful shutdown time out for all protocols.
+//!   `engine/three::a_drain_ends_all_three`.
+//! - Each protocol has its own backpressure group, so its slow consumers and unprocessed messages pause only its own
+//!   publishers. A protocol passes its group when it opens a connection ([`EventStreamOpen`], [`WebSocketUpgrade`]),
+//!   accepts events ([`Outbox::admits`], [`Outbox::admitted`]) or sends a message to another core ([`Mail::group`]).
+//!   `shares::a_lane_of_another_is_refused`,
 //!   `engine/pacing::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
 //!   `engine/pacing::a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits`,
 //!   `engine/pacing::who_waits_for_room_is_woken_by_who_makes_it_and_no_core_looks_meanwhile`.
 //!
-//! # Order of callbacks in a turn
+//! # Order of callbacks
 //!
-//! 1. Due alarms.
-//! 2. Requests, bodies and messages.
-//! 3. Closed connections.
-//! 4. Fan-out mail, then ingest mail.
-//! 5. [`Service::on_turn`], after which the engine flushes the write queues.
-//! 6. Alarms that were deferred because their connection had pending I/O.
-//! 7. [`Service::on_drained`], [`Service::on_overflow`] and more closed connections.
+//! In each event loop iteration, the engine calls the protocol in this order:
+//!
+//! 1. For connection timers that have expired.
+//! 2. For new requests, request bodies and WebSocket messages.
+//! 3. For connections that have closed.
+//! 4. For messages from other cores: first events for consumers, then client input.
+//! 5. [`Service::on_turn`], after which the engine writes the queued data to the sockets.
+//! 6. For expired timers that were held back so that their connection's pending I/O could be handled first.
+//! 7. For write queues that have emptied ([`Service::on_drained`]) or grown too large ([`Service::on_overflow`]), and
+//!    for further closed connections.
 //!
 //! These rules apply:
 //!
-//! - Every callback except [`Service::on_goodbye`] is followed by `on_turn`. After steps 6 and 7, that call comes in
-//!   the next turn, which starts without sleeping. Runs written in those steps must therefore be pushed immediately.
-//!   `engine/traps::an_overflow_is_followed_by_a_turn_without_sleeping`.
-//! - Never block, and limit the work done in each callback. Return [`Work::Left`] to continue in the next turn. The
-//!   `turn_seconds` metric reveals slow callbacks.
-//! - To wait for capacity ([`Outbox::admits`], [`Post::ingest_room`]), return [`Work::Idle`] and check again in each
-//!   `on_turn`. After any result below [`Admits::Everything`], the engine wakes the core when the result may have
-//!   changed. `engine/pacing::who_waits_for_a_consumer_that_stalls_goes_on_in_time_and_no_core_looks_meanwhile`.
-//! - For a timer that belongs to no connection, implement [`Service::next_deadline`]. The engine reads it before
-//!   sleeping and calls `on_turn` at the deadline, never early and at most one timer tick late.
+//! - After any callback except [`Service::on_goodbye`], the engine calls `on_turn` before it sleeps. For callbacks that
+//!   come after the socket writes (steps 6 and 7), `on_turn` is called only in the next iteration. A callback that
+//!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
+//!   of the iteration. `engine/traps::an_overflow_is_followed_by_a_turn_without_sleeping`.
+//! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_turn`, and
+//!   the engine calls `on_turn` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
+//! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
+//!   [`Post::ingest_room`] again in the next `on_turn`. After a check has reported backpressure, the engine wakes the
+//!   core when the backpressure may have eased.
+//!   `engine/pacing::who_waits_for_a_consumer_that_stalls_goes_on_in_time_and_no_core_looks_meanwhile`.
+//! - For a timer that does not belong to a connection, return the timer's deadline from [`Service::next_deadline`]. The
+//!   engine calls `on_turn` at a protocol's deadline, never early and at most one timer tick late.
 //!   `engine/deadlines::a_deadline_without_a_connection_wakes_an_idle_core_for_itself_alone`.
-//! - Update cached limits in [`Protocol::on_reload`], which runs at the start of a turn. Operations in flight keep the
-//!   old limits. `reload::each_bound_holds_from_the_reload_on`.
+//! - After a configuration reload, the engine calls [`Protocol::on_reload`] at the start of an iteration, so that the
+//!   protocol can update its cached limits. Operations in flight keep the old limits.
+//!   `reload::each_bound_holds_from_the_reload_on`.
 //!
 //! # Messages between cores
 //!
-//! - Mail travels in two lanes. The *ingest* lane carries client input to the core that owns the data. Check
-//!   [`Post::ingest_room`] in the same turn before sending, and park the connection if the lane is full ("mail that
-//!   sockets cause asks for room first"). The *fan-out* lane carries the owner's output to write queues and never
-//!   blocks. Two cores therefore cannot deadlock.
-//! - Fan-out is limited at the publisher: accept an event only if both [`Outbox::admits`] and [`Post::ingest_room`]
-//!   allow it. `admits` reflects slow consumers and unprocessed fan-out mail. High-volume publishers need
-//!   [`Admits::Everything`], low-volume publishers need only [`Admits::Little`], and [`Admits::Nothing`] pauses all of
-//!   them. `pace::who_publishes_little_may_go_on_for_longer`.
-//! - When sending accepted events to their owner, report their size once with [`Outbox::admitted`]. The engine uses it
-//!   to limit the group's publishing rate while consumers are behind.
-//! - A service must accept all mail. Report mail that it queues for later with [`Outbox::tell_undone`], including work
-//!   queued directly for its own core. The engine counts this as still in the lanes, so backpressure limits those
-//!   queues. `mailbox::the_depth_counts_what_has_not_been_dealt_with`.
-//! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] skip the capacity check. Use them only for
-//!   replies, and for messages of which a connection has at most one in flight. A reply uses the opposite lane from its
-//!   request. Mail with weight zero is never held back by the byte limit.
+//! The code calls a message between cores *mail*, and each of the two queues that carry such messages a *lane*.
+//!
+//! - The *ingest* queue carries client input to the core that owns the session or account. Before sending client input
+//!   to another core, check [`Post::ingest_room`] in the same iteration, and stop reading from the client if that
+//!   core's queue is full. "mail that sockets cause asks for room first".
+//! - The *fan-out* queue carries events from the core that owns a session to the cores that serve its consumers.
+//!   Sending events to another core never blocks, so two cores cannot deadlock.
+//! - To keep the queues between cores bounded, accept a published event only if both [`Outbox::admits`] and
+//!   [`Post::ingest_room`] allow it. `admits` reports backpressure when consumers are slow, or when other cores have
+//!   many events left to deliver. There are three levels of backpressure: all publishers may continue
+//!   ([`Admits::Everything`]), only low-volume publishers may continue ([`Admits::Little`]), or all must wait
+//!   ([`Admits::Nothing`]). `pace::who_publishes_little_may_go_on_for_longer`.
+//! - Report the size of accepted events once, with [`Outbox::admitted`], when you send them to the core that owns their
+//!   session. The engine uses the reported sizes to limit the publishing rate while consumers are behind.
+//! - A protocol cannot refuse a message from another core. If a protocol queues messages to process later, it must
+//!   report their size with [`Outbox::tell_undone`], even for work that came from its own core. The engine applies
+//!   backpressure when a protocol reports too many unprocessed messages.
+//!   `mailbox::the_depth_counts_what_has_not_been_dealt_with`.
+//! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
+//!   the queue limit only for replies, or if each connection can have at most one such message in flight. Send the
+//!   reply to a message from the ingest queue through the fan-out queue, and vice versa. A message that reports its
+//!   size as zero is never held back by a queue's size limit.
 //!   `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
-//! - A turn processes all fan-out mail that is already waiting, and a few hundred ingest messages. Mail that arrives
-//!   meanwhile waits for the next turn. `mailbox::no_more_is_taken_than_was_there`.
-//! - Mail between two cores on one lane arrives in order. Mail that a core sends to itself arrives in the next turn.
-//!   There is no order between lanes, or between mail and direct calls. If a protocol uses direct calls on its own core
-//!   to save a turn, it must do so for all messages that need to stay in order.
-//!   `mailbox::mail_keeps_its_order_and_its_end`.
-//! - Other threads send mail through a [`Poster`], which the server creates before the cores start. Their mail comes
-//!   from [`CoreId::OUTSIDE`], is subject to the same capacity limits, and stays in order within a lane. Mail sent
-//!   before the cores start is queued. Start such threads with [`spawn`], so that a panic ends the process.
+//! - In one event loop iteration, a core processes all waiting events for its consumers, but only a few hundred
+//!   messages of client input. Messages that arrive during an iteration wait for the next one.
+//!   `mailbox::no_more_is_taken_than_was_there`.
+//! - Messages from one core to another arrive in order if they use the same queue. A message that a core sends to
+//!   itself arrives in the next event loop iteration. A message can overtake one that was sent earlier through the
+//!   other queue. A protocol may handle a message for its own core with a direct function call, but that call can
+//!   overtake messages that are still queued. Use either direct calls or one queue for all messages that must stay in
+//!   order. `mailbox::mail_keeps_its_order_and_its_end`.
+//! - Background threads, such as the database thread, send messages to the cores through a [`Poster`]. A background
+//!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
+//!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
+//!   panic in one of them ends the process.
 //!   `engine/posts::letters_of_another_thread_arrive_in_order_and_wait_where_there_is_no_room`.
-//! - A drain does not wait for other threads, and mail still queued when a core exits is lost. A service that needs a
-//!   thread's reply must not be quiescent until it arrives.
-//!   `engine/posts::who_waits_for_room_of_a_core_waits_no_longer_than_it_lives`.
-//! - [`Mail::weight`] is called once, when the mail is sent. `mailbox::mail_leaves_with_the_weight_it_came_with`.
+//! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
+//!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
+//!   reply is outstanding. `engine/posts::who_waits_for_room_of_a_core_waits_no_longer_than_it_lives`.
+//! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
+//!   `mailbox::mail_leaves_with_the_weight_it_came_with`.
 //!
 //! # Closing a connection
 //!
-//! - A connection is *open* until the service, the client or an error ends it. It is then *finishing*: queued data is
-//!   still written, pushes return [`Pushed::Gone`], and input is discarded. Finally it is *lingering*: the engine waits
-//!   for the client to close. Both states time out within seconds unless the client keeps reading. A WebSocket behaves
-//!   as finishing from its close frame on. `engine/websocket::our_close_waits_for_the_peers`.
-//! - [`Service::on_closing`] is called exactly once, within one turn after the connection stops being open, and before
-//!   `on_gone`. Causes include a close frame, a forced disconnect, an error, a 413 or 408 response and a drain. It is
-//!   never called from inside [`Outbox::end_event_stream`] or [`Outbox::cut`].
+//! - A connection closes in two stages. In the first stage (*finishing*), the engine writes the data that is already
+//!   queued, refuses new data with [`Pushed::Gone`] and discards input. In the second stage (*lingering*), the engine
+//!   waits for the client to close its side. Each stage of closing times out within seconds unless the client keeps
+//!   reading. A WebSocket starts closing with its close frame. `engine/websocket::our_close_waits_for_the_peers`.
+//! - The engine calls [`Service::on_closing`] exactly once, within one event loop iteration after a connection starts
+//!   to close, and always before `on_gone`. A connection starts to close on a close frame, a forced disconnect, an
+//!   error, a 413 or 408 response, or a shutdown. If the protocol closes a connection itself, with
+//!   [`Outbox::end_event_stream`] or [`Outbox::cut`], `on_closing` is called only after that call has returned.
 //!   `engine/endings::every_connection_that_asked_is_told_of_twice_and_no_request_for_itself`.
-//! - [`Service::on_gone`] is called when the connection is fully closed. It is called once for each connection that
-//!   reached [`Service::on_request`], however many requests it made. Afterwards, calls with its [`ConnId`] do nothing.
+//! - The engine calls [`Service::on_gone`] when a connection is fully closed. `on_gone` is called once for each
+//!   connection that made at least one request. Calls with the [`ConnId`] of a closed connection do nothing.
 //!   `engine/http::a_client_that_vanishes_leaves_nothing_behind`.
-//! - Each connection has one alarm. Once the connection is no longer open, the alarm is cancelled and [`Outbox::arm`]
-//!   does nothing. Do any required cleanup in `on_gone` at the latest.
-//! - An alarm never fires early. It fires up to one timer tick late, or later if the connection has pending I/O.
-//!   `timer_wheel::never_early_and_less_than_a_tick_late`.
-//! - Postponing an alarm is cheap, because its timer entry is rescheduled only when it expires. [`Outbox::disarm`] also
-//!   leaves the entry in place until then. Prefer moving one alarm to arming and disarming one for each operation.
-//! - If the engine rejects a body with 413 or 408, it does not call [`Service::on_body`]. Release the request's state
-//!   in [`Service::on_closing`].
+//! - Each connection has one timer, which the protocol sets with [`Outbox::arm`]. A closing connection's timer is
+//!   cancelled and cannot be set again, so do any cleanup in `on_gone` instead of in a timer.
+//! - A connection's timer never fires early. A timer fires up to one timer tick late, or later if its connection has
+//!   pending I/O. `timer_wheel::never_early_and_less_than_a_tick_late`.
+//! - Postponing a timer is cheap, because the engine moves its entry in the timer wheel only when the old deadline
+//!   arrives. Cancelling a timer ([`Outbox::disarm`]) does not free its entry until the old deadline either. Prefer
+//!   postponing one timer to setting and cancelling a timer for each operation.
+//! - If the engine rejects a request body with 413 or 408, it does not call [`Service::on_body`]. Release the state of
+//!   a rejected request in [`Service::on_closing`].
 //!
-//! # Draining
+//! # Graceful shutdown
 //!
-//! - A drain starts with [`Service::on_drain`]. After that, the service receives no new requests or WebSocket messages.
-//!   All other callbacks continue, including those for bodies in flight.
+//! - The engine announces a graceful shutdown (*drain*) by calling [`Service::on_drain`]. During a shutdown, a protocol
+//!   receives no new requests or WebSocket messages. A protocol still receives the bodies of requests that it has
+//!   already accepted, and all other callbacks.
 //!   `engine/drain::a_body_in_flight_comes_to_its_end_and_a_new_request_is_refused`.
-//! - [`Limits::drain_work_time`] can add a grace period for work in progress. While any core has such work, the port
-//!   stays open, and the protocol receives the input that [`Protocol::hears_late`] accepts. When the period ends, the
-//!   drain timeout starts and the protocol must abandon any wait for client input.
+//! - [`Limits::drain_work_time`] can give protocols a grace period to finish their work before the port closes. During
+//!   the grace period, a protocol still receives the new input that it selects with [`Protocol::hears_late`]. When the
+//!   grace period ends, the shutdown timeout starts, and protocols must stop waiting for client input.
 //!   `engine/drain::what_is_heard_late_is_answered_while_work_is_in_progress_and_all_else_is_refused`,
 //!   `engine/drain::work_has_its_time_and_the_drain_its_own_behind_it`.
-//! - The engine tracks a request body until it calls [`Service::on_body`]. From then on, [`Service::is_quiescent`] must
-//!   return false until the request is answered. A drain does not close connections that are waiting for a response.
-//! - A core ends its ingest lane when it has no work and its service is quiescent. When all cores have done so, each
-//!   ends its fan-out lane as soon as it is idle. An ended lane carries only replies, sent as reserved mail ("a lane
-//!   ends behind all mail that is no answer"). A service that needs a reply must not be quiescent until it arrives, or
-//!   the reply may be lost.
-//! - When all lanes have ended, the engine calls [`Service::on_goodbye`] repeatedly until it returns [`Work::Idle`].
-//!   The engine then closes the remaining connections. `engine/drain::everybody_is_told`.
-//! - If a service never becomes quiescent or idle, the drain times out. Queued data is then lost, and `on_gone` is not
-//!   called.
+//! - The engine itself delays shutdown while a request body is arriving. Once a protocol has received a body in
+//!   [`Service::on_body`], it must delay shutdown by returning false from [`Service::is_quiescent`] until it has
+//!   responded. A shutdown does not close connections that are waiting for a response.
+//! - When a core has no work in flight, it tells the other cores that it will send no more client input. Once all cores
+//!   have stopped sending client input, each idle core announces that it will send no more events. After announcing
+//!   that it has stopped sending, a core may send only replies, with the `_reserved` methods of `Post`. A protocol that
+//!   expects a reply from another core must return false from `is_quiescent` until the reply arrives, or the reply may
+//!   be lost. "a lane ends behind all mail that is no answer".
+//! - When all cores have stopped sending messages, the engine calls [`Service::on_goodbye`] repeatedly, so that the
+//!   protocol can send its closing messages. The engine closes the remaining connections once `on_goodbye` returns
+//!   [`Work::Idle`]. `engine/drain::everybody_is_told`.
+//! - If a protocol never finishes its work, the shutdown times out. When a shutdown times out, queued data is lost and
+//!   `on_gone` is not called.
 //!
 //! # Simulation tests
 //!
-//! `simulation/` runs any protocol on several simulated cores, without sockets. It uses a random seed to reorder
-//! callbacks as far as these rules allow. Each protocol supplies a *world* that generates client actions and checks the
-//! results. `simulation::notes` and `simulation::chat` are small examples.
+//! `simulation/` runs any protocol on several simulated cores, without sockets. The simulation reorders callbacks
+//! randomly, as far as the rules on this page allow. To be simulated, a protocol supplies a test driver (*world*) that
+//! generates client actions and checks the results. `simulation::notes` and `simulation::chat` are small examples.
 //!
 //! [`CoreId::OUTSIDE`]: crate::engine::service::CoreId::OUTSIDE
 //! [`Poster`]: crate::engine::Poster
@@ -262,6 +292,7 @@
 //! [`Outbox::tell_undone`]: crate::engine::service::Outbox::tell_undone
 //! [`Outbox::unsent`]: crate::engine::service::Outbox::unsent
 //! [`Outbox::upgrade`]: crate::engine::service::Outbox::upgrade
+//! [`Outbox::write_run`]: crate::engine::service::Outbox::write_run
 //! [`Outbox::write_text_run`]: crate::engine::service::Outbox::write_text_run
 //! [`Pushed::Gone`]: crate::engine::service::Pushed::Gone
 //! [`Pushed::NotOpen`]: crate::engine::service::Pushed::NotOpen

@@ -1,16 +1,17 @@
 //! The activity relay: a per-core state machine that implements §2–§9 of `docs/protocol-activity.md`.
 //!
-//! Every core runs three roles:
+//! Every core runs three components:
 //!
 //! - [`ingest`] parses published events and sends them to the core that owns their session.
 //! - [`owner`] orders and buffers the events of this core's sessions.
 //! - [`reader`] delivers events to this core's consumers.
 //!
-//! The roles communicate only through the FIFO queue [`Sent`], so the same code runs on one core or many. The [`party`]
-//! module keeps the state of WebSocket clients.
+//! The components communicate only through a FIFO message queue ([`Sent`]), so the same code works whether they are on
+//! one core or on different cores. The [`party`] module keeps the state of WebSocket clients.
 //!
-//! This file implements [`Protocol`]. Its `on_turn` runs the steps of publishing in order: parse, send to the owner,
-//! buffer, fan out, queue for consumers, enforce the session limit, and respond with 202.
+//! This file implements [`Protocol`]. To publish an event, `on_turn` parses it, sends it to the core that owns its
+//! session, buffers it and queues it for consumers. The relay then evicts old sessions if there are too many, and
+//! responds with 202.
 //!
 //! The module does not access sockets, files or the system clock. The gateway handles authentication and CORS.
 

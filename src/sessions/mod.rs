@@ -1,13 +1,15 @@
 //! The session transport: publish and subscribe with acknowledgements (`docs/protocol-sessions.md`).
 //!
 //! Clients post events into sessions and subscribe to them by pattern. An event that matches a tracked subscription
-//! stays on disk until it is acknowledged. It is retried with backoff and becomes a dead letter if every attempt fails.
+//! stays on disk until it is acknowledged. An unacknowledged event is retried with backoff, and becomes a dead letter
+//! if every attempt fails.
 //!
-//! Each core has three roles, which communicate only through [`mail`]. [`intake`] parses request bodies, [`owner`]
-//! holds the sessions whose names hash to this core, and [`streams`] writes to this core's event streams.
+//! Each core runs three components, which communicate only through the messages defined in [`mail`]. [`intake`] parses
+//! request bodies, [`owner`] holds the sessions whose names hash to this core, and [`streams`] writes to this core's
+//! event streams.
 //!
-//! [`Sessions`] implements [`Protocol`] and runs the roles once per event-loop iteration. It is a state machine without
-//! sockets, clocks or files. `docs/sessions-internals.md` follows an event through it.
+//! [`Sessions`] implements [`Protocol`] and runs each component once per event loop iteration. The module is a state
+//! machine that uses no sockets, clocks or files. `docs/sessions-internals.md` follows an event through the components.
 
 pub mod admin;
 pub mod announce;

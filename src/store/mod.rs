@@ -1,8 +1,8 @@
 //! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`.
 //!
-//! Cores send it [`Edit`]s and [`Question`]s through a [`StoreHandle`] and never block on it. The thread commits all
-//! edits that arrived during the previous commit as one transaction, then sends each core one [`StoreAnswer`]. A query
-//! sees every edit that the same core sent before it.
+//! Cores send writes ([`Edit`]) and queries ([`Question`]) to the database thread through a [`StoreHandle`], without
+//! blocking. The database thread commits all waiting writes in one transaction, then reports the result to each core in
+//! a [`StoreAnswer`]. A query sees every write that the same core sent before it.
 //!
 //! The device relay has separate threads: [`accounts`] for its database and [`push`] for push notifications.
 

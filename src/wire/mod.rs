@@ -1,6 +1,6 @@
 //! Encoders and decoders for HTTP/1.1, WebSocket, SSE, JSON and related formats.
 //!
-//! They work on byte buffers. They do no I/O and contain no logic specific to the relay's protocols.
+//! The codecs work on byte buffers. The codecs do no I/O and contain no logic specific to the relay's protocols.
 
 mod digits;
 pub mod http1;
