@@ -179,7 +179,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             return refused(HttpCode::ForbiddenOrigin, "AEP_ORIGINS: the request's Origin is not in the allowed list");
         }
         match route {
-            None => refused(HttpCode::NotFound, "no such path"),
+            None => refused(HttpCode::NotFound, routes::not_found_detail(target.path)),
             Some(Route::Preflight(allow)) => Err(self.cors.preflight(allow, head)),
             Some(Route::NotAllowed(allow)) => {
                 Err(self.refuse(target.path, Refused::Method, ("allow", Cow::Owned(allow))))

@@ -27,6 +27,17 @@ const METRICS: Path<OwnEndpoint> = Path {
     methods: &[("GET", Auth::Token, OwnEndpoint::Metrics)],
 };
 
+/// Returns the error detail for an unknown path. A disabled protocol has no routes, so the detail names its flag.
+pub(super) fn not_found_detail(path: &str) -> &'static str {
+    if path.starts_with("/aep/") {
+        "no such path; check the spelling, and that the relay was started with --sessions"
+    } else if path.starts_with("/api/") || path.starts_with("/devices/") {
+        "no such path; check the spelling, and that the relay was started with --devices"
+    } else {
+        "no such path"
+    }
+}
+
 /// `/metrics` is known only where metrics are served.
 const fn paths(metrics: bool) -> &'static [Path<OwnEndpoint>] {
     if metrics { &[HEALTH, METRICS] } else { &[HEALTH] }

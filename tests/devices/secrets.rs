@@ -83,6 +83,7 @@ fn without_devices_there_is_no_path_no_file_and_no_thread() {
         off.request(method, target, &[], b"").expect_refusal(404, "not-found");
     }
     assert_eq!(Ws::refused(&off, upgrade("any", &[])).status, 404);
+    assert!(off.get("/api/devices").text().contains("--devices"));
     assert_eq!(off.health()["devices"], Value::Null);
     assert!(!directory.exists(), "no directory, and so no file");
     assert_eq!(threads(&off), threads(&Relay::plain()));

@@ -145,7 +145,9 @@ fn without_the_switch_there_is_no_transport() {
     let relay = Relay::start(|options| {
         options.env("AEP_DATA_DIR", directory.display());
     });
-    assert_eq!(relay.get(EVENTS).status, 404);
+    let answer = relay.get(EVENTS);
+    assert_eq!(answer.status, 404);
+    assert!(answer.text().contains("--sessions"), "{answer:?}");
     assert_eq!(relay.request("POST", EVENTS, &[LINES], task().to_string().as_bytes()).status, 404);
     assert!(!directory.exists(), "nothing is opened");
 }
