@@ -31,7 +31,8 @@ use socket::{BareSocket, field, push_text, upgrade};
 #[derive(Debug, Parser)]
 #[command(
     name = "aep-bare",
-    after_help = "Example:\n  aep-bare --port 8787 &\n  aep-load fanout --kind bare --window 1"
+    after_help = "Example (start this baseline server, then measure its fan-out):\n  aep-bare --port 8787 &\n  \
+                  aep-load fanout --kind bare --window 1"
 )]
 struct Arguments {
     /// Port to listen on at 127.0.0.1; 0 picks a free port

@@ -25,7 +25,11 @@ use socket::{BareSocket, push_text, upgrade};
 
 /// Baseline server for device relay benchmarks. Forwards WebSocket frames between paired connections.
 #[derive(Debug, Parser)]
-#[command(name = "aep-forward", after_help = "Example:\n  aep-forward --port 8787 &\n  aep-load devices --kind bare")]
+#[command(
+    name = "aep-forward",
+    after_help = "Example (start this baseline server, then measure its forwarding):\n  aep-forward --port 8787 &\n  \
+                  aep-load devices --kind bare"
+)]
 struct Arguments {
     /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0)]

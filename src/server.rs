@@ -210,7 +210,8 @@ fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<B
         && config.address() != *bound.address()
     {
         tracing::warn!(
-            "ignoring AEP_HOST, AEP_PORT and AEP_LISTEN: the service manager passed a socket for {}",
+            "ignoring the host, port and listen settings, because the service manager passed a socket for {}; \
+             to change the address, edit aep-relay.socket",
             bound.address()
         );
     } else if let (false, ListenAddress::Unix(path)) = (is_given, bound.address()) {

@@ -374,9 +374,9 @@ fn every_fault_of_a_proxy_is_found_and_named() {
         (Fault::Late, "out of order"),
         (Fault::LeftOut { lost: 1, said: 0 }, "lost"),
         (Fault::LeftOut { lost: 3, said: 2 }, "lost"),
-        (Fault::LeftOut { lost: 0, said: 1 }, "wrongly reported as dropped"),
-        (Fault::LeftOut { lost: 1, said: 5 }, "wrongly reported as dropped"),
-        (Fault::LeftOut { lost: 3, said: 4 }, "wrongly reported as dropped"),
+        (Fault::LeftOut { lost: 0, said: 1 }, "reported as dropped but not missing"),
+        (Fault::LeftOut { lost: 1, said: 5 }, "reported as dropped but not missing"),
+        (Fault::LeftOut { lost: 3, said: 4 }, "reported as dropped but not missing"),
     ];
     let event_stream = [
         (Fault::Bit("id: ", 0), "damaged"),

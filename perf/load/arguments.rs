@@ -415,7 +415,7 @@ pub(crate) struct ConsumerArgs {
     /// Transport that consumers use
     #[arg(long, value_enum, default_value_t = Binding::Sse)]
     pub(crate) binding: Binding,
-    /// How many sessions each consumer subscribes to: all, one or a number
+    /// Which sessions each consumer subscribes to: `all`, `one`, or a count such as 10
     #[arg(long, default_value = "all", value_parser = parse_filter)]
     pub(crate) filter: Filter,
 }

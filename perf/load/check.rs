@@ -89,7 +89,7 @@ impl Tally {
             ("duplicated", self.duplicated),
             ("out of order", self.out_of_order),
             ("damaged", self.damaged),
-            ("wrongly reported as dropped", self.misannounced),
+            ("reported as dropped but not missing", self.misannounced),
         ]
     }
 }

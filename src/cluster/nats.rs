@@ -257,7 +257,7 @@ impl StreamReader {
         let info = message.info().map_err(text)?;
         self.delivered += 1;
         if info.consumer_sequence != self.delivered {
-            return Err("a record that NATS sent did not reach this relay".to_owned());
+            return Err("a record was lost on the connection from NATS".to_owned());
         }
         let time_ms = u64::try_from(info.published.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
         Ok(StoredRecord {

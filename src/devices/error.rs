@@ -71,9 +71,10 @@ impl RegistrationFault {
             }
             Self::NotFound => ("deviceNotFound", "unknown device; add it with POST /api/devices first"),
             Self::Ownership => ("deviceOwnershipFailed", "the device belongs to another account"),
-            Self::Forgotten => {
-                ("desktopDeviceForgotten", "the device was deleted; add it again with a newly issued token")
-            }
+            Self::Forgotten => (
+                "desktopDeviceForgotten",
+                "the device was deleted; add it again with a user token or API key issued after the deletion",
+            ),
             Self::DeviceType => (
                 "deviceTypeMismatch",
                 "clientType (desktop or mobile) must match the type given when the device was added with POST \

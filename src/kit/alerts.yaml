@@ -32,7 +32,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is refusing connections. Raise --max-connections or the file descriptor limit."
-      # max-sessions and buffer-bytes are excluded: they evict old data, so they are normally full.
+      # The max-sessions and buffer-bytes limits are excluded, because it is normal for old events to fill them.
       - alert: AepRelayLimitNear
         expr: aep_relay_limit_used{what!~"max-sessions|buffer-bytes"} / aep_relay_limit > 0.9
         for: 5m

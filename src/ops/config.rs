@@ -355,8 +355,8 @@ impl Config {
             self.unknown.warnings().chain(self.listed.iter().filter_map(|setting| self.unused_flag(setting))).collect();
         if self.data_dir.starts_with("~") {
             warnings.push(format!(
-                "using the existing data directory ./{}, whose name contains a literal ~; if AEP_DATA_DIR was \
-                 meant to be in your home directory, stop the relay and move the data",
+                "the data directory ./{} already exists, so its ~ is not expanded to your home directory; to use \
+                 your home directory, stop the relay and move the data there",
                 self.data_dir.display()
             ));
         }
@@ -445,7 +445,11 @@ impl Config {
             )
         });
         let memory = (self.is_scaled && self.budget().total_bytes() <= self.memory).then(|| {
-            format!("default limits were reduced to fit AEP_MEMORY ({} MiB): {}", self.memory >> 20, self.budget())
+            format!(
+                "default limits were reduced to fit the memory budget of {} MiB (AEP_MEMORY); the relay will use {}",
+                self.memory >> 20,
+                self.budget()
+            )
         });
         open.into_iter().chain(memory).chain(self.unknown.notice()).collect()
     }

@@ -80,7 +80,7 @@ table! {
     publish_seconds: Histogram,
     /// Time that an event waits for its core to write it to a socket. Excludes delays caused by slow consumers.
     delivery_seconds: Histogram,
-    /// Connections whose socket send buffer is full and whose queue exceeds the size in the `over` label.
+    /// Connections with a full socket buffer. The `over` label gives the minimum bytes waiting in the relay for each.
     lagging: Gauges<LaggingOver>,
     /// Bytes read from sockets.
     bytes_in: Counter,

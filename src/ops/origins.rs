@@ -17,7 +17,7 @@ pub enum Origins {
 
 impl Origins {
     /// What [`Origins::parse`] takes, for the line that refuses anything else.
-    pub const ACCEPTED: &'static str = "* or origins separated by commas, each as a browser sends it: \
+    pub const ACCEPTED: &'static str = "the wildcard *, or origins separated by commas, each as a browser sends it: \
                                         scheme://host or scheme://host:port, lower case, without path or default port";
 
     /// Parses `*`, or a list separated by commas with optional spaces; `None` if any member is malformed.

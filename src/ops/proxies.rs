@@ -11,7 +11,8 @@ pub(crate) struct TrustedProxies {
 }
 
 impl TrustedProxies {
-    pub(crate) const ACCEPTED: &'static str = "comma-separated IP addresses, networks such as 10.0.0.0/8, or unix";
+    pub(crate) const ACCEPTED: &'static str =
+        "comma-separated IP addresses, networks such as 10.0.0.0/8, or the word unix for Unix socket peers";
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let entries = || text.split(',').map(str::trim).filter(|entry| !entry.is_empty());

@@ -383,9 +383,9 @@ pub trait Protocol {
         _request: &Request<'_>,
         _principal: &Arc<Principal>,
     ) -> Verdict {
-        Verdict::Respond(
-            self.access_refusal(AccessRefusal::NotGranted("this path does not accept scoped tokens or JWTs")),
-        )
+        Verdict::Respond(self.access_refusal(AccessRefusal::NotGranted(
+            "this path does not accept scoped tokens or JWTs; use AEP_TOKEN",
+        )))
     }
 
     /// Writes the response for an [`AccessRefusal`] in the protocol's error format.

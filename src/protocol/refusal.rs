@@ -137,7 +137,9 @@ pub fn fault_response(fault: HttpFault) -> Response {
         HttpFault::TooManyFields => {
             Refusal::new(HttpCode::HeadTooLarge, format!("the request has more than {HEADER_FIELDS_MAX} header fields"))
         }
-        HttpFault::Expectation => Refusal::new(HttpCode::ExpectationFailed, "expect: only 100-continue is supported"),
+        HttpFault::Expectation => {
+            Refusal::new(HttpCode::ExpectationFailed, "expect: this header supports only 100-continue")
+        }
         HttpFault::BodyTooLarge(max) => Refusal::new(
             HttpCode::PayloadTooLarge,
             format!("AEP_MAX_BODY: more than {max} bytes in one body; send smaller requests"),

@@ -220,7 +220,7 @@ mod tests {
             ("from=everything", FROM_RULE),
             ("from={}", FROM_RULE),
             ("from=7", FROM_RULE),
-            (r#"from=[{"session":"s","seq":1}"#, "from: unexpected end of text at byte 24"),
+            (r#"from=[{"session":"s","seq":1}"#, "from: the JSON text ends too early at byte 24"),
             (r#"from=[{"session":"s","seq":"x"}]"#, SEQ_RULE),
         ] {
             assert_eq!(ask(query, None).unwrap_err().detail, detail, "{query}");

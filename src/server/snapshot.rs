@@ -45,7 +45,7 @@ pub(super) fn load(path: &Path, relays: &mut [Relay]) {
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
-            warn!(%error, path = %path.display(), "cannot load AEP_SNAPSHOT: the relay starts empty and replaces the file at shutdown")
+            warn!(%error, path = %path.display(), "cannot load AEP_SNAPSHOT, so the relay starts with no events and will overwrite the file at shutdown")
         }
     }
 }
@@ -84,8 +84,11 @@ fn read(mut file: File, owners: &mut [&mut Owner]) -> io::Result<SnapshotCounts>
     let mut last = Vec::new();
     file.read_to_end(&mut last)?;
     let ends = last.pop() == Some(b'\n');
-    let last =
-        last.rsplit(|byte| *byte == b'\n').next().filter(|_| ends).ok_or_else(|| fault("the file is truncated"))?;
+    let last = last
+        .rsplit(|byte| *byte == b'\n')
+        .next()
+        .filter(|_| ends)
+        .ok_or_else(|| fault("the snapshot file is truncated"))?;
     let content = len - 1 - last.len() as u64;
     file.seek(SeekFrom::Start(0))?;
     let mut sum = Summing { inner: io::sink(), sum: Hasher::new() };

@@ -120,8 +120,8 @@ pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
         Some(Ok(to)) if to == "all" => Ok(true),
         Some(_) => Err(error::refusal(
             400,
-            "to: this parameter accepts only \"all\"; omit it to resend the dead letter \
-                 to its original session",
+            "to: use to=all to resend the dead letter to every matching subscription, or omit the parameter to resend \
+             it to its original session",
         )),
     }
 }

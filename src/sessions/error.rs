@@ -125,7 +125,7 @@ pub fn refused(refused: Refused) -> Response {
                 refusal(413, format!("AEP_MAX_BODY: the body is larger than {max} bytes; send smaller batches"))
             }
             HttpFault::Timeout => refusal(408, "the request did not arrive in time; send it again"),
-            HttpFault::Expectation => refusal(417, "expect: only 100-continue is supported"),
+            HttpFault::Expectation => refusal(417, "expect: this header supports only 100-continue"),
             HttpFault::NoRoom => {
                 refusal(503, "AEP_RECEIVE_BYTES: other uploads are using all receive memory; retry shortly")
             }

@@ -271,7 +271,7 @@ impl PostIntake {
 }
 
 /// What an event is rejected with that was taken and could not be stored.
-pub const NOT_STORED: &str = "the event could not be stored";
+pub const NOT_STORED: &str = "the relay could not write the event to disk; send it again later";
 
 const ARRAY_BODY: &str =
     "the body is a JSON array; send NDJSON instead: one event per line, with Content-Type: application/x-ndjson";

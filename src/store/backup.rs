@@ -80,6 +80,6 @@ fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
     let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
-    connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or("the path is not UTF-8")?])?;
+    connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or("the backup directory's path is not valid UTF-8")?])?;
     Ok(file.sync_all()?)
 }

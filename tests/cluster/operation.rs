@@ -113,7 +113,7 @@ fn memory_budget_includes_the_cluster() {
     let Some(nats) = Nats::start() else { return };
     let memory = ("AEP_MEMORY", "200MiB");
     let fitted = relay(&nats.url(), &[memory, ("AEP_LOG", "info")]);
-    wait_until("the defaults are reduced", || fitted.stderr().contains("reduced to fit AEP_MEMORY"));
+    wait_until("the defaults are reduced", || fitted.stderr().contains("reduced to fit the memory budget of 200 MiB"));
     let over = relay(&nats.url(), &[memory, ("AEP_CLUSTER_COLD_BYTES", "192MiB")]);
     wait_until("the relay warns", || over.stderr().contains("raise AEP_MEMORY"));
     assert!(over.stderr().contains("history read from NATS 192 MiB"), "{}", over.stderr());

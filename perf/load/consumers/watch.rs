@@ -139,18 +139,23 @@ impl Watch {
 
     fn on_redelivered(&mut self, delivered: &Delivered<'_>) -> Result<(), &'static str> {
         let id = delivered.text("original_event_id").ok_or("redelivery notice without original_event_id")?;
-        let name = self.course.name(id).ok_or("the relay announced the redelivery of an unknown event")?;
+        let name = self
+            .course
+            .name(id)
+            .ok_or("the relay sent a redelivery notice for an event that aep-load did not publish")?;
         self.announced = Some(name);
         if !self.is_lead {
             return Ok(());
         }
         let attempt =
-            delivered.number("attempt").ok_or("the relay announced a redelivery without an attempt number")?;
-        let tracked =
-            self.tracked.get_mut(&name).ok_or("the relay announced the redelivery of an acknowledged event")?;
+            delivered.number("attempt").ok_or("the relay sent a redelivery notice without an attempt number")?;
+        let tracked = self
+            .tracked
+            .get_mut(&name)
+            .ok_or("the relay sent a redelivery notice for an event that was already acknowledged")?;
         tracked.attempts += 1;
         if tracked.attempts != attempt || attempt > ATTEMPTS {
-            return Err("the relay announced a redelivery with the wrong attempt number");
+            return Err("the relay sent a redelivery notice with the wrong attempt number");
         }
         self.outcomes.redelivered += 1;
         if !tracked.is_settled {
@@ -164,7 +169,7 @@ impl Watch {
             return Ok(());
         }
         let id = delivered.text("original_event_id").ok_or("dead letter without original_event_id")?;
-        let name = self.course.name(id).ok_or("the relay dead-lettered an unknown event")?;
+        let name = self.course.name(id).ok_or("the relay dead-lettered an event that aep-load did not publish")?;
         let tracked = self.tracked.get(&name).ok_or("the relay dead-lettered an acknowledged event")?;
         if tracked.attempts != ATTEMPTS || delivered.number("attempts") != Some(ATTEMPTS) {
             return Err("the relay dead-lettered an event before its last delivery attempt");
@@ -260,7 +265,7 @@ mod tests {
         stream.watch.forget(1001 + CROSSING);
         assert_eq!(
             stream.redelivered(1, 3),
-            Received::Damaged("the relay announced the redelivery of an acknowledged event")
+            Received::Damaged("the relay sent a redelivery notice for an event that was already acknowledged")
         );
         assert_eq!(stream.watch.unsettled(), 1);
     }
@@ -288,7 +293,7 @@ mod tests {
         assert_eq!(stream.event(1, false), whole(1));
         assert_eq!(
             stream.redelivered(1, 3),
-            Received::Damaged("the relay announced a redelivery with the wrong attempt number")
+            Received::Damaged("the relay sent a redelivery notice with the wrong attempt number")
         );
         stream.sequence += 1;
         assert_eq!(stream.event(2, false), Received::Damaged("earlier events of the session are missing"));

@@ -56,7 +56,7 @@ impl<R: Read> EventFeed<R> {
         if held > MESSAGE_BYTES_MAX {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,
-                format!("a message is larger than {} MiB", MESSAGE_BYTES_MAX >> 20),
+                format!("the relay sent an event larger than this command's limit of {} MiB", MESSAGE_BYTES_MAX >> 20),
             ));
         }
         self.bytes.resize(held + READ_BYTES, 0);

@@ -13,7 +13,10 @@ impl StoredLetters {
     fn found(&self, question: &Question) -> Result<(Vec<DeadLetterRow>, bool), Box<dyn Error>> {
         match self.0.answer(question)? {
             Found::DeadLetters { rows, more } => Ok((rows, more)),
-            _ => Err("the database returned an unexpected result".into()),
+            _ => {
+                Err("cannot list the dead letters in delivery.db because of an internal error; please report this bug"
+                    .into())
+            }
         }
     }
 }

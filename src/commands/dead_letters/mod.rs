@@ -174,9 +174,10 @@ fn show(keeper: &dyn LetterKeeper, id: &str, out: &mut dyn Write) -> Result<(), 
     Ok(out.flush()?)
 }
 
-/// A page as JSON. It is ours, and an event in it may be nested as deep as JSON may be: it is not checked again.
+/// Reads a page of dead letters without validating it, because its events may already be nested to the depth limit.
 fn object(page: &[u8]) -> Result<Value<'_>, Box<dyn Error>> {
-    Ok(value_at(std::str::from_utf8(page)?, 0).ok_or("the relay's response is not a list of dead letters")?)
+    const NOT_A_LIST: &str = "the response is not a list of dead letters; check that the relay is still running";
+    Ok(value_at(std::str::from_utf8(page)?, 0).ok_or(NOT_A_LIST)?)
 }
 
 #[cfg(test)]

@@ -87,8 +87,8 @@ pub(super) fn commands() -> [Command; 4] {
         .value_delimiter(',')
         .value_parser(["rpc", "read", "write"])
         .help(
-            "Comma-separated permissions of the key: 'read' lets a device listen, and 'read,rpc,write' gives full \
-             access",
+            "Comma-separated permissions of the key. 'read' lists devices and receives broadcasts, and 'write' adds \
+             and changes devices. Making calls or sending events needs 'read,rpc,write'",
         );
     let new_name = name().help("A unique name of 1 to 256 bytes, without control characters");
     [

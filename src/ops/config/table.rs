@@ -107,7 +107,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "port",
         chapter: "Listening",
-        help: "Port to listen on; 0 picks a free port",
+        help: "Port to listen on; 0 picks a free port. Ignored when a systemd socket unit provides the port",
         default: Some("default 8787"),
         reloadable: false,
         kind: SettingKind::Own("PORT"),
@@ -462,7 +462,7 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "admin-token-file",
         chapter: "Admin listener",
-        help: "File that holds the admin token, which must differ from the client token. Without a token, the admin listener is read-only and must use a local address",
+        help: "File that holds the admin token, which must differ from the client token. Without a token, the admin listener is read-only and must use a loopback address or a Unix socket",
         default: Some("default: the token in AEP_ADMIN_TOKEN"),
         kind: SettingKind::Own("PATH"),
         reloadable: false,

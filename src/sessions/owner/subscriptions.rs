@@ -209,5 +209,5 @@ fn rejected(message: Cow<'static, str>) -> SessionFault {
 }
 
 fn not_stored() -> SessionFault {
-    SessionFault::new(ErrorCode::InternalError, "the subscription could not be stored")
+    SessionFault::new(ErrorCode::InternalError, "the relay could not store the subscription; subscribe again later")
 }

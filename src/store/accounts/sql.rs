@@ -170,7 +170,10 @@ impl SqlRow {
     pub(super) fn next<T>(&mut self, read: impl FnOnce(SqlValue) -> Option<T>) -> SqlResult<T> {
         let value = self.0.next().and_then(read);
         value.ok_or_else(|| {
-            SqlError::Failed("a row contains an invalid value; check whether another program changed it".to_owned())
+            SqlError::Failed(
+                "a row of the account database contains an invalid value; check whether another program changed it"
+                    .to_owned(),
+            )
         })
     }
 }

@@ -89,7 +89,9 @@ impl Gorush {
         match (status, response.body_mut().read_to_vec()) {
             (200..300, Ok(mut body)) => interpret(batch, &mut body),
             // 504: a proxy has passed the request on and timed out.
-            (200..300, Err(_)) | (504, _) => Err(PushFault::Unanswered(format!("{reason} but no delivery result"))),
+            (200..300, Err(_)) | (504, _) => {
+                Err(PushFault::Unanswered(format!("{reason}, without saying whether the push was delivered")))
+            }
             (400..500, _) if ![408, 429].contains(&status) => Err(refused(batch, reason)),
             _ => Err(PushFault::Unavailable(reason)),
         }

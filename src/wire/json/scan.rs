@@ -364,7 +364,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
                 self.place.at += 1;
                 for _ in 0..4 {
                     if !self.peek().is_ascii_hexdigit() {
-                        return Err(self.unexpected("expected four hexadecimal digits"));
+                        return Err(self.unexpected("expected four hexadecimal digits after \\u"));
                     }
                     self.place.at += 1;
                 }
@@ -486,7 +486,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
 #[cold]
 fn fault_kind(bytes: &[u8], at: usize, rule: &'static str) -> JsonFaultKind {
     match bytes.get(at..).unwrap_or_default() {
-        [] => JsonFaultKind::Syntax("unexpected end of text"),
+        [] => JsonFaultKind::Syntax("the JSON text ends too early"),
         [0, ..] => JsonFaultKind::Nul,
         [0xEF, 0xBB, 0xBF, ..] => JsonFaultKind::ByteOrderMark,
         _ => JsonFaultKind::Syntax(rule),

@@ -77,7 +77,8 @@ pub(super) fn decode_close(body: &[u8]) -> Result<Option<CloseCode>, Fault> {
     let Some((code, reason)) = body.split_first_chunk::<2>() else {
         return if body.is_empty() { Ok(None) } else { Err(Fault::protocol("truncated close code")) };
     };
-    let code = CloseCode::from_wire(u16::from_be_bytes(*code)).ok_or(Fault::protocol("close code not allowed"))?;
+    let code = CloseCode::from_wire(u16::from_be_bytes(*code))
+        .ok_or(Fault::protocol("the close frame has a reserved or invalid close code"))?;
     match simdutf8::basic::from_utf8(reason) {
         Ok(_) => Ok(Some(code)),
         Err(_) => Err(Fault::utf8("close reason is not UTF-8")),

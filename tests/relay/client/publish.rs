@@ -41,7 +41,7 @@ fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
     let cases = [
         ("oops\n", false, "line 3: invalid-json: expected '{'"),
         ("{\"a\":1\n{}\n", false, "line 3: invalid-json: the event is incomplete"),
-        ("{\"a\":\"x\n", false, "line 3: invalid-json: a string has no closing quote"),
+        ("{\"a\":\"x\n", false, "line 3: invalid-json: a JSON string in the input has no closing quote"),
         ("{\"a\":\n1 2}\n", false, "line 4: invalid-json"),
         ("[\n{\n}]", false, "line 4: invalid-event"),
         ("{\"a\":", true, "line 3: invalid-json: the event is incomplete"),

@@ -151,7 +151,10 @@ impl<'a> Fleet<'a> {
             if self.registered > last.0 {
                 last = (self.registered, Instant::now());
             } else if last.1.elapsed() > self.common.patience {
-                return Err(Failure::Stuck(format!("only {} of {all} devices were registered", last.0)));
+                return Err(Failure::Stuck(format!(
+                    "timed out with {} of {all} devices registered; check the relay's log",
+                    last.0
+                )));
             }
         }
         Ok(())

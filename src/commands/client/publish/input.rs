@@ -102,7 +102,7 @@ impl EventSplitter {
 
     fn within_event(&mut self, byte: u8) -> Result<(), String> {
         match (self.in_string, byte) {
-            (true, b'\n') => return Err(invalid(self.line_breaks, "a string has no closing quote")),
+            (true, b'\n') => return Err(invalid(self.line_breaks, "a JSON string in the input has no closing quote")),
             (true, _) if self.after_backslash => self.after_backslash = false,
             (true, b'\\') => self.after_backslash = true,
             (_, b'"') => self.in_string = !self.in_string,
@@ -111,7 +111,7 @@ impl EventSplitter {
             (false, b'{') => {
                 return Err(invalid(
                     self.event_line,
-                    "the event is incomplete or lacks a comma or colon (unexpected '{')",
+                    "the event is incomplete, or a comma or colon is missing before a '{'",
                 ));
             }
             (false, b'}') => self.depth -= 1,

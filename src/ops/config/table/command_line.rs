@@ -92,7 +92,7 @@ impl CommandLine {
         if let Some(CliCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
-            let message = "--config and FILE name different files; remove one of them";
+            let message = "--config and the FILE argument name different files; remove one of them";
             return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
         }
         Ok(Self {

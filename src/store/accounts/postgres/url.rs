@@ -50,7 +50,9 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
 
 fn decode(value: &str) -> Result<String, &'static str> {
     // Unlike in a form, `+` does not mean a space here.
-    form_decode(&value.replace('+', "%2B")).map(String::from).map_err(|_| "a parameter has invalid percent-encoding")
+    form_decode(&value.replace('+', "%2B"))
+        .map(String::from)
+        .map_err(|_| "a parameter of the PostgreSQL URL has invalid percent-encoding")
 }
 
 /// Returns a copy of `common` for each host in `all`.
