@@ -40,7 +40,7 @@ impl fmt::Display for ReloadError {
 impl std::error::Error for ReloadError {}
 
 impl Config {
-    /// Resolves what is written now, for the process that runs by `self`. Returns it with the names of what differs.
+    /// Resolves the current settings for a process that is running with `self`. Also returns the changed names.
     ///
     /// # Errors
     /// A setting is invalid or needs a restart, or the token was removed.
@@ -50,7 +50,12 @@ impl Config {
         variable: Variables<'_>,
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let running = running(&self.listed, self.limits.clone());
-        let new = Self::resolve_beside(written, variable, self.machine, running).map_err(ReloadError::Wrong)?;
+        let resolve = |running| Self::resolve_beside(written, variable, self.machine, running);
+        let new = resolve(running).map_err(|error| {
+            // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.
+            let edited = resolve(HashMap::new()).map(|restarted| edits_that_need_restart(self, &restarted));
+            edited.ok().filter(|names| !names.is_empty()).map_or(ReloadError::Wrong(error), ReloadError::NeedsRestart)
+        })?;
         check_stays_closed(self, &new)?;
         let is_other = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
         let other: Vec<&ListedSetting> =
@@ -102,6 +107,14 @@ fn running(listed: &[ListedSetting], mut limits: Limits) -> HashMap<&'static str
         Some((row.flag, Setting { name, source: Source::Default, value }))
     };
     kept.filter_map(setting).collect()
+}
+
+/// Returns the settings that the operator has changed and that need a restart. Ignores defaults that have changed.
+fn edits_that_need_restart(old: &Config, new: &Config) -> Vec<&'static str> {
+    let is_edit = |(old, new): &(&ListedSetting, &ListedSetting)| {
+        !new.reloadable && old.value != new.value && (old.source != Source::Default || new.source != Source::Default)
+    };
+    old.listed.iter().zip(&new.listed).filter(is_edit).map(|(_, new)| new.name).collect()
 }
 
 /// Refuses a reload that would turn authentication off.

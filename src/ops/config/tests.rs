@@ -486,6 +486,14 @@ fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
 }
 
 #[test]
+fn a_refused_reload_names_the_edited_setting_instead_of_a_default_that_no_longer_fits() {
+    let small = [("AEP_MEMORY", "1100MiB")];
+    for (edit, name) in [("sessions = true", "sessions"), ("devices = true", "devices"), ("cores = 4", "cores")] {
+        assert_eq!(reloaded(&small, "", edit).unwrap_err(), format!("{name} was changed, which needs a restart"));
+    }
+}
+
+#[test]
 fn every_switch_accepts_the_usual_words_in_any_case() {
     for (words, expected) in [(["ON", "True", "yes\r", " 1"], true), (["Off", "FALSE", "No", "0"], false)] {
         for word in words {
