@@ -266,13 +266,13 @@ pub struct WebSocketRules {
     pub message_bytes_max: usize,
     /// A lower size limit for the first message. For a larger one, the service receives [`Message::TooLarge`].
     pub first_message_bytes_max: usize,
-    /// Maximum frames in one message. More frames close the connection with code 1009.
+    /// Maximum frames in one message. A message with more frames closes the connection with code 1009.
     pub fragments_max: u32,
     /// Maximum bytes queued for one connection. Above this limit, queueing data returns [`Pushed::Full`].
     pub queue_bytes_max: usize,
     /// How the engine detects a peer that disappeared without closing its connection.
     pub liveness: Liveness,
-    /// Whether a slow client that is still reading pauses its group's publishers and delays shutdown. Publishers are
+    /// Whether a slow client that is still reading causes backpressure and delays shutdown. Publishers are
     /// always paused if the relay itself falls behind in writing to the client.
     pub slows: bool,
 }
@@ -417,9 +417,9 @@ pub const LANES: usize = 16;
 /// iteration that wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// The block's serial number on this core.
+    /// The serial number of the shared memory block that holds the range.
     pub block: u64,
-    /// Offset in the block, in bytes.
+    /// Offset of the range's first byte in its memory block.
     pub start: u32,
     /// Length in bytes.
     pub len: u32,
@@ -439,7 +439,8 @@ impl Run {
 pub enum Pushed {
     /// The data is queued and will be sent in order.
     Queued,
-    /// The queue is full, so nothing was queued. The engine takes no further action. An empty queue is never full.
+    /// The queue is full, so nothing was queued. The engine takes no further action. An empty queue accepts a message
+    /// of any size.
     Full,
     /// The connection is closing or closed, so nothing was queued.
     Gone,

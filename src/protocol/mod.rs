@@ -22,7 +22,8 @@
 //! # Adding a protocol
 //!
 //! 1. Implement [`Protocol`].
-//! 2. Assign the protocol its output buffers and backpressure group in [`shares`].
+//! 2. Add a row for the protocol to the table in [`shares`], which gives each protocol its own output buffers and
+//!    backpressure.
 //! 3. In `server.rs`, pass the protocol to `Protocols::new`, replacing one of the `Absent` placeholders.
 //! 4. Add the protocol's endpoint labels to `ops/metrics/labels.rs`.
 //!
@@ -178,10 +179,9 @@
 //!   backpressure when a protocol reports too many unprocessed messages.
 //!   `mailbox::the_depth_counts_what_has_not_been_dealt_with`.
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
-//!   the queue limit only for replies, or if each connection can have at most one such message in flight. Send the
-//!   reply to a message from the ingest queue through the fan-out queue, and vice versa. A message that reports its
-//!   size as zero is never held back by a queue's size limit.
-//!   `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
+//!   the queue limit only for a bounded number of messages: replies, or one request per connection. Send the reply to a
+//!   message from the ingest queue through the fan-out queue, and vice versa. A message that reports its size as zero
+//!   is never held back by a queue's size limit. `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
 //! - In one event loop iteration, a core processes all waiting events for its consumers, but only a few hundred
 //!   messages of client input. Messages that arrive during an iteration wait for the next one.
 //!   `mailbox::no_more_is_taken_than_was_there`.

@@ -31,7 +31,7 @@ const WORDING: [(&str, &str); 15] = [
     ("share_held", "share while idle"),
     ("opening", "connection setup"),
     ("registering", "registration time"),
-    ("accounts_wrong", "accounts with a wrong device list"),
+    ("accounts_wrong", "accounts whose devices are not all listed as connected"),
 ];
 /// Larger units, by the one that a figure has: from how much on each is taken, in that one. Largest first.
 const LARGER: [(&str, &[(f64, &str)]); 2] =
