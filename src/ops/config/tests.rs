@@ -487,7 +487,7 @@ fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
 
 #[test]
 fn a_refused_reload_names_the_edited_setting_instead_of_a_default_that_no_longer_fits() {
-    let small = [("AEP_MEMORY", "1100MiB")];
+    let small = [("AEP_MEMORY", "800MiB")];
     for (edit, name) in [("sessions = true", "sessions"), ("devices = true", "devices"), ("cores = 4", "cores")] {
         assert_eq!(reloaded(&small, "", edit).unwrap_err(), format!("{name} was changed, which needs a restart"));
     }
