@@ -9,10 +9,13 @@ use aep_relay::limits::Limits;
 use crate::harness::{Client, Server, dies_of, start, start_with, wait_until};
 use crate::service::Settings;
 
-/// A server, and the settings that its services look at.
-fn start_set(cores: usize) -> (Server, Settings) {
+/// Starts a server, and also returns the settings that its services share with the test.
+fn start_set(cores: usize, configure: impl FnOnce(&mut Limits, &mut Settings)) -> (Server, Settings) {
     let mut settings = Settings::default();
-    let server = start_with(cores, |_, changed| settings = changed.clone());
+    let server = start_with(cores, |limits, changed| {
+        configure(limits, changed);
+        settings = changed.clone();
+    });
     (server, settings)
 }
 
@@ -32,12 +35,10 @@ fn publish_in_step(publisher: &mut Client, event: &str, settings: &Settings, del
 #[test]
 fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
     for cores in [1, 2] {
-        let mut settings = Settings::default();
-        let server = start_with(cores, |limits, changed| {
+        let (server, settings) = start_set(cores, |limits, _| {
             limits.write_queue_bytes_max = 1 << 30;
             limits.backlog_bytes_max = 32 << 20;
             limits.delivery_bytes_max = 256 << 10;
-            settings = changed.clone();
         });
         let mut reader = server.client();
         reader.send("GET /stream?1 HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -46,17 +47,22 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
         let mut publisher = server.client();
         let mut read_event = || assert_eq!(reader.event().map(|event| event.len()), Some(100_000));
         let (mut published, mut read) = (0, 0);
+        let checked_admits = || {
+            let seen = admits(&server);
+            assert!(seen.starts_with("[Everything, "), "{cores} cores: {seen}");
+            assert_eq!(server.cuts(), 0);
+            seen
+        };
         wait_until("its own publishers wait", || {
             while server.metrics.sum(|core| core.backlog_bytes.value()) <= 24 << 20 {
                 published += 1;
                 publish_in_step(&mut publisher, &filler, &settings, published * cores);
-                let seen = admits(&server);
-                assert!(seen.starts_with("[Everything, "), "{cores} cores: {seen}");
+                checked_admits();
             }
             // Only a client that has read recently slows publishers down.
             read_event();
             read += 1;
-            admits(&server) == "[Everything, Nothing]"
+            checked_admits() == "[Everything, Nothing]"
         });
         assert_eq!(server.cuts(), 0);
         (read..published).for_each(|_| read_event());
@@ -67,14 +73,12 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
 /// As the test above: the same reader, on a WebSocket that slows nobody.
 #[test]
 fn a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits() {
-    let mut settings = Settings::default();
-    let server = start_with(2, |limits, changed| {
+    let (server, settings) = start_set(2, |limits, settings| {
         limits.write_queue_bytes_max = 32 << 20;
         // Low enough that an ordinary reader would slow publishers down before it is disconnected.
         limits.backlog_bytes_max = 48 << 20;
         limits.delivery_bytes_max = 256 << 10;
-        changed.rules.slows = false;
-        settings = changed.clone();
+        settings.rules.slows = false;
     });
     let mut reader = server.websocket();
     let filler = "0".repeat(100_000);
@@ -96,7 +100,7 @@ fn who_waits_for_room_is_woken_by_who_makes_it_and_no_core_looks_meanwhile() {
     // More than what is anybody's of the room before an owner.
     let filler = "0".repeat(Limits::default().stage_bytes());
     for cores in [1, 2, 4] {
-        let (server, settings) = start_set(cores);
+        let (server, settings) = start_set(cores, |_, _| {});
         let mut reader = server.stream();
         settings.keeps_ingest.store(true, Ordering::Relaxed);
         server.publish(&filler);
@@ -146,7 +150,7 @@ fn who_waits_for_a_consumer_that_stalls_goes_on_in_time_and_no_core_looks_meanwh
 #[test]
 fn a_drain_waits_for_mail_that_was_not_taken() {
     for cores in [1, 2, 4] {
-        let (mut server, settings) = start_set(cores);
+        let (mut server, settings) = start_set(cores, |_, _| {});
         let mut reader = server.stream();
         let mut idle = server.client();
         settings.keeps_ingest.store(true, Ordering::Relaxed);
