@@ -31,11 +31,9 @@ impl TokenGrants {
                 "publish" => GrantList::parse_filters(value).map(|list| activity.publish = list),
                 "read" => GrantList::parse_read(value).map(|list| activity.read = list),
                 "command" => GrantList::parse_filters(value).map(|list| activity.command = list),
-                "inspect" => value
-                    .text
-                    .parse()
-                    .map(|on| inspect = on)
-                    .map_err(|_| "the inspect grant must be true or false".to_owned()),
+                "inspect" => {
+                    value.text.parse().map(|on| inspect = on).map_err(|_| "this grant must be true or false".to_owned())
+                }
                 "tenant" => tenant_grant(value).map(|grant| tenants = grant),
                 _ => Err("unknown grant; use publish, read, command, inspect or tenant".to_owned()),
             };
@@ -63,9 +61,9 @@ fn tenant_grant(value: Value<'_>) -> Result<TenantGrant, String> {
         Kind::Array => value.elements().map(name).collect(),
         _ => name(value).map(|name| BTreeSet::from([name])),
     };
-    names.map(TenantGrant::Listed).ok_or_else(|| {
-        "the tenant grant must be a tenant's name, a list of names, or true to allow all tenants".to_owned()
-    })
+    names
+        .map(TenantGrant::Listed)
+        .ok_or_else(|| "this grant must be a tenant's name, a list of names, or true to allow all tenants".to_owned())
 }
 
 /// Returns whether the text can name a principal or a tenant.
