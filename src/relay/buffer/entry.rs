@@ -1,34 +1,30 @@
-//! What is known of one event of a session, and where its bytes lie. `entry_table.rs` finds entries, `record_log.rs`
-//! keeps the bytes.
+//! The index entry of one buffered event, and the location of its bytes in the record log.
 
 use crate::base::segment_pool::Segment;
 use crate::relay::event::{Outline, Position};
 
 use super::marks::Key;
 
-/// What is known of one event.
+/// The metadata of one buffered event.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// Its position, or that of the event it was placed behind; `None` stands ahead of all.
+    /// The event's position, or the one it follows if it has none. `None` sorts first.
     pub(super) placement: Option<Position>,
-    /// The owner's arrival number, from 1; 0 in a vacant entry.
+    /// The arrival number, from 1; 0 in a vacant entry.
     pub(super) arrival: u64,
-    /// The arrival number of the last duplicate that was forwarded; 0 for none.
+    /// The arrival number of the latest duplicate, or 0.
     pub(super) forwarded: u64,
-    /// Stands for `(source, id)`.
+    /// A keyed hash of `(source, id)`.
     pub(super) fingerprint: u128,
-    /// Where its bytes lie.
     pub(super) body: Body,
-    /// How many.
+    /// The event's length in bytes.
     pub(super) len: u32,
-    /// Whether it bears a position of its own.
+    /// Whether the event has a position of its own.
     pub(super) sequenced: bool,
-    /// See [`Outline`].
     pub(super) outline: Outline,
 }
 
 impl Entry {
-    /// Not in use.
     pub(super) const VACANT: Self = Self {
         placement: None,
         arrival: 0,
@@ -44,31 +40,30 @@ impl Entry {
         Key { placement: self.placement, arrival: self.arrival }
     }
 
-    /// The position it bears.
     pub(super) fn position(&self) -> Option<Position> {
         self.placement.filter(|_| self.sequenced)
     }
 }
 
-/// Where one record lies.
+/// The location of an event's bytes.
 #[derive(Debug)]
 pub(super) enum Body {
-    /// In one piece, among others.
+    /// Contiguous, in a segment shared with other records.
     Whole(RecordPlace),
-    /// Over segments of its own, in their order.
+    /// Split over dedicated segments, in order.
     Spread(Box<[Segment]>),
 }
 
-/// The header of a record.
+/// The location of a record's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordPlace {
-    /// Index of its segment in the log.
+    /// The segment's index in the log.
     pub(super) segment: u32,
-    /// Offset there, bytes.
+    /// The byte offset in the segment.
     pub(super) at: u16,
 }
 
 impl Body {
-    /// The body of no record: what an entry has that is not in use.
+    /// The body of a vacant entry. It matches no record.
     pub(super) const VACANT: Self = Self::Whole(RecordPlace { segment: u32::MAX, at: 0 });
 }

@@ -1,16 +1,14 @@
-//! The index of one session's events: entries with stable ids, and three ways to find them.
+//! The indexes of one session's events: by sort key (`order`), by arrival number (`arrivals`) and by fingerprint.
 //!
-//! By place (`order`: placement, then arrival), by arrival (`arrivals`: every arrival, and the last forwarding of a
-//! duplicate), by fingerprint. All of them hold ids of 4 bytes; the entry itself stands still, so that records in
-//! the log can name it.
+//! The indexes hold 4-byte entry ids. An entry keeps its id, so records in the log can refer to it.
 //!
-//! All tables are charged to the arena's budget by capacity, before they grow; growth is the only step that can
-//! fail. They shrink only when the session runs empty: until then they are bounded by the events it may hold.
+//! Each table's capacity is charged to the pool before it grows; only growth can fail. The tables are freed when the
+//! session becomes empty and never shrink otherwise, so the session's event limit determines their maximum size.
 //!
 //! Invariants:
 //! - `order` lists exactly the live entries, ascending by [`Key`].
-//! - `arrivals` is ascending. An item is *current* when its entry bears that number as arrival or as forwarding;
-//!   other items are leftovers. Every number of a live entry has its item.
+//! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `forwarded`, and *stale*
+//!   otherwise. Both numbers of a live entry have an item, unless 0.
 //! - The first item of `arrivals` is current.
 //! - `order.len() ≤ capacity`, `arrivals.len() ≤ arrivals_capacity`.
 
@@ -21,24 +19,21 @@ use super::fingerprints::{BUCKET_BYTES, Fingerprints, buckets_for};
 use super::marks::Key;
 use crate::base::segment_pool::{NoRoom, SegmentPool};
 
-/// Entries of the smallest table.
 const CAPACITY_MIN: usize = 8;
-/// An entry, its place in `order`, and a place among the ids in wait.
+/// The size of an entry and its slots in `order` and `vacant`.
 const ENTRY_BYTES: usize = size_of::<Entry>() + 2 * size_of::<u32>();
 const ARRIVAL_BYTES: usize = size_of::<Arrival>();
 
-/// One arrival or forwarding.
+/// The arrival of an event or of a duplicate.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Arrival {
-    /// The owner's arrival number.
     pub(super) number: u64,
     id: u32,
 }
 
-/// The entries of one session.
 #[derive(Debug, Default)]
 pub(super) struct EntryTable {
-    /// By id.
+    /// Indexed by id.
     entries: Vec<Entry>,
     vacant: Vec<u32>,
     order: VecDeque<u32>,
@@ -53,12 +48,11 @@ impl EntryTable {
         self.order.len()
     }
 
-    /// Bytes charged for the tables.
     pub(super) fn charged_bytes(&self) -> usize {
         table_bytes(self.capacity) + self.arrivals_capacity * ARRIVAL_BYTES
     }
 
-    /// The entry with this fingerprint.
+    /// Returns the id of the entry with this fingerprint.
     pub(super) fn find(&self, fingerprint: u128) -> Option<u32> {
         self.fingerprints.find(fingerprint, |id| self.entry(id).fingerprint == fingerprint)
     }
@@ -70,17 +64,16 @@ impl EntryTable {
         self.fingerprints.prefetch(self.order.iter().take(evicted).map(|&id| self.entry(id).fingerprint));
     }
 
-    /// The entry that stands first.
     pub(super) fn lowest(&self) -> Option<&Entry> {
         self.order.front().map(|&id| self.entry(id))
     }
 
-    /// The entry that stands last.
     pub(super) fn highest(&self) -> Option<&Entry> {
         self.order.back().map(|&id| self.entry(id))
     }
 
-    /// Ascending by key, from the first one on of which `is_before` is not true; it must be true of a first part only.
+    /// Returns the entries in ascending order, skipping the prefix for which `is_before` is true. `is_before` must be
+    /// false for all later entries.
     pub(super) fn ascending(&self, is_before: impl Fn(Key) -> bool) -> impl Iterator<Item = &Entry> {
         let start = self.order.partition_point(|&id| is_before(self.entry(id).key()));
         self.order.range(start..).map(|&id| self.entry(id))
@@ -92,18 +85,18 @@ impl EntryTable {
         self.order.range(..end).rev().map(|&id| self.entry(id))
     }
 
-    /// Arrivals and forwardings numbered above `after`, ascending, each with its entry.
+    /// Returns the current arrivals above `after` in ascending order, including duplicates.
     pub(super) fn arrived(&self, after: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let start = self.arrivals.partition_point(|arrival| arrival.number <= after);
         let since = self.arrivals.range(start..);
         since.filter(|&&arrival| is_current(&self.entries, arrival)).map(|a| (a.number, self.entry(a.id)))
     }
 
-    /// Makes room for one more entry, of at most `entries_max`, and its arrival. Only charges and capacities change.
+    /// Reserves capacity for one more entry and its arrival. The capacity doubles, up to `entries_max`.
     pub(super) fn reserve(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), NoRoom> {
         if self.order.len() == self.capacity {
             let capacity = (self.capacity * 2).max(CAPACITY_MIN).min(entries_max).max(self.capacity + 1);
-            // Ids have 32 bits, of which the highest marks an empty bucket.
+            // Ids have 32 bits, and `u32::MAX` marks an empty bucket.
             if capacity >= u32::MAX as usize {
                 return Err(NoRoom);
             }
@@ -120,8 +113,8 @@ impl EntryTable {
         self.reserve_arrival(pool)
     }
 
-    /// Makes room for one more arrival. Leftovers go first; if that wins less than a quarter, the table doubles, so
-    /// that going through it stays cheap for each arrival.
+    /// Reserves capacity for one more arrival by removing stale items. If that frees less than a quarter, the capacity
+    /// doubles, which keeps the amortized cost constant.
     pub(super) fn reserve_arrival(&mut self, pool: &mut SegmentPool) -> Result<(), NoRoom> {
         if self.arrivals.len() < self.arrivals_capacity {
             return Ok(());
@@ -137,18 +130,17 @@ impl EntryTable {
         Ok(())
     }
 
-    /// The id that the next inserted entry gets.
     pub(super) fn next_id(&self) -> u32 {
         // `reserve` keeps ids below u32::MAX.
         self.vacant.last().copied().unwrap_or(self.entries.len() as u32)
     }
 
-    /// The entries by id, for the log.
+    /// Returns the entries by id, so that the log can update the locations of moved records.
     pub(super) fn entries_mut(&mut self) -> &mut [Entry] {
         &mut self.entries
     }
 
-    /// Adds the latest arrival. Room was reserved.
+    /// Adds an entry, which must be the latest arrival. Call `reserve` first.
     pub(super) fn insert(&mut self, entry: Entry) {
         let (id, key) = (self.next_id(), entry.key());
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < entry.arrival), "arrivals out of order");
@@ -166,7 +158,7 @@ impl EntryTable {
         }
     }
 
-    /// Notes that a duplicate of an entry was forwarded. Room was reserved.
+    /// Records the arrival of a duplicate of entry `id`. Call `reserve_arrival` first.
     pub(super) fn forward(&mut self, id: u32, arrival: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < arrival), "arrivals out of order");
         self.entries[id as usize].forwarded = arrival;
@@ -174,7 +166,6 @@ impl EntryTable {
         self.drop_leading_leftovers();
     }
 
-    /// Takes out the entry that stands first.
     pub(super) fn remove_lowest(&mut self) -> Option<Entry> {
         let id = self.order.pop_front()?;
         let entry = std::mem::replace(&mut self.entries[id as usize], Entry::VACANT);
@@ -184,7 +175,7 @@ impl EntryTable {
         Some(entry)
     }
 
-    /// Takes out all entries, in no order, and gives the tables back.
+    /// Removes all entries, in no particular order, and releases the tables' memory.
     pub(super) fn take_all(&mut self, pool: &mut SegmentPool) -> impl Iterator<Item = Entry> + use<> {
         pool.release(self.charged_bytes());
         std::mem::take(self).entries.into_iter().filter(|entry| entry.arrival > 0)
@@ -220,7 +211,7 @@ impl EntryTable {
     }
 }
 
-/// Arrival numbers are given once, so an id that was used again cannot be mistaken.
+/// Returns whether the item's entry still has its number. Numbers are unique, so a reused id cannot match.
 fn is_current(entries: &[Entry], arrival: Arrival) -> bool {
     let entry = &entries[arrival.id as usize];
     entry.arrival == arrival.number || entry.forwarded == arrival.number

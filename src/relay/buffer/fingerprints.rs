@@ -1,19 +1,17 @@
-//! Which of a session's entries bears a fingerprint: an open-addressing table of entry ids.
+//! An open-addressing hash table from event fingerprints to entry ids, for deduplication.
 //!
-//! A bucket holds 32 bits of the fingerprint and an id, 8 bytes; the whole fingerprint stands in the entry, which the
-//! caller compares. The fingerprint is taken to be the output of a keyed hash, so that no peer can aim at a
-//! bucket. Linear probing; a removal shifts back what stood behind it, so there are no tombstones to sweep.
+//! A bucket holds 32 bits of the fingerprint and an id; the caller compares the full fingerprint. Fingerprints must be
+//! keyed hashes, so that clients cannot cause collisions. The table uses linear probing with backward-shift deletion.
 //!
-//! Not `hashbrown`'s table: a full session removes an entry for each that it adds, and what removals leave there makes
-//! the table grow by itself. This one grows only when its caller has charged the budget for it.
+//! `hashbrown` does not fit: a full session removes one entry per insertion, and the resulting tombstones make its
+//! table grow. This table grows only after the caller has charged the memory budget.
 //!
-//! Invariants: the number of buckets is 0 or a power of two and exceeds the entries; no empty bucket lies between an
-//! entry's home and its bucket.
+//! Invariants: the number of buckets is 0, or a power of two greater than the number of entries. No bucket between an
+//! entry's home bucket and its actual one is empty.
 
-/// Marks an empty bucket; never an entry's id, for ids stay below the capacity of a table that needs this many.
+/// The id of an empty bucket. `EntryTable::reserve` keeps real ids below it.
 const EMPTY: u32 = u32::MAX;
 
-/// Bytes of a bucket.
 pub(super) const BUCKET_BYTES: usize = size_of::<FingerprintBucket>();
 
 #[derive(Debug, Clone, Copy)]
@@ -22,19 +20,18 @@ struct FingerprintBucket {
     id: u32,
 }
 
-/// Fingerprint → entry id.
 #[derive(Debug, Default)]
 pub(super) struct Fingerprints {
     buckets: Box<[FingerprintBucket]>,
 }
 
-/// Buckets for this many entries: at most three of four are taken.
+/// Returns the number of buckets that keeps the load factor at or below 3/4.
 pub(super) fn buckets_for(entries: usize) -> usize {
     (entries + entries.div_ceil(3)).next_power_of_two()
 }
 
 impl Fingerprints {
-    /// Makes a table of `buckets` buckets, which is a power of two, out of this one.
+    /// Resizes the table. `buckets` must be a power of two.
     pub(super) fn rehash(&mut self, buckets: usize) {
         debug_assert!(buckets.is_power_of_two());
         let empty = vec![FingerprintBucket { tag: 0, id: EMPTY }; buckets].into_boxed_slice();
@@ -45,7 +42,7 @@ impl Fingerprints {
         }
     }
 
-    /// The id with this fingerprint that `is_it` agrees to.
+    /// Returns the first id whose tag matches `fingerprint` and for which `is_it` is true.
     pub(super) fn find(&self, fingerprint: u128, is_it: impl Fn(u32) -> bool) -> Option<u32> {
         let tag = tag(fingerprint);
         self.probe(tag)
@@ -59,12 +56,11 @@ impl Fingerprints {
         std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.id));
     }
 
-    /// Adds an entry that is not in it. A bucket must be left.
+    /// Adds a new entry. The table must have an empty bucket.
     pub(super) fn insert(&mut self, fingerprint: u128, id: u32) {
         self.place(FingerprintBucket { tag: tag(fingerprint), id });
     }
 
-    /// Removes an entry.
     pub(super) fn remove(&mut self, fingerprint: u128, id: u32) {
         let Some(mut hole) = self.probe(tag(fingerprint)).find(|&at| self.buckets[at].id == id) else {
             debug_assert!(false, "an entry without fingerprint");
@@ -72,7 +68,7 @@ impl Fingerprints {
         };
         let mut next = self.step(hole);
         while self.buckets[next].id != EMPTY {
-            // It may move up into the hole unless its home lies behind the hole.
+            // The entry can fill the hole unless its home bucket is after the hole.
             let from_home = next.wrapping_sub(self.home(self.buckets[next].tag)) & self.mask();
             let from_hole = next.wrapping_sub(hole) & self.mask();
             if from_home >= from_hole {
@@ -84,7 +80,7 @@ impl Fingerprints {
         self.buckets[hole].id = EMPTY;
     }
 
-    /// The taken buckets from the tag's home on, up to the first empty one.
+    /// Returns the occupied buckets from the tag's home bucket up to the first empty one.
     fn probe(&self, tag: u32) -> impl Iterator<Item = usize> {
         let home = self.home(tag);
         let all = (0..self.buckets.len()).map(move |distance| home.wrapping_add(distance) & self.mask());
@@ -117,7 +113,8 @@ impl Fingerprints {
     }
 }
 
-/// The low bits serve as the home, the others tell most strangers apart without a look at their entries.
+/// Returns the bits stored in a bucket. The low ones select the home bucket; the rest reject most mismatches without
+/// loading the entry.
 fn tag(fingerprint: u128) -> u32 {
     fingerprint as u32
 }
@@ -134,7 +131,7 @@ mod tests {
     }
 
     proptest! {
-        /// Few distinct tags, so that runs collide, wrap around and are cut in the middle.
+        /// Uses few distinct tags, so that probe sequences collide, wrap around and lose middle entries.
         #[test]
         fn behaves_like_a_map(steps in prop::collection::vec((0u128..24, 0u128..2), 1..200)) {
             let mut table = Fingerprints::default();

@@ -1,10 +1,9 @@
-//! What a session remembers of events it no longer holds, and what follows for a resume (contract §3).
+//! A session's admission and eviction watermarks, used to detect gaps on resume (docs/protocol-activity.md §3).
 //!
-//! [`Marks`] outlive the session in its tombstone and are taken up again when it comes back. They know no event, only
-//! the ends of what was admitted and evicted.
+//! [`Marks`] outlive an evicted session in its tombstone, and are restored if the session is recreated.
 //!
-//! Invariants: `lowest_admitted ≤ highest_admitted`, both present or neither; an evicted sequenced position lies
-//! between them.
+//! Invariants: `lowest_admitted ≤ highest_admitted`, and both or neither are set. Every evicted position is between
+//! them.
 
 use std::hash::Hasher;
 
@@ -13,12 +12,11 @@ use siphasher::sip::SipHasher13;
 use crate::relay::event::Position;
 use crate::wire::json::{ObjectWriter, Value};
 
-/// Place of an event in its session's order: its placement, then its arrival.
+/// An event's sort key within its session: placement, then arrival number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// Its own position, or that of the event it was placed behind; `None` stands ahead of all.
+    /// The event's position, or the one it follows if it has none. `None` sorts first.
     pub(super) placement: Option<Position>,
-    /// The owner's arrival number.
     pub(super) arrival: u64,
 }
 
@@ -57,18 +55,16 @@ pub(crate) fn agent_hash(agent: &str) -> u64 {
     hasher.finish().max(1)
 }
 
-/// The ends of what one session admitted and evicted.
+/// The watermarks of the events that one session has admitted and evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Marks {
     lowest_admitted: Option<Position>,
     highest_admitted: Option<Position>,
-    /// The highest evicted event that bears a position.
+    /// The highest evicted event that has a position.
     evicted: Option<Key>,
-    /// The highest evicted event without one.
+    /// The highest evicted event that has no position.
     evicted_unsequenced: Option<Key>,
-    /// The latest arrival among the evicted events; 0 for none.
     evicted_arrival: u64,
-    /// How many events were evicted; grows only.
     evictions: u64,
     /// The [`agent_hash`] of the agent that began the session; 0 if it is unknown.
     agent: u64,
@@ -88,16 +84,16 @@ impl Marks {
         self.evictions += 1;
     }
 
-    /// Whether something between `from` and the first event a resume could be given may be missing: an event above it
-    /// was evicted, or it lies below all that was ever admitted and not right before it.
+    /// Returns whether a resume from `from` may have a gap: a later event was evicted, or `from` is below the lowest
+    /// position ever admitted and not adjacent to it.
     #[must_use]
     pub fn is_exhausted(&self, from: Position) -> bool {
         let below_all = self.lowest_admitted.is_some_and(|lowest| from < lowest && !lowest.follows(from));
         below_all || self.evicted_after(from, None)
     }
 
-    /// Whether an event that a reader of everything after `from`, who has been given everything up to `given`, has
-    /// yet to get was ever evicted.
+    /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `given`, the last key
+    /// served.
     pub(super) fn evicted_after(&self, from: Position, given: Option<Key>) -> bool {
         let ahead = |key: Key| given.is_none_or(|given| key > given);
         let sequenced = |key: Key| key.placement > Some(from) && ahead(key);
@@ -105,31 +101,31 @@ impl Marks {
         self.evicted.is_some_and(sequenced) || self.evicted_unsequenced.is_some_and(unsequenced)
     }
 
-    /// The position to announce when no event with a position is held: the one right after the highest ever admitted.
+    /// Returns the position after the highest ever admitted, which is reported when no position is buffered.
     #[must_use]
     pub fn earliest_to_come(&self) -> Option<Position> {
         self.highest_admitted.map(successor)
     }
 
-    /// What to announce to a resume from `from` when none of the session's events is held, if it is exhausted.
+    /// Returns the position to report if a resume from `from` may have a gap and no event is buffered.
     #[must_use]
     pub fn exhausted(&self, from: Position) -> Option<Position> {
         if self.is_exhausted(from) { self.earliest_to_come() } else { None }
     }
 
-    /// The lowest position ever admitted.
+    /// Returns the lowest position ever admitted.
     #[must_use]
     pub fn lowest_admitted(&self) -> Option<Position> {
         self.lowest_admitted
     }
 
-    /// The latest arrival number among the evicted events; 0 for none.
+    /// Returns the highest arrival number among the evicted events, or 0.
     #[must_use]
     pub fn evicted_arrival(&self) -> u64 {
         self.evicted_arrival
     }
 
-    /// How many events were evicted so far: a reader sees from it whether any were since it last looked.
+    /// Returns the number of evictions so far. Readers compare it to detect new ones.
     #[must_use]
     pub fn evictions(&self) -> u64 {
         self.evictions
@@ -179,7 +175,7 @@ impl Marks {
         members.finish()
     }
 
-    /// What [`Marks::to_json`] has written.
+    /// Parses the output of [`Marks::to_json`].
     #[must_use]
     pub fn from_json(value: Value<'_>) -> Self {
         let position = |name| value.member(name).and_then(|value| Position::parse(&value.string()?));
@@ -208,7 +204,7 @@ impl Marks {
     }
 }
 
-/// The lowest legal position above this one; the highest legal one stays.
+/// Returns the next valid position. The maximum position is its own successor.
 fn successor(position: Position) -> Position {
     const SEQ_MAX: u64 = i64::MAX as u64;
     let Position { epoch, seq } = position;
@@ -257,11 +253,11 @@ mod tests {
         marks.on_evicted(key(at(0, 2), 1), true);
         assert!(marks.is_exhausted(at(0, 1)));
         assert!(!marks.is_exhausted(at(0, 2)));
-        // One without a position, placed behind 2: a resume from 2 would have been given it.
+        // A resume from 2 needs an unsequenced event that follows 2.
         marks.on_evicted(key(at(0, 2), 4), false);
         assert!(marks.is_exhausted(at(0, 2)));
         assert!(!marks.is_exhausted(at(0, 3)));
-        // One placed ahead of all is owed to no resume.
+        // No resume needs an event that sorts before all positions.
         let mut marks = Marks::default();
         marks.on_evicted(Key { placement: None, arrival: 1 }, false);
         assert!(!marks.is_exhausted(at(0, 0)));

@@ -1,20 +1,17 @@
-//! The events of one session by position: admission, trimming, resume (contract §3).
+//! The replay buffer of one session: admission, deduplication, eviction and resume (docs/protocol-activity.md §3).
 //!
-//! A [`SessionBuffer`] is plain data of the session's owner core. Its bytes lie in segments of the core's
-//! [`SegmentPool`], which is passed in; its tables are charged there too. A buffer that is no longer wanted is closed
-//! ([`SessionBuffer::close`]), which returns everything at once and leaves its [`Marks`].
+//! A [`SessionBuffer`] belongs to the core that owns the session. Its event bytes and indexes count against that core's
+//! [`SegmentPool`]. [`SessionBuffer::close`] frees both and returns the session's [`Marks`].
 //!
-//! - `record_log` keeps the bytes, `entry_table` the index, `fingerprints` finds duplicates, `marks` remembers what is
-//!   gone, `paging` serves readers.
-//! - Does not know names, recency, other sessions, subscriptions, or JSON. Arrival numbers and fingerprints are given
-//!   to it: the numbers rise from call to call and start at 1; the fingerprint is a keyed hash of `(source, id)`.
+//! The caller supplies each event's arrival number (increasing, from 1) and fingerprint (a keyed hash of `(source,
+//! id)`). The buffer does not parse JSON.
 //!
 //! Invariants:
-//! - At most `events_max` events are held after each call; over it the lowest leaves first. When that bound was
-//!   lowered, each call takes up to a thousand out until it is kept.
-//! - Every held event is found by its fingerprint, and no two share one.
-//! - [`NoRoom`] leaves the session as it was.
-//! - What an event costs is O(1) when it goes last, as events nearly always do.
+//! - At most `events_max` events are buffered; the lowest position is evicted first. After the limit is lowered, each
+//!   admission evicts up to 1,000 events until it is met.
+//! - Every buffered event can be found by its fingerprint, and no two share one.
+//! - A [`NoRoom`] error leaves the session's events unchanged.
+//! - Admission is O(1) for an event that sorts last, as nearly all do.
 
 mod entry;
 mod entry_table;
@@ -36,37 +33,37 @@ use crate::relay::event::{Outline, Position};
 use entry_table::EntryTable;
 use record_log::RecordLog;
 
-/// Events that one admission evicts at most. There is one to evict, unless the bound was lowered.
+/// Maximum evictions per admission. More than one is needed only after the limit was lowered.
 const TRIMMED_MAX: usize = 1000;
 
-/// An event that asks for admission.
+/// An event to add to a [`SessionBuffer`].
 #[derive(Debug, Clone, Copy)]
 pub struct NewEvent<'a> {
     /// The event as it was received.
     pub raw: &'a [u8],
-    /// Its position; `None` if it has no `seq`.
+    /// The event's position, or `None` if it has no `seq`.
     pub position: Option<Position>,
     /// A keyed hash of `(source, id)`.
     pub fingerprint: u128,
-    /// Its number among the owner's arrivals, duplicates counted; from 1, rising.
+    /// The event's number in order of receipt on the owner core. Starts at 1 and counts duplicates.
     pub arrival: u64,
-    /// How to frame it without reading it.
+    /// The attributes needed to frame the event without parsing it.
     pub outline: Outline,
 }
 
-/// What became of an event.
+/// The result of adding an event to a [`SessionBuffer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// Admitted.
+    /// The event is not a duplicate.
     Placed {
-        /// Its own position, or the one it was placed right behind; `None` stands ahead of all.
+        /// The event's position, or the one it follows if it has none. `None` sorts first.
         placement: Option<Position>,
-        /// False if it was itself the lowest of a full buffer, or found no room: evicted on arrival.
+        /// False if the event was evicted on arrival: it sorted first in a full buffer, or memory was full.
         kept: bool,
-        /// How many events left for it, itself included.
+        /// The number of events evicted, including this one if it was not kept.
         evicted: usize,
     },
-    /// The buffer holds it already; its forwarding was noted.
+    /// The event is already buffered.
     Duplicate,
 }
 
@@ -80,37 +77,37 @@ pub struct SessionBuffer {
 }
 
 impl SessionBuffer {
-    /// An empty buffer of a session that had left these marks (none: the default).
+    /// Creates an empty buffer. `marks` come from the session's tombstone, or are the default for a new session.
     #[must_use]
     pub fn new(marks: Marks) -> Self {
         Self { marks, ..Self::default() }
     }
 
-    /// Events held.
+    /// Returns the number of buffered events.
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether no event is held.
+    /// Returns whether no event is buffered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The highest position held.
+    /// Returns the placement of the event that sorts last.
     #[must_use]
     pub fn highest(&self) -> Option<Position> {
         self.table.highest().and_then(|entry| entry.placement)
     }
 
-    /// Bytes of its segments and tables.
+    /// Returns the bytes used by segments and indexes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.log.held_bytes() + self.table.charged_bytes()
     }
 
-    /// The last arrival number it was given: a reader beyond it has nothing to catch up with here.
+    /// Returns the last recorded arrival number. A reader that has reached it is caught up.
     #[must_use]
     pub fn last_arrival(&self) -> u64 {
         self.last_arrival
@@ -126,13 +123,13 @@ impl SessionBuffer {
         self.marks.set_agent(agent);
     }
 
-    /// What it remembers of events it no longer holds.
+    /// Returns the session's admission and eviction watermarks.
     #[must_use]
     pub fn marks(&self) -> &Marks {
         &self.marks
     }
 
-    /// Admits an event, or notes the forwarding of one that is held. Keeps at most `events_max` ≥ 1.
+    /// Adds an event, or records the new arrival of a duplicate. `events_max` must be at least 1.
     pub fn admit(
         &mut self,
         pool: &mut SegmentPool,
@@ -178,13 +175,13 @@ impl SessionBuffer {
         self.table.prefetch(fingerprints, events_max);
     }
 
-    /// Admits an event for which there is no room anywhere: it is evicted on arrival, and resumes are told. A duplicate
-    /// stays a duplicate, though its forwarding cannot be noted.
+    /// Records an event as evicted on arrival because memory is full, so that resumes report the gap. A duplicate is
+    /// still detected, but its arrival is not recorded.
     pub fn admit_unkept(&mut self, event: &NewEvent<'_>) -> Admission {
         if self.table.find(event.fingerprint).is_some() { Admission::Duplicate } else { self.pass_by(event) }
     }
 
-    /// Evicts the lowest events until `bytes` bytes have come back, or all. Answers how many events that took.
+    /// Evicts the lowest events until `bytes` bytes are freed or none is left. Returns the number evicted.
     pub fn trim_lowest(&mut self, pool: &mut SegmentPool, bytes: usize) -> usize {
         let held = self.held_bytes();
         let mut evicted = 0;
@@ -194,7 +191,7 @@ impl SessionBuffer {
         evicted
     }
 
-    /// Gives everything back. All events count as evicted.
+    /// Evicts all events and returns their memory to the pool.
     #[must_use = "the returned marks record which of the session's events were evicted"]
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {
         for entry in self.table.take_all(pool) {
@@ -205,24 +202,24 @@ impl SessionBuffer {
         self.marks
     }
 
-    /// The earliest position to announce to a resume from `from`, if that is exhausted.
+    /// Returns the earliest available position if a resume from `from` may have a gap.
     #[must_use]
     pub fn exhausted(&self, from: Position) -> Option<Position> {
         if self.marks.is_exhausted(from) { self.earliest() } else { None }
     }
 
-    /// The lowest position held; with none held, the one right after the highest ever admitted.
+    /// Returns the lowest buffered position or, without one, the position after the highest ever admitted.
     #[must_use]
     pub fn earliest(&self) -> Option<Position> {
         self.table.ascending(|_| false).find_map(Entry::position).or_else(|| self.marks.earliest_to_come())
     }
 
-    /// An event without `seq` goes right behind the highest position held.
+    /// Returns the event's sort position. An event without `seq` follows the highest buffered position.
     fn placement(&self, event: &NewEvent<'_>) -> Option<Position> {
         event.position.or_else(|| self.table.highest()?.placement)
     }
 
-    /// Admitted and evicted in one.
+    /// Records an event as admitted and evicted, without storing it.
     fn pass_by(&mut self, event: &NewEvent<'_>) -> Admission {
         let placement = self.placement(event);
         self.marks.on_admitted(event.position);

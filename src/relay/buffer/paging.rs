@@ -1,14 +1,11 @@
-//! Replay is a cursor: pages by position, then by arrival (contract §3, "Between replay and live none is lost").
+//! Paged reads of a session's buffer, with no loss between replay and live delivery (docs/protocol-activity.md §3).
 //!
-//! A reader first pages by position through what had arrived when it subscribed ([`ReplayCursor`]), then by arrival
-//! through what came meanwhile ([`CatchUpCursor`]); no copy of the session is made for it. Cursors name keys and
-//! arrival numbers, not entries, so they stay good whatever is admitted or evicted between two pages, and even when the
-//! session is evicted and comes back.
+//! A reader first reads, by position, the events that arrived before it subscribed ([`ReplayCursor`]). It then reads
+//! later events by arrival ([`CatchUpCursor`]). The session is not copied. Cursors hold keys and arrival numbers rather
+//! than entry ids, so they stay valid across admissions, evictions and the recreation of the session.
 //!
-//! A cursor also remembers how many evictions it has seen. Ask [`SessionBuffer::overtaken`] before each page: it
-//! answers from evictions that happened since the last one and reached events ahead of the cursor. It never misses such
-//! an eviction; it may count one that the reader was told of already, when positions below long evicted ones were
-//! admitted again.
+//! Call [`SessionBuffer::overtaken`] before each page to detect evictions ahead of the cursor since the previous page.
+//! It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
 
 use super::SessionBuffer;
 use super::marks::{Key, Marks};
@@ -17,57 +14,56 @@ use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::entry::Entry;
 use crate::relay::event::{Outline, Position};
 
-/// Announced where something is gone of a session that never saw a position.
+/// The position reported for a gap in a session that never had a sequenced event.
 const LOWEST: Position = Position { epoch: 0, seq: 0 };
 
-/// How far a replay by position has come.
+/// The progress of a replay in position order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayCursor {
-    /// The asked position: events that bear it or a lower one are not served. `None` asks for everything.
+    /// Events at or below this position are skipped. `None` replays everything.
     from: Option<Position>,
     /// The last entry served.
     given: Option<Key>,
-    /// The session's count of evictions when the last page was served.
+    /// The session's eviction count when the last page was served.
     evictions: u64,
 }
 
-/// How far catching up by arrival has come.
+/// The progress of a catch-up in arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CatchUpCursor {
     /// The last arrival number served.
     after: u64,
-    /// See [`ReplayCursor`]; `None` before the first page, when any eviction of what arrived since counts.
+    /// The session's eviction count at the last page. `None` before the first, so that earlier evictions count too.
     evictions: Option<u64>,
 }
 
-/// Where a page ended.
+/// The result of reading one page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageEnd<C> {
-    /// For the next page.
+    /// The cursor for the next page.
     pub next: C,
-    /// Whether nothing is left to serve.
+    /// Whether this was the last page.
     pub finished: bool,
-    /// Events passed over on the way.
+    /// The number of events skipped.
     pub passed: usize,
 }
 
-/// An event out of the buffer.
+/// An event read from the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stored<'a> {
-    /// Its position, if it bears one.
+    /// The event's position, if it has one.
     pub position: Option<Position>,
-    /// Its own position, or the one it was placed right behind; `None` stands ahead of all.
+    /// The event's position, or the one it follows if it has none. `None` sorts first.
     pub placement: Option<Position>,
-    /// The arrival number it is served for: its own, or when catching up that of a forwarded duplicate.
+    /// The event's arrival number or, during a catch-up, that of its duplicate.
     pub arrival: u64,
-    /// How to frame it without reading it.
+    /// The attributes needed to frame the event without parsing it.
     pub outline: Outline,
     /// The event as it was received.
     pub raw: &'a [u8],
 }
 
 impl<'a> Stored<'a> {
-    /// The event of an entry, served for that arrival number.
     fn new(entry: &Entry, arrival: u64, raw: &'a [u8]) -> Self {
         let Entry { placement, outline, .. } = *entry;
         Self { position: entry.position(), placement, arrival, outline, raw }
@@ -86,21 +82,20 @@ pub(crate) enum ScanOrder {
 }
 
 impl Stored<'_> {
-    /// Returns the event's place in its session's order.
     pub(crate) fn key(&self) -> Key {
         Key { placement: self.placement, arrival: self.arrival }
     }
 }
 
 impl ReplayCursor {
-    /// On everything held.
+    /// Creates a cursor over all buffered events.
     #[must_use]
     pub fn everything(marks: &Marks) -> Self {
         Self { from: None, given: None, evictions: marks.evictions() }
     }
 
-    /// On what stands strictly after `from`, and what bears no position and was placed at it. What is missing already
-    /// is told by [`SessionBuffer::exhausted`].
+    /// Creates a cursor over the events after `from`, including unsequenced ones placed at `from`.
+    /// [`SessionBuffer::exhausted`] reports gaps that already exist.
     #[must_use]
     pub fn after(marks: &Marks, from: Position) -> Self {
         Self { from: Some(from), ..Self::everything(marks) }
@@ -111,7 +106,8 @@ impl ReplayCursor {
         Self { from: self.from.or(Some(LOWEST)), ..self }
     }
 
-    /// Whether eviction took something ahead of the cursor since its last page. A replay of everything is never told.
+    /// Returns whether an event ahead of the cursor was evicted since the last page. Always false for
+    /// [`ReplayCursor::everything`].
     #[must_use]
     pub fn is_overtaken(&self, marks: &Marks) -> bool {
         self.from.is_some_and(|from| marks.evictions() != self.evictions && marks.evicted_after(from, self.given))
@@ -119,24 +115,24 @@ impl ReplayCursor {
 }
 
 impl CatchUpCursor {
-    /// Serves what arrived after `after`: the number up to which the replay went.
+    /// Creates a cursor over the arrivals above `after`, the last arrival number that the replay covered.
     #[must_use]
     pub fn after(after: u64) -> Self {
         Self { after, evictions: None }
     }
 
-    /// The last arrival number that needs no page any more.
+    /// Returns the last arrival number covered so far.
     #[must_use]
     pub fn arrival(&self) -> u64 {
         self.after
     }
 
-    /// Whether eviction took something that the cursor has yet to serve.
+    /// Returns whether an arrival ahead of the cursor was evicted since the last page.
     fn is_overtaken(&self, marks: &Marks) -> bool {
         self.evictions != Some(marks.evictions()) && marks.evicted_arrival() > self.after
     }
 
-    /// See [`SessionBuffer::catch_up_overtaken`], for a session that was evicted whole.
+    /// Returns the position to report if the eviction of the whole session caused a gap ahead of the cursor.
     #[must_use]
     pub fn overtaken(&self, marks: &Marks) -> Option<Position> {
         self.is_overtaken(marks).then(|| marks.earliest_to_come().unwrap_or(LOWEST))
@@ -144,14 +140,14 @@ impl CatchUpCursor {
 }
 
 impl SessionBuffer {
-    /// The position to announce, if eviction has overtaken the cursor since its last page.
+    /// Returns the position to report if an event ahead of the cursor was evicted since the last page.
     #[must_use]
     pub fn overtaken(&self, cursor: &ReplayCursor) -> Option<Position> {
         if cursor.is_overtaken(&self.marks) { self.earliest() } else { None }
     }
 
-    /// Like [`SessionBuffer::overtaken`], when catching up. What was evicted may then be all without positions; in a
-    /// session that never saw one, the lowest there can be is announced.
+    /// Returns the position to report if an arrival ahead of the cursor was evicted since the last page. It is `0:0` if
+    /// the session never had a sequenced event.
     #[must_use]
     pub fn catch_up_overtaken(&self, cursor: &CatchUpCursor) -> Option<Position> {
         cursor.is_overtaken(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
@@ -173,9 +169,8 @@ impl SessionBuffer {
         }
     }
 
-    /// Serves what is ahead of the cursor and arrived no later than `arrived_until`, in the cursor's order: as much as
-    /// stays within `bytes_max`, and at least one event if there is one. Spread records are copied together in
-    /// `scratch`.
+    /// Visits the next events that arrived no later than `arrived_until`, up to `bytes_max` bytes but at least one
+    /// event. `scratch` is used to reassemble records that span segments.
     pub fn page<C: PageCursor>(
         &self,
         pool: &SegmentPool,
@@ -190,13 +185,13 @@ impl SessionBuffer {
     }
 }
 
-/// An order in which a session is read.
+/// A cursor that defines the order in which a session is read.
 pub trait PageCursor: Copy {
-    /// Reads on until nothing is left or the page is full.
+    /// Serves events until none is left or the page is full.
     fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self>;
 }
 
-/// Ascending by position.
+/// Reads in position order.
 impl PageCursor for ReplayCursor {
     fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self> {
         let mut next = Self { evictions: buffer.marks.evictions(), ..self };
@@ -220,7 +215,7 @@ impl PageCursor for ReplayCursor {
     }
 }
 
-/// In the order of arrival, forwarded duplicates at their own turn again. When finished, it stands at `arrived_until`.
+/// Reads in arrival order, serving an event again for its latest duplicate. Finishes at `arrived_until`.
 impl PageCursor for CatchUpCursor {
     fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self> {
         let mut next = Self { evictions: Some(buffer.marks.evictions()), ..self };
@@ -235,7 +230,7 @@ impl PageCursor for CatchUpCursor {
     }
 }
 
-/// A page being served: what it may still take, and who takes it.
+/// A page in progress: its remaining byte budget and its visitor.
 #[expect(missing_debug_implementations, reason = "it lends a closure")]
 pub struct Serving<'a> {
     log: &'a RecordLog,
@@ -247,8 +242,7 @@ pub struct Serving<'a> {
 }
 
 impl Serving<'_> {
-    /// Serves an entry for that arrival number, if the page still takes it. The first one always fits: a page that
-    /// served nothing would never end.
+    /// Visits an entry, or returns false if it does not fit. The first entry always fits, so that paging advances.
     fn serve(&mut self, entry: &Entry, arrival: u64) -> bool {
         let len = entry.len as usize;
         if len > self.left && !self.is_empty {

@@ -1,35 +1,30 @@
-//! Where a session's event bytes lie: records appended to segments of the arena.
+//! Storage for a session's event bytes: records appended to segments from the pool.
 //!
-//! A record that fits a quarter of the largest segment lies in one piece, behind a header that names its entry;
-//! reading it copies nothing. A larger one gets segments to itself (*spread*). Segments grow with the log,
-//! 1 → 64 KiB, so that a session of three events holds one KiB.
+//! A record of up to 16 KiB is contiguous and can be read without copying; its header names its entry. A larger record
+//! is *spread* over dedicated segments. Segments grow with the log from 1 to 64 KiB, so small sessions stay small.
 //!
-//! Records die in any order. A segment without live records goes back at once, wherever it stands. Dead bytes that live
-//! ones pin are won back by *tidying*: the live records of the sparsest closed segment are poured into the tail, or,
-//! where they do not fit, slid together so that this segment becomes the tail. Neither needs a new segment: tidying
-//! cannot fail for want of room, and one step copies less than half a segment.
-//!
-//! Does not know positions or order. Entries are told where their bytes moved to.
+//! Records are removed in any order, and a segment without live records is freed at once. *Compaction* reclaims dead
+//! bytes: the live records of the sparsest closed segment move to the tail or, if they do not fit, to the start of
+//! their segment, which becomes the tail. Neither needs a new segment, so compaction cannot fail. One step copies at
+//! most half a segment and updates the moved records' entries.
 //!
 //! Invariants, after each public call:
-//! - `live ≤ used ≤ size` for each segment; only the tail may have `live = 0`, and then `used = 0`.
-//! - `held ≤ 2 × live + 128 KiB` over the segments of records in one piece, the tail and one more counted apart. So a
-//!   lone survivor pins no more than its own segment.
-//! - A spread record of n bytes holds less than 4/3 n + 1 KiB.
+//! - `live ≤ used ≤ size` for each segment. Only the tail may have `live = 0`, and then `used = 0`.
+//! - `held ≤ 2 × live + 128 KiB`; the slack covers the tail and one more segment.
+//! - A spread record of n bytes occupies less than 4/3 n + 1 KiB.
 //!
-//! The descriptors (at most 24 bytes per segment) are not charged to the arena's budget.
+//! Segment descriptors (at most 24 bytes each) are not charged to the pool.
 
 use super::entry::{Body, Entry, RecordPlace};
 use crate::base::segment_pool::{CHUNK_BYTES, NoRoom, Segment, SegmentClass, SegmentPool};
 
 /// Entry id and length, little-endian.
 const HEADER_BYTES: usize = 8;
-/// Longer records are spread; four of this length fill a segment, so the tail end lost in each is under a quarter.
+/// Longer records are spread, so less than a quarter of a 64 KiB segment is wasted at its end.
 const WHOLE_BYTES_MAX: usize = CHUNK_BYTES / 4 - HEADER_BYTES;
-/// Room that is not worth tidying: the tail may be as empty as it likes.
+/// Unused bytes that do not trigger compaction, since the tail may be empty.
 const SLACK_BYTES: usize = CHUNK_BYTES;
 
-/// The records of one session.
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
     segments: Vec<Option<LogSegment>>,
@@ -63,12 +58,11 @@ impl LogSegment {
 }
 
 impl RecordLog {
-    /// Bytes of the segments it holds.
     pub(super) fn held_bytes(&self) -> usize {
         self.held + self.spread
     }
 
-    /// Appends a record that belongs to entry `id`. `entries` are told of records that had to move for it.
+    /// Appends the record of entry `id`, and updates `entries` if other records move to make space.
     pub(super) fn append(
         &mut self,
         pool: &mut SegmentPool,
@@ -90,7 +84,7 @@ impl RecordLog {
         let at = tail.used as usize;
         let record = &mut pool.bytes_mut(&tail.segment)[at..at + need];
         record[..4].copy_from_slice(&id.to_le_bytes());
-        // At most WHOLE_BYTES_MAX, like all lengths and offsets cast below at most CHUNK_BYTES.
+        // This length, and every length and offset cast below, is at most `CHUNK_BYTES`.
         record[4..HEADER_BYTES].copy_from_slice(&(raw.len() as u32).to_le_bytes());
         record[HEADER_BYTES..].copy_from_slice(raw);
         tail.used += need as u32;
@@ -99,7 +93,7 @@ impl RecordLog {
         Ok(Body::Whole(RecordPlace { segment: index, at: at as u16 }))
     }
 
-    /// Lets a record of `len` bytes go. Its entry must not be live any more: see [`Entry::VACANT`].
+    /// Removes a record of `len` bytes and compacts if needed. Its entry must already be [`Entry::VACANT`].
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], body: Body, len: usize) {
         match body {
             Body::Spread(segments) => self.put_spread(pool, segments.into_vec()),
@@ -120,7 +114,7 @@ impl RecordLog {
         }
     }
 
-    /// The bytes of a record, copied together in `scratch` where they are spread.
+    /// Returns a record's bytes. A spread record is reassembled in `scratch`.
     pub(super) fn read<'a>(
         &self,
         pool: &'a SegmentPool,
@@ -148,14 +142,14 @@ impl RecordLog {
         }
     }
 
-    /// Lets one of all records go, before [`RecordLog::clear`].
+    /// Frees a record's dedicated segments, if any. Call it for every record before [`RecordLog::clear`].
     pub(super) fn forget(&mut self, pool: &mut SegmentPool, body: Body) {
         if let Body::Spread(segments) = body {
             self.put_spread(pool, segments.into_vec());
         }
     }
 
-    /// Gives back the segment that an empty log keeps to append to.
+    /// Frees the tail segment of an empty log.
     pub(super) fn put_tail(&mut self, pool: &mut SegmentPool) {
         debug_assert_eq!(self.live, 0, "only an empty log may let go of its tail");
         if let Some(tail) = self.tail.take() {
@@ -163,7 +157,7 @@ impl RecordLog {
         }
     }
 
-    /// Gives back everything at once. Spread records were forgotten one by one.
+    /// Frees all shared segments. Spread records must already have been freed.
     pub(super) fn clear(&mut self, pool: &mut SegmentPool) {
         debug_assert_eq!(self.spread, 0, "a spread record was not forgotten");
         self.segments.drain(..).flatten().for_each(|segment| pool.put(segment.segment));
@@ -174,11 +168,11 @@ impl RecordLog {
         self.tail.and_then(|tail| self.segments[tail as usize].as_ref()).map_or(0, LogSegment::room)
     }
 
-    /// Finds a tail with room for `need` bytes: a new segment, or one whose dead bytes are worth a slide.
+    /// Starts a tail with space for `need` bytes: a new segment or, failing that, a compacted one.
     fn open_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<u32, NoRoom> {
         let least = SegmentClass::smallest_for(need).ok_or(NoRoom)?;
         let mut class = Some(least.max(self.growth_class()));
-        // Under pressure a smaller segment may still be lent where a whole chunk is not.
+        // A nearly full pool may still have a smaller segment.
         while let Some(wanted) = class.filter(|&class| class >= least) {
             if let Ok(segment) = pool.take(wanted) {
                 let tail = self.insert(segment);
@@ -188,7 +182,7 @@ impl RecordLog {
             class = wanted.smaller();
         }
         let victim = self.closed().max_by_key(|(_, segment)| segment.dead());
-        // A quarter at least: sliding a whole segment for every few records would cost more than it wins.
+        // Compacting a whole segment every few records would cost too much, so require 16 KiB of dead bytes.
         let worth = |segment: &LogSegment| segment.dead() >= need.max(CHUNK_BYTES / 4);
         let Some((victim, _)) = victim.filter(|(_, segment)| worth(segment)) else {
             return Err(NoRoom);
@@ -198,7 +192,7 @@ impl RecordLog {
         Ok(victim)
     }
 
-    /// New segments are of the order of a quarter of what is held already.
+    /// Returns the size of the next segment: the smallest above a quarter of `held`, up to 64 KiB.
     fn growth_class(&self) -> SegmentClass {
         let fits = |class: &SegmentClass| self.held < 4 * class.bytes();
         SegmentClass::ALL.into_iter().find(fits).unwrap_or(SegmentClass::Kib64)
@@ -212,11 +206,11 @@ impl RecordLog {
             return index;
         }
         self.segments.push(segment);
-        // A session holds far fewer than 2³² segments: that many would be 4 TiB.
+        // The cast is safe: 2³² segments would be at least 4 TiB.
         (self.segments.len() - 1) as u32
     }
 
-    /// Appends to another segment from now on; the former tail goes if it holds nothing.
+    /// Makes `tail` the segment to append to, and frees the previous tail if it is empty.
     fn set_tail(&mut self, pool: &mut SegmentPool, tail: u32) {
         let Some(former) = self.tail.replace(tail) else {
             return;
@@ -234,11 +228,11 @@ impl RecordLog {
         }
     }
 
-    /// Wins back dead bytes of the sparsest closed segment. Answers false if there is nothing worth it.
+    /// Compacts the sparsest closed segment. Returns false if there is none, or it is more than half live.
     ///
-    /// While more than half of what is held is dead, the tail aside, the sparsest is at most half live. Slid together
-    /// it makes a tail that takes any such segment of its own class or a smaller one, so at most four steps in a row
-    /// pass without a segment coming back.
+    /// While more than half of the closed segments' bytes are dead, the sparsest is at most half live. Compacted in
+    /// place, it becomes a tail that can take any such segment of its size or smaller. At most four consecutive steps
+    /// therefore free no segment.
     fn tidy(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
         let Some(victim) = self.sparsest() else {
             return false;
@@ -260,19 +254,19 @@ impl RecordLog {
         true
     }
 
-    /// The closed segment with the smallest share of live bytes.
+    /// Returns the closed segment with the smallest share of live bytes.
     fn sparsest(&self) -> Option<u32> {
         let share = |segment: &LogSegment| segment.live as usize * (CHUNK_BYTES / segment.segment.bytes());
         self.closed().min_by_key(|(_, segment)| share(segment)).map(|(index, _)| index)
     }
 
-    /// All segments but the tail.
+    /// Returns all segments but the tail.
     fn closed(&self) -> impl Iterator<Item = (u32, &LogSegment)> {
         let closed = (0u32..).zip(&self.segments).filter(|&(index, _)| self.tail != Some(index));
         closed.filter_map(|(index, segment)| Some((index, segment.as_ref()?)))
     }
 
-    /// Moves all live records of one segment behind those of the tail, and gives it back.
+    /// Appends the live records of segment `from` to the tail, and frees that segment.
     fn pour(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
         let Some(source) = self.segments[from as usize].take() else {
             return;
@@ -358,8 +352,8 @@ impl RecordLog {
     }
 }
 
-/// The class of the next piece of a record of which this much is left: the one that holds it all if that wastes less
-/// than a quarter of it, or else the next smaller one.
+/// Returns the segment size for the last `left` bytes of a spread record: the smallest that fits if it wastes less than
+/// a quarter, or else the next smaller one.
 fn piece_class(left: usize) -> SegmentClass {
     match SegmentClass::smallest_for(left) {
         None => SegmentClass::Kib64,
@@ -368,8 +362,8 @@ fn piece_class(left: usize) -> SegmentClass {
     }
 }
 
-/// Where the live records of a segment begin and how long they are, headers included. Reads ahead, so that the
-/// records may be moved meanwhile.
+/// Returns the offset and length, with header, of each live record. They are collected so that the caller can move
+/// them.
 fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], index: u32) -> Vec<(usize, usize)> {
     let bytes = pool.bytes(&segment.segment);
     let mut records = Vec::new();
@@ -385,7 +379,7 @@ fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], ind
     records
 }
 
-/// Tells the entry of the record at `at` that its bytes lie there now.
+/// Points the entry of the record at offset `at` to that location.
 fn relocate(pool: &SegmentPool, segment: &Segment, at: u32, entries: &mut [Entry], index: u32) {
     let (id, _) = header(pool.bytes(segment), at as usize);
     if let Some(entry) = entries.get_mut(id as usize) {

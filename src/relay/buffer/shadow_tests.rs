@@ -1,4 +1,4 @@
-//! A session buffer against a naive model of contract §3: a sorted `Vec`, and readers that remember everything.
+//! Compares a session buffer with a naive model: a sorted `Vec`, and readers that record everything they receive.
 
 use proptest::prelude::*;
 
@@ -15,9 +15,9 @@ enum Step {
     Unkept(Option<(u64, u64)>, u8),
     Trim(usize),
     CloseAndComeBack,
-    /// A new reader: from where, or of everything.
+    /// Starts a reader after this position, or from the beginning.
     Read(Option<(u64, u64)>),
-    /// One page of this many bytes.
+    /// Reads a page with this byte limit.
     Page(usize),
 }
 
@@ -40,20 +40,20 @@ impl Event {
         self.placement.filter(|_| self.sequenced)
     }
 
-    /// Whether a resume from here is owed it.
+    /// Returns whether a resume from `from` must receive this event.
     fn is_after(&self, from: Option<Position>) -> bool {
         from.is_none() || if self.sequenced { self.placement > from } else { self.placement >= from }
     }
 }
 
-/// One subscription, through replay and catching up.
+/// One subscription's replay and catch-up.
 #[derive(Debug)]
 struct Reader {
     from: Option<Position>,
     arrived_until: u64,
     replay: Option<ReplayCursor>,
     catch_up: CatchUpCursor,
-    /// Arrival numbers owed by the replay, in order, and given.
+    /// The arrival numbers that the replay must serve, in order.
     owed: Vec<u64>,
     given: Vec<u64>,
     caught_up: Vec<u64>,
@@ -64,7 +64,7 @@ struct Shadow {
     pool: SegmentPool,
     buffer: SessionBuffer,
     held: Vec<Event>,
-    /// Everything ever admitted, and what was evicted of it.
+    /// Every event ever admitted.
     admitted: Vec<Event>,
     evicted: Vec<Event>,
     arrival: u64,
@@ -138,7 +138,7 @@ impl Shadow {
         let before = (*self.buffer.marks(), self.buffer.last_arrival());
         let admission = self.buffer.admit(&mut self.pool, &new_event(&event, position), EVENTS_MAX);
         let Ok(admission) = admission else {
-            // Nothing changed; what is held is compared by `check`.
+            // A failure changes nothing. `check` compares the buffered events.
             assert_eq!(before, (*self.buffer.marks(), self.buffer.last_arrival()));
             return;
         };
@@ -212,7 +212,7 @@ impl Shadow {
         reader.replay.is_none()
     }
 
-    /// Nothing doubled, nothing out of order, and nothing lost without a word.
+    /// Checks that no event was repeated, reordered or lost without a gap report.
     fn check_reader(&self, reader: &Reader, by_arrival: bool) {
         let lost = |number: &u64| self.evicted.iter().any(|event| event.arrival == *number);
         if !by_arrival {
@@ -298,7 +298,7 @@ proptest! {
     }
 }
 
-/// One session of many small events, each of which bears its arrival number all through.
+/// A session whose events consist of their arrival number, repeated.
 struct Session {
     pool: SegmentPool,
     buffer: SessionBuffer,
@@ -349,7 +349,7 @@ fn a_survivor_does_not_pin_what_came_after_it() {
 #[test]
 fn scattered_survivors_are_poured_together() {
     let mut session = Session::new(64 << 20);
-    // One in fifty stays; the others are pushed out from below.
+    // One event in fifty stays; the others sort lower and are evicted.
     for number in 0..100_000 {
         session.admit((u64::from(number % 50 == 0), number), 300, 2000).unwrap();
         assert!(session.buffer.log.is_tidy());
@@ -365,7 +365,7 @@ fn dead_bytes_make_room_when_the_arena_has_none() {
     while session.admit((seq % 3, seq), 2000, 1000).is_ok() {
         seq += 1;
     }
-    // A third of every segment dies, which is too little to be tidied, and no segment comes back.
+    // Evict a third of every segment: too little to trigger compaction or free a segment.
     let held = session.buffer.held_bytes();
     for _ in 0..seq / 3 {
         session.buffer.evict_lowest(&mut session.pool);

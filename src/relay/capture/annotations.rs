@@ -1,34 +1,33 @@
-//! What each registered type carries above `metadata`, and what becomes of it below (contract §5).
+//! The sensitive payload fields of each registered event type (docs/protocol-activity.md §5).
 //!
-//! A path is the joined names of members, `[]` after a name standing for each item of its array. A field that is not
-//! listed is of level `metadata`. A type that is not listed has no annotations, so none of its payload may pass; a type
-//! with an empty list carries metadata only.
+//! A path joins member names with dots; `[]` means each item of an array. Unlisted fields are of level `metadata`. An
+//! unlisted type loses its whole payload when it is lowered.
 //!
-//! Invariants: types ascend; no path of a type lies inside another of its paths.
+//! Invariants: the types are sorted, and no path of a type is nested in another.
 
 use crate::relay::event::Capture;
 
 /// A field whose level is above `metadata`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AnnotatedField {
-    /// Where it stands in `data`.
+    /// The field's path in `data`.
     pub path: &'static str,
-    /// The lowest level at which it passes as it is.
+    /// The lowest level at which the field is delivered unchanged.
     pub minimum: Capture,
-    /// What becomes of it below that.
+    /// How the field is rewritten below that level.
     pub below: Below,
 }
 
-/// What becomes of a field below its level.
+/// How a field is rewritten below its minimum capture level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Below {
-    /// It goes.
+    /// The field is removed.
     Removed,
-    /// A sentence of attributes takes its place.
+    /// The value is replaced by a sentence built from the event's agent, the sibling `kind` and the subject.
     Prompt,
-    /// The `id` beside it takes its place.
+    /// The value is replaced by the sibling `id`.
     Label,
-    /// Only numbers and booleans in it stay.
+    /// Only the object's numbers and booleans are kept.
     Values,
 }
 
@@ -44,14 +43,14 @@ const fn lowered(path: &'static str, below: Below) -> AnnotatedField {
     AnnotatedField { path, minimum: Capture::Redacted, below }
 }
 
-/// The fields of a type above `metadata`; nothing for a type without registered annotations.
+/// Returns the fields of event type `kind` that are above `metadata`, or `None` if the type is not registered.
 #[must_use]
 pub fn fields(kind: &str) -> Option<&'static [AnnotatedField]> {
     let at = TYPES.binary_search_by(|(registered, _)| (*registered).cmp(kind)).ok()?;
     TYPES.get(at).map(|(_, fields)| *fields)
 }
 
-/// Every type with registered annotations, ascending.
+/// Returns the registered event types in sorted order.
 pub fn registered_types() -> impl Iterator<Item = &'static str> {
     TYPES.iter().map(|(kind, _)| *kind)
 }

@@ -1,12 +1,11 @@
-//! The walk that lowers an event: over its envelope, down the paths of its type's fields, and past everything else.
+//! The resumable traversal that rewrites an event to a lower capture level.
 //!
-//! It has a stack of its own, no deeper than the longest path, and can stop after any part: an event of the largest
-//! size is lowered over many turns. What becomes of a member is the business of `payload.rs`.
+//! It descends only along the paths of the type's annotated fields, using an explicit stack. It can pause, so a large
+//! event is spread over several event loop iterations; the output does not depend on where it pauses. `payload.rs`
+//! decides what happens to each payload member.
 //!
-//! Hostile repetition: the sentence and the label are written once per object, later copies go. Otherwise a megabyte of
-//! two-byte labels beside a megabyte of `id` would become a terabyte.
-//!
-//! Invariant: what is written does not depend on where the walk stopped.
+//! A prompt or label is replaced once per object, and repeats are removed. Otherwise a megabyte of tiny labels next to
+//! a one-megabyte `id` would expand without a practical limit.
 
 use super::annotations::{AnnotatedField, Below, fields};
 use super::payload::{FieldVerdict, name, prompt, scalar_text, verdict};
@@ -14,16 +13,16 @@ use super::splice::{Container, PartSpan, SplicePart, copy};
 use crate::relay::event::{Capture, Event, survives_lowering};
 use crate::wire::json::{self, Kind, ValueWalk};
 
-/// What looking at a part costs, whatever its size, in bytes of a budget.
+/// The fixed cost of examining a member or element, in bytes of budget.
 const PART_COST: usize = 16;
 
-/// An event being lowered; see the module.
+/// An incremental rewrite of one event to a lower capture level.
 #[derive(Debug)]
 pub struct Lowering {
     level: Capture,
     fields: Option<&'static [AnnotatedField]>,
     stack: Vec<DepthLevel>,
-    /// The part whose value is being walked.
+    /// The value being copied or skipped.
     walking: Option<Walking>,
 }
 
@@ -32,21 +31,22 @@ pub struct Lowering {
 struct DepthLevel {
     container: Container,
     rule: FieldRule,
-    /// Of the envelope: whether it has said its capture level. Of an object: whether its sentence or label is written.
+    /// Whether the envelope's `capture`, or an object's prompt or label, has been handled.
     has_written: bool,
 }
 
-/// What a container's parts are judged by.
+/// The rule that applies to a container's members or elements.
 #[derive(Debug, Clone, Copy)]
 enum FieldRule {
     Envelope,
-    /// An object of the payload whose members' joined names begin so.
+    /// A payload object, with the path prefix of its members.
     Object(&'static str),
-    /// An array of such objects.
+    /// An array of payload objects, with the path prefix of their members.
     Array(&'static str),
-    /// Only numbers and booleans stay.
+    /// Only numbers and booleans are kept.
     Values,
-    /// Nothing is written: the last member of the name that its parent needs, for the part that waits for it.
+    /// Rescans the parent object, without output, for the last `kind` or `id`, from which the new value of `part` is
+    /// built.
     Seek {
         wanted: Below,
         found: Option<usize>,
@@ -60,17 +60,17 @@ struct Walking {
     fate: Fate,
 }
 
-/// What becomes of a part.
+/// What to do with the bytes of a value.
 #[derive(Debug, Clone, Copy)]
 enum Fate {
-    /// It is copied; so far, up to here.
+    /// Copy them. Holds the offset copied so far.
     Keep(usize),
     LeaveOut,
-    /// Another value has been written.
+    /// Skip them, because a replacement has been written.
     Replaced,
 }
 
-/// What a part was found to be.
+/// The next step for a member or element.
 enum FoundMember {
     Walk(Fate),
     Inside(FieldRule),
@@ -78,7 +78,7 @@ enum FoundMember {
 }
 
 impl Lowering {
-    /// Of an event, to that level.
+    /// Starts rewriting `event` to `level`.
     #[must_use]
     pub fn begin(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) -> Self {
         let fields = if level == Capture::None { None } else { fields(event.kind()) };
@@ -87,7 +87,7 @@ impl Lowering {
         Self { level, fields, stack: vec![envelope], walking: None }
     }
 
-    /// Goes on with the same event, as far as the budget lasts. Answers whether all is written.
+    /// Continues with the same event until `budget` (in bytes) is spent. Returns whether the output is complete.
     pub fn walk(&mut self, event: &Event<'_>, budget: &mut usize, out: &mut Vec<u8>) -> bool {
         while !self.stack.is_empty() {
             if *budget == 0 {
@@ -131,7 +131,7 @@ impl Lowering {
                     Fate::Keep(_) => {
                         level.container.part(out);
                     }
-                    // Of the envelope's capture alone; a sentence and a label are sought first.
+                    // Only the envelope's `capture` gets here. Prompts and labels use `Seek`.
                     Fate::Replaced => {
                         let out = level.container.part(out);
                         copy(text, part.span.from, part.span.value, out);
@@ -213,7 +213,7 @@ impl Lowering {
         }
     }
 
-    /// The innermost container is at its end.
+    /// Finishes the innermost container.
     fn close(&mut self, event: &Event<'_>, out: &mut Vec<u8>) {
         let text = event.raw_text();
         let Some(mut level) = self.stack.pop() else { return };
@@ -237,7 +237,7 @@ impl Lowering {
         }
     }
 
-    /// Writes the sentence, or the label, that a part has instead of its value; a label without an `id` goes.
+    /// Writes the replacement of a prompt or label. A label without a scalar `id` is removed.
     fn replace(&mut self, event: &Event<'_>, wanted: Below, found: Option<usize>, part: PartSpan, out: &mut Vec<u8>) {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
@@ -262,7 +262,7 @@ impl Lowering {
     }
 }
 
-/// The member that what stands below a field is made of.
+/// Returns the name of the sibling member from which a replacement is built.
 fn sought(below: Below) -> &'static str {
     if below == Below::Prompt { "kind" } else { "id" }
 }

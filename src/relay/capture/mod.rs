@@ -1,14 +1,11 @@
-//! Capture ceilings: an event above a subscription's ceiling is rewritten, never dropped (contract §5).
+//! Removes sensitive content from events that exceed a subscription's capture ceiling (docs/protocol-activity.md §5).
 //!
-//! [`lower`] works on the event's text: what stays is copied byte for byte, what goes is cut out with its comma. It
-//! builds no tree and reads no number, so untouched bytes cannot change. A lowered event is itself a valid event of the
-//! level reached.
+//! [`lower`] edits the event's text without building a tree or parsing numbers, so the bytes it keeps cannot change.
+//! The result is a valid event. Its level is `none` or `metadata`, because a relay cannot guarantee that text is
+//! redacted.
 //!
-//! A hop cannot vouch that text was redacted, so the only levels ever reached are `none` and `metadata`.
-//!
-//! It does not know who asked, nor that the result is kept for others (`reader/fanout.rs`).
-//!
-//! Invariant: the output is at most the input, plus the attributes and ids that `payload.rs` repeats once each.
+//! Invariant: the output is no longer than the input plus the values that replace prompts and labels, each written once
+//! per object, and the `capture` member.
 
 mod annotations;
 mod lowering;
@@ -21,22 +18,22 @@ pub use lowering::Lowering;
 use super::event::{Capture, Event};
 use crate::wire::json;
 
-/// What [`lower`] did.
+/// The result of [`lower`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lowered {
-    /// The event is within the ceiling: deliver what was received. Nothing was written.
+    /// The event is within the ceiling and can be delivered as received. Nothing was written.
     Unchanged,
-    /// A form of this level was appended to the output.
+    /// The event was rewritten to this level and appended to the output.
     Rewritten(Capture),
 }
 
-/// The level an event is delivered at under a ceiling.
+/// Returns the level at which an event of level `capture` is delivered under `ceiling`.
 #[must_use]
 pub fn delivered_level(capture: Capture, ceiling: Capture) -> Capture {
     if capture <= ceiling { capture } else { ceiling.min(Capture::Metadata) }
 }
 
-/// Appends the form of `event` that `ceiling` allows to `out`, if that is not the event as it is.
+/// Appends a copy of `event` without the content above `ceiling` to `out`, unless the event is within the ceiling.
 pub fn lower(event: &Event<'_>, ceiling: Capture, out: &mut Vec<u8>) -> Lowered {
     let level = delivered_level(event.capture(), ceiling);
     if level == event.capture() {

@@ -1,10 +1,9 @@
-//! The payload of a registered type at a lower level (contract §5): what becomes of each of its members.
+//! Decides whether each payload member is kept, removed or replaced (docs/protocol-activity.md §5).
 //!
-//! All fields still in play share the joined names walked so far, so the state of a walk down their paths is that one
-//! prefix; it goes no deeper than the longest path and looks into nothing that no path leads to.
+//! The traversal's only state is the path prefix, which all remaining candidate fields share.
 //!
-//! Names are compared joined and unescaped: a member called `a.b` is as good as `b` inside `a`, and what lies beneath a
-//! field by name (`result.text` for `result`) shares its fate, for some reader will take it for a part of the field.
+//! Names are compared unescaped and joined with dots, so a member `a.b` equals `b` inside `a`. A member named like a
+//! child of a field (`result.text` for `result`) is treated as part of it, because some consumers read it that way.
 
 use std::borrow::Cow;
 
@@ -12,26 +11,27 @@ use super::annotations::{AnnotatedField, Below};
 use crate::relay::event::{Attribute, Capture, Event, survives_lowering};
 use crate::wire::json::{self, Kind, Value};
 
-/// What becomes of a member.
+/// What to do with a payload member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FieldVerdict {
     Keep,
     Remove,
-    /// It is a field that is replaced or thinned out.
+    /// The member is a field that is replaced or filtered.
     Lower(Below),
-    /// It is an entry of a field that keeps only numbers and booleans.
+    /// The member is a dotted child of a `Below::Values` field: kept only if it is a number or boolean.
     Entry,
-    /// Fields lie inside: it must be an object; the joined names up to its members.
+    /// The member leads to annotated fields and is removed unless it is an object. Holds its members' path prefix.
     Object(&'static str),
-    /// Fields lie inside its items: it must be an array of objects; the joined names up to their members.
+    /// The member's items lead to annotated fields; it is removed unless it is an array. Holds their members' path
+    /// prefix.
     Array(&'static str),
 }
 
-/// What becomes of the member called `name` where the joined names so far are `at`.
+/// Decides what to do with the member `name` under the path prefix `at`.
 pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name: &str) -> FieldVerdict {
     for field in fields.iter().filter(|field| field.minimum > level) {
         let Some(rest) = field.path.strip_prefix(at) else { continue };
-        // Nearly every member of a large payload is none of these.
+        // Fast path: nearly every member of a large payload differs in its first byte.
         if name.bytes().next() != rest.bytes().next() {
             continue;
         }
@@ -56,7 +56,7 @@ pub(super) fn verdict(fields: &[AnnotatedField], level: Capture, at: &str, name:
     FieldVerdict::Keep
 }
 
-/// Writes the sentence that stands for a prompt beside this `kind`. One that is no text counts as missing.
+/// Writes the sentence that replaces a prompt. A `kind` that is not a valid string counts as missing.
 pub(super) fn prompt(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u8>) {
     let kind = kind.and_then(|kind| json::unescape(kind.raw_string()?).ok());
     let kind = kind.as_deref().unwrap_or("attention");
@@ -65,8 +65,8 @@ pub(super) fn prompt(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u
     json::write_string(out, &format!("{} requests {kind}{subject}", event.agent()));
 }
 
-/// The verdict on a field itself, which its last names `rest` led to. A label whose name spells out the arrays it
-/// should lie in has no `id` of its own beside it.
+/// Returns the verdict for a member whose name `rest` completes a field's path. A label with a flattened name, such as
+/// `options[].label`, has no sibling `id` and is removed.
 fn lowered(below: Below, rest: &str) -> FieldVerdict {
     match below {
         Below::Removed => FieldVerdict::Remove,
@@ -75,7 +75,7 @@ fn lowered(below: Below, rest: &str) -> FieldVerdict {
     }
 }
 
-/// What an `id` reads as inside quotes: a string as written, a number or boolean by its text.
+/// Returns a scalar's text for use inside quotes. A string keeps its escapes.
 pub(super) fn scalar_text(value: Value<'_>) -> Option<&str> {
     match value.kind {
         Kind::String => value.raw_string(),
@@ -84,8 +84,8 @@ pub(super) fn scalar_text(value: Value<'_>) -> Option<&str> {
     }
 }
 
-/// A member's name without escapes. In a payload a lone surrogate is legal; no path holds one, so it is enough that
-/// what stands before it is kept.
+/// Unescapes a member name, truncating it at a lone surrogate. Payloads may contain one, but paths do not, so the
+/// prefix is enough for matching.
 pub(super) fn name(raw: &str) -> Cow<'_, str> {
     json::unescape(raw).unwrap_or_else(|_| {
         let mut text = String::new();

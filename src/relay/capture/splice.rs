@@ -1,63 +1,60 @@
-//! Writing a JSON container again without some of its parts, every other byte as it was.
+//! Copies a JSON object or array without some of its parts, preserving all other bytes.
 //!
-//! A [`SplicePart`] is what stands between two separators of a container: a member or an element with the white space
-//! around it. A container is its parts joined by commas, so leaving some out needs no care for theirs.
+//! A [`SplicePart`] is a member or element with its surrounding whitespace. The output joins the kept parts with
+//! commas.
 //!
-//! Whoever writes says what becomes of a part before its value is walked, and a container inside it is written on the
-//! same walk. So each byte is looked at once, however deep the parts lie that go: an event may be one of the largest
-//! size. A container is kept as positions in the text, so that a walk can stop anywhere and go on later.
+//! The caller decides about a part before its value is scanned, and nested containers are written in the same pass, so
+//! the cost does not grow with nesting depth. A [`Container`] holds only offsets, so the pass can pause anywhere.
 
 use crate::wire::json::{self, Kind};
 
-/// One part of a container.
+/// A member or element.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SplicePart<'a> {
-    /// A member's name as written; empty for an element.
+    /// The member's name as written; empty for an element.
     pub(super) name: &'a str,
-    /// What its value is.
     pub(super) kind: Kind,
-    /// Where it stands.
     pub(super) span: PartSpan,
 }
 
-/// Where a part begins, behind a separator, and its value.
+/// The offsets of a part (just after the preceding separator) and of its value.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PartSpan {
     pub(super) from: usize,
     pub(super) value: usize,
 }
 
-/// A container being walked, and perhaps written.
+/// The scan position in an object or array.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Container {
-    /// Where it begins in the text.
+    /// The offset of the opening bracket.
     start: usize,
-    /// Where its next part begins; in the end its closing bracket.
+    /// The offset of the next part or, at the end, of the closing bracket.
     at: usize,
     is_object: bool,
     empty: bool,
 }
 
 impl Container {
-    /// The container that begins at `start` of checked text.
+    /// Starts scanning the container at `start`. `text` must be valid JSON.
     fn at(text: &str, start: usize) -> Self {
         let is_object = text.as_bytes().get(start) == Some(&b'{');
         Self { start, at: start + 1, is_object, empty: true }
     }
 
-    /// Begins to write it again.
+    /// Starts scanning the container at `start`, and writes its opening bracket.
     pub(super) fn open(text: &str, start: usize, out: &mut Vec<u8>) -> Self {
         let container = Self::at(text, start);
         out.push(if container.is_object { b'{' } else { b'[' });
         container
     }
 
-    /// The same container, to be walked from its beginning.
+    /// Returns a copy positioned at the first part.
     pub(super) fn again(&self) -> Self {
         Self { at: self.start + 1, empty: true, ..*self }
     }
 
-    /// The next part; when its value has been walked, [`Self::step_behind`] is to follow.
+    /// Returns the next part. Call [`Self::step_behind`] after scanning its value.
     pub(super) fn next_part<'a>(&mut self, text: &'a str) -> Option<SplicePart<'a>> {
         let bytes = text.as_bytes();
         let from = self.at;
@@ -76,7 +73,7 @@ impl Container {
         Some(SplicePart { name, kind: Kind::of(*bytes.get(at)?)?, span: PartSpan { from, value: at } })
     }
 
-    /// Goes on behind a value that ends at `end`; answers where the separator stands that follows it.
+    /// Advances past a value that ends at `end`. Returns the offset of the following comma or bracket.
     pub(super) fn step_behind(&mut self, text: &str, end: usize) -> usize {
         let bytes = text.as_bytes();
         let separator = json::skip_white_space(bytes, end);
@@ -84,7 +81,7 @@ impl Container {
         separator
     }
 
-    /// The place for one more part.
+    /// Writes a comma unless this is the first part in the output.
     pub(super) fn part<'o>(&mut self, out: &'o mut Vec<u8>) -> &'o mut Vec<u8> {
         if !self.empty {
             out.push(b',');
@@ -93,7 +90,8 @@ impl Container {
         out
     }
 
-    /// Ends it; answers where it ends in the text. One that was empty before keeps its white space.
+    /// Writes the closing bracket and returns the offset after it in `text`. An originally empty container keeps its
+    /// whitespace.
     pub(super) fn close(self, text: &str, out: &mut Vec<u8>) -> usize {
         let inside = text.get(self.start + 1..self.at).unwrap_or_default();
         if self.empty && inside.trim_start().is_empty() {
@@ -104,7 +102,6 @@ impl Container {
     }
 }
 
-/// Copies a piece of the text.
 pub(super) fn copy(text: &str, from: usize, to: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(text.as_bytes().get(from..to).unwrap_or_default());
 }

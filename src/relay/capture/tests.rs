@@ -1,4 +1,4 @@
-//! Tests of the capture ceiling: tables of §5, and properties of what is left.
+//! Example and property tests of capture ceilings.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 use crate::relay::event::testing::parsed;
 
-/// An event's text with `members` behind the required ones.
+/// Returns an event with `members` after the required ones.
 fn event(kind: &str, members: &str) -> String {
     format!(
         r#"{{"aep":"0.1","id":"e","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"s","agent":"worker","session":"n","seq":1,{members}}}"#
@@ -19,7 +19,7 @@ fn lower_text(text: &str, ceiling: Capture) -> (Lowered, String) {
     (lowered, String::from_utf8(out).unwrap())
 }
 
-/// What becomes of a full event's `data` at `metadata`; checks that nothing else but `capture` changes.
+/// Returns `data` lowered from `full` to `metadata`, and checks that only `capture` changes elsewhere.
 fn data(kind: &str, data: &str) -> String {
     let members = |data: &str, level: &str| format!("\"subject\":\"sub\",\"data\":{data},\"capture\":\"{level}\"");
     let (lowered, text) = lower_text(&event(kind, &members(data, "full")), Capture::Metadata);
@@ -237,7 +237,7 @@ fn repetition_cannot_multiply_an_id() {
     }
 }
 
-/// A payload of names that matter, gated strings marked.
+/// Generates payloads from annotated field names, with `SECRET` as every string.
 fn payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
     let leaf = prop_oneof![
         Just(json!("SECRET")),
@@ -283,7 +283,7 @@ fn payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
     })
 }
 
-/// Whether a string stands where a gated path of the type leads, arrays seen through.
+/// Returns whether `SECRET` occurs at or below an annotated path of `kind`, ignoring array nesting.
 fn leaks(kind: &str, value: &serde_json::Value, path: &str) -> bool {
     match value {
         serde_json::Value::String(text) => {
@@ -319,7 +319,7 @@ proptest! {
         let value: serde_json::Value = serde_json::from_str(&once).unwrap();
         prop_assert!(!leaks(kind, &value["data"], ""), "{}", once);
         prop_assert_eq!(&lower_text(&once, Capture::Metadata).0, &Lowered::Unchanged);
-        // Claimed full again, it has nothing left to lose.
+        // Lowering is idempotent, even if the result is relabelled `full`.
         let again = once.replacen("\"capture\":\"metadata\"", "\"capture\":\"full\"", 1);
         prop_assert_eq!(lower_text(&again, Capture::Metadata).1, once);
     }

@@ -1,9 +1,9 @@
-//! The values envelope attributes take (contract §2): levels, positions, scalars, and which strings are read.
+//! Types for the envelope's attributes (docs/protocol-activity.md §2).
 
 use std::fmt;
 use std::str::FromStr;
 
-/// How loud an event is; ordered.
+/// An event's severity, from lowest to highest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Severity {
@@ -23,7 +23,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// As it is written.
+    /// Returns the wire name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -37,7 +37,7 @@ impl Severity {
     }
 }
 
-/// A word that is no level.
+/// The error for an unknown severity or capture level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownLevel;
 
@@ -57,7 +57,7 @@ impl FromStr for Severity {
     }
 }
 
-/// How much of the payload an event carries (§2, §5); ordered.
+/// The amount of sensitive content in an event's payload, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Capture {
@@ -73,7 +73,7 @@ pub enum Capture {
 }
 
 impl Capture {
-    /// As it is written.
+    /// Returns the wire name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -104,7 +104,7 @@ impl FromStr for Capture {
 pub enum Scope {
     /// `agent.*`: no session, live only.
     Agent,
-    /// A command: routed to its session's claimant (§7).
+    /// A control command, routed to the agent that claims the session.
     Command,
     /// `attention.routed`: a session, no `seq`.
     Routed,
@@ -122,21 +122,21 @@ pub struct Position {
 }
 
 impl fmt::Display for Position {
-    /// `{epoch}:{seq}`, as SSE ids and comments write it (§4).
+    /// Writes `{epoch}:{seq}`, as used in SSE ids and comments.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.epoch, self.seq)
     }
 }
 
 impl Position {
-    /// What is displayed of one, read again.
+    /// Parses `{epoch}:{seq}`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (epoch, seq) = text.split_once(':')?;
         Some(Self { epoch: epoch.parse().ok()?, seq: seq.parse().ok()? })
     }
 
-    /// Whether nothing can lie between `before` and this one: same epoch, next `seq`.
+    /// Returns whether this position directly follows `before`: same epoch, next `seq`.
     #[must_use]
     pub fn follows(self, before: Self) -> bool {
         self.epoch == before.epoch && before.seq.checked_add(1) == Some(self.seq)
@@ -167,7 +167,7 @@ pub enum Attribute {
     Cause,
 }
 
-/// How many [`Attribute`]s there are.
+/// The number of [`Attribute`] variants.
 pub const ATTRIBUTES: usize = 9;
 
 const _: () = assert!(Attribute::Cause as usize + 1 == ATTRIBUTES);
@@ -185,13 +185,13 @@ impl Attribute {
         Self::Cause,
     ];
 
-    /// The attribute of that member name.
+    /// Returns the attribute with this JSON member name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|attribute| attribute.as_str() == name)
     }
 
-    /// Its member name.
+    /// Returns the JSON member name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -208,7 +208,7 @@ impl Attribute {
     }
 }
 
-/// A scalar: an extension attribute's value, or what a filter compares with.
+/// The value of an extension attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scalar<'a> {
     /// A string.

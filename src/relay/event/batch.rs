@@ -1,10 +1,10 @@
-//! Events on their way, their bytes one behind the other.
+//! Owned, contiguous storage for events that are sent between cores.
 
 use std::ops::Range;
 
 use super::{Event, EventMeta, Extension};
 
-/// Events of one sender for one owner core, in the order they were sent.
+/// Events from one sender for one owner core, in the order they were sent.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
     raw: String,
@@ -13,7 +13,7 @@ pub struct Batch {
     events: Vec<BatchEvent>,
 }
 
-/// Where an event of a batch lies in the batch's stores. Spans inside `meta` count from the starts here.
+/// An event's ranges in the batch's buffers. Spans in `meta` are relative to their starts.
 #[derive(Debug, Clone)]
 struct BatchEvent {
     raw: Range<usize>,
@@ -23,7 +23,7 @@ struct BatchEvent {
 }
 
 impl Batch {
-    /// A copy of the event, behind those already here.
+    /// Appends a copy of the event.
     pub fn push(&mut self, event: Event<'_>) {
         let (raw, text, extensions) = (self.raw.len(), self.text.len(), self.extensions.len());
         self.raw.push_str(event.raw);
@@ -37,19 +37,19 @@ impl Batch {
         });
     }
 
-    /// How many events there are.
+    /// Returns the number of events.
     #[must_use]
     pub fn len(&self) -> usize {
         self.events.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the batch has no events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
     }
 
-    /// The event at `index`, in order of pushing.
+    /// Returns the event at `index`.
     ///
     /// # Panics
     /// If `index` is not below [`Batch::len`].
@@ -65,7 +65,7 @@ impl Batch {
         }
     }
 
-    /// All events, in order of pushing.
+    /// Returns all events in order.
     pub fn events(&self) -> impl ExactSizeIterator<Item = Event<'_>> {
         (0..self.len()).map(|index| self.event(index))
     }
@@ -75,7 +75,7 @@ impl Batch {
         self.events[range].iter().map(|event| event.meta.fingerprint)
     }
 
-    /// Forgets the events and keeps the memory.
+    /// Removes all events and keeps the allocations.
     pub fn clear(&mut self) {
         self.raw.clear();
         self.text.clear();
@@ -83,13 +83,13 @@ impl Batch {
         self.events.clear();
     }
 
-    /// Bytes of all events as they are delivered.
+    /// Returns the total length of the events' JSON text.
     #[must_use]
     pub fn bytes_len(&self) -> usize {
         self.raw.len()
     }
 
-    /// Bytes of memory it keeps.
+    /// Returns the batch's memory usage in bytes, including unused capacity.
     #[must_use]
     pub fn weight(&self) -> usize {
         size_of::<Self>()

@@ -1,20 +1,20 @@
-//! What makes two copies the same event: `source` and `id` (contract §3), as 128 bits of keyed SipHash-1-3.
+//! Event identity for deduplication: a keyed 128-bit SipHash-1-3 of `source` and `id` (docs/protocol-activity.md §3).
 //!
-//! The key is drawn once per process and never leaves it, so that nobody can craft two events that collide and have one
-//! of them dropped as a duplicate. At 128 bits, chance collisions are out of reach for any number of buffered events.
+//! The key is random and private to the process, so a client cannot craft a collision that gets an event dropped as a
+//! duplicate. At 128 bits, accidental collisions are negligible.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-/// The process's key. One value is made at start and copied to every core: all of them must agree.
+/// A keyed hasher for event fingerprints. Create one at startup and clone it for every core, so that they agree.
 #[derive(Clone)]
 pub struct Fingerprinter {
     keys: (u64, u64),
 }
 
 impl Fingerprinter {
-    /// Draws a fresh key from the entropy the standard library seeds its hash maps with.
+    /// Creates a hasher with a random key.
     #[must_use]
     #[expect(clippy::new_without_default, reason = "two defaults would not agree")]
     pub fn new() -> Self {
@@ -22,7 +22,7 @@ impl Fingerprinter {
         Self { keys: (random.hash_one(0_u8), random.hash_one(1_u8)) }
     }
 
-    /// The fingerprint of the event with this `source` and `id`. The length in front keeps the two apart.
+    /// Returns the fingerprint of an event. A length prefix separates `source` from `id`.
     #[must_use]
     pub fn fingerprint(&self, source: &str, id: &str) -> u128 {
         let mut hasher = SipHasher13::new_with_keys(self.keys.0, self.keys.1);
@@ -34,7 +34,7 @@ impl Fingerprinter {
 }
 
 impl std::fmt::Debug for Fingerprinter {
-    /// The key stays out of every log.
+    /// Omits the key, which must not be logged.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fingerprinter").finish_non_exhaustive()
     }

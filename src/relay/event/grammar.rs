@@ -1,9 +1,8 @@
-//! The forms of envelope attributes (contract §2): event types and the scope they decide, traceparents, names of
-//! extension attributes. Pure functions over text; all of them ASCII forms, so they look at bytes.
+//! Syntax checks for event types, traceparents and extension attribute names (docs/protocol-activity.md §2).
 
 use super::attribute::Scope;
 
-/// The closed set of categories a type may begin with, vendor types (`x.`) apart.
+/// The valid first tokens of a type, other than the vendor prefix `x`.
 const CATEGORIES: [&str; 13] = [
     "agent",
     "session",
@@ -20,7 +19,7 @@ const CATEGORIES: [&str; 13] = [
     "control",
 ];
 
-/// The scope of events of this type; nothing if it breaks the type grammar.
+/// Returns the scope of an event type, or `None` if the type is invalid.
 pub(super) fn scope_of(kind: &str) -> Option<Scope> {
     let dot = kind.bytes().position(|byte| byte == b'.')?;
     let (first, rest) = (kind.get(..dot)?, kind.get(dot + 1..)?);
@@ -38,7 +37,7 @@ pub(super) fn scope_of(kind: &str) -> Option<Scope> {
     })
 }
 
-/// What stands behind `x.`: `{vendor}.{token}.{token}(.{token})*`; a command if the first token is `control`.
+/// Returns the scope of a vendor type. `rest` follows `x.` and must be `{vendor}.{token}.{token}(.{token})*`.
 fn vendor_scope_of(rest: &str) -> Option<Scope> {
     let (vendor, tokens) = rest.split_once('.')?;
     let (category, name) = tokens.split_once('.')?;
@@ -70,7 +69,7 @@ fn is_vendor(vendor: &str) -> bool {
     !vendor.is_empty() && vendor.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
 }
 
-/// `^[a-z0-9]{1,20}$`: a name an extension attribute may bear, unless it is one of the envelope's own.
+/// Returns whether `name` matches `^[a-z0-9]{1,20}$`, the syntax of extension attribute names.
 #[must_use]
 pub fn is_extension_name(name: &str) -> bool {
     matches!(name.len(), 1..=20) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'))

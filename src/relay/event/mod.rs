@@ -1,16 +1,13 @@
-//! Bytes → [`Event`]: the envelope attributes, the scopes and the type grammar (contract §2).
+//! Parsing and validation of activity events (docs/protocol-activity.md §2).
 //!
-//! A [`Parser`] turns the bytes of one event into an [`Event`] that borrows them; a [`Batch`] keeps copies of whole
-//! events so that they can travel to their owner core. Both hold each event as the bytes that will be delivered (`raw`)
-//! and its attributes as spans: into `raw` where the value stands unescaped in the text, into `text` where it had
-//! escapes. After this module there is an event, not a checked map: whatever is an [`Event`] has passed every rule of
-//! §2.
+//! A [`Parser`] returns an [`Event`] that borrows the input. A [`Batch`] holds copies of events for sending to their
+//! owner core. Both keep the bytes to deliver (`raw`) and store attributes as spans: into `raw`, or into `text` if the
+//! value had to be unescaped. Every [`Event`] has passed validation; the contents of `data` are not interpreted.
 //!
-//! Does not know: what becomes of an event, or what its `data` says.
-//!
-//! Invariants: `raw` is one JSON object without line breaks and without white space around it; every span of an
-//! event lies inside its own `raw` or `text`; an absent attribute is the empty span at offset 0;
-//! extension attributes are sorted by name and no name occurs twice.
+//! Invariants:
+//! - `raw` is one JSON object without line breaks or surrounding whitespace.
+//! - Every span is within its event's `raw` or `text`. An absent attribute is the empty span at offset 0.
+//! - Extension attributes are sorted by name and unique.
 
 #[cfg(test)]
 pub(super) mod testing;
@@ -29,14 +26,12 @@ pub use grammar::is_extension_name;
 pub(super) use parser::survives_lowering;
 pub use parser::{EventFault, Parser, SlicedParse};
 
-/// A piece of an event's `raw`, or of its unescaped `text`.
+/// A byte range in an event's `raw` or `text`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Span {
-    /// Start in its store, bytes.
     start: u32,
-    /// Length in bytes.
     len: u32,
-    /// Whether it lies in `text` instead of `raw`.
+    /// Whether the range refers to `text` instead of `raw`.
     unescaped: bool,
 }
 
@@ -54,7 +49,7 @@ impl Span {
     }
 }
 
-/// What is known of one event, beside its bytes.
+/// The parsed attributes of one event.
 #[derive(Debug, Clone, Copy)]
 struct EventMeta {
     attributes: [Span; ATTRIBUTES],
@@ -70,21 +65,21 @@ struct EventMeta {
     disallowed: u32,
 }
 
-/// Where an event's `type` stands in its bytes, and how much it carries.
+/// The location of an event's `type` and its capture level: enough to frame the event without parsing it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outline {
     kind_start: u32,
-    /// 0 if the type was written with escapes and stands nowhere.
+    /// The length of the type, or 0 if it contains escapes.
     kind_bytes: u32,
-    /// `capture`, with its default.
+    /// The event's capture level.
     pub capture: Capture,
 }
 
 impl Outline {
-    /// Of an event that has to be read.
+    /// An outline without information, so the event must be parsed.
     pub const NONE: Self = Self { kind_start: 0, kind_bytes: 0, capture: Capture::Full };
 
-    /// The type, in the bytes this outline was made of; `None` if it has to be read.
+    /// Returns the event's type from its bytes `raw`, or `None` if the event must be parsed to get it.
     #[must_use]
     pub fn kind<'a>(&self, raw: &'a [u8]) -> Option<&'a str> {
         let start = self.kind_start as usize;
@@ -93,7 +88,6 @@ impl Outline {
     }
 }
 
-/// One extension attribute of an event.
 #[derive(Debug, Clone, Copy)]
 struct Extension {
     name: Span,
@@ -107,7 +101,7 @@ enum ExtensionValue {
     Boolean(bool),
 }
 
-/// One valid event. It borrows: from a [`Parser`] and the bytes it read, or from a [`Batch`].
+/// A validated event, borrowed from a [`Parser`] and its input or from a [`Batch`].
 #[derive(Debug, Clone, Copy)]
 pub struct Event<'a> {
     raw: &'a str,
@@ -117,19 +111,19 @@ pub struct Event<'a> {
 }
 
 impl<'a> Event<'a> {
-    /// The event as it is delivered: one JSON object on one line, nothing around it.
+    /// Returns the bytes to deliver: one JSON object on one line, without surrounding whitespace.
     #[must_use]
     pub fn raw(&self) -> &'a [u8] {
         self.raw.as_bytes()
     }
 
-    /// The same as text.
+    /// Returns [`Event::raw`] as text.
     #[must_use]
     pub fn raw_text(&self) -> &'a str {
         self.raw
     }
 
-    /// A string attribute, unescaped; nothing if the event does not bear it.
+    /// Returns a string attribute, unescaped, if the event has it.
     #[must_use]
     pub fn attribute(&self, attribute: Attribute) -> Option<&'a str> {
         let span = self.meta.attributes[attribute as usize];
@@ -142,31 +136,31 @@ impl<'a> Event<'a> {
         value.unwrap_or_default()
     }
 
-    /// `id`
+    /// Returns `id`.
     #[must_use]
     pub fn id(&self) -> &'a str {
         self.required(Attribute::Id)
     }
 
-    /// `type`
+    /// Returns `type`.
     #[must_use]
     pub fn kind(&self) -> &'a str {
         self.required(Attribute::Type)
     }
 
-    /// `source`
+    /// Returns `source`.
     #[must_use]
     pub fn source(&self) -> &'a str {
         self.required(Attribute::Source)
     }
 
-    /// `agent`
+    /// Returns `agent`.
     #[must_use]
     pub fn agent(&self) -> &'a str {
         self.required(Attribute::Agent)
     }
 
-    /// What a replay needs to know of the event to frame it without reading it again.
+    /// Returns the attributes that a replay needs to frame the event without parsing it.
     #[must_use]
     pub fn outline(&self) -> Outline {
         let kind = self.meta.attributes[Attribute::Type as usize];
@@ -174,49 +168,49 @@ impl<'a> Event<'a> {
         Outline { kind_start, kind_bytes, capture: self.meta.capture }
     }
 
-    /// `session`: some exactly when the scope is not [`Scope::Agent`].
+    /// Returns `session`, which is present unless the scope is [`Scope::Agent`].
     #[must_use]
     pub fn session(&self) -> Option<&'a str> {
         self.attribute(Attribute::Session)
     }
 
-    /// `seq`: some exactly when the scope is [`Scope::Session`].
+    /// Returns `seq`, which is present exactly when the scope is [`Scope::Session`].
     #[must_use]
     pub fn seq(&self) -> Option<u64> {
         self.meta.seq
     }
 
-    /// `epoch`, 0 by default.
+    /// Returns `epoch`, 0 by default.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.meta.epoch
     }
 
-    /// Where it stands in its session, if it bears a `seq`.
+    /// Returns the event's position in its session, if it has a `seq`.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
         self.meta.seq.map(|seq| Position { epoch: self.meta.epoch, seq })
     }
 
-    /// `severity`, `info` by default.
+    /// Returns `severity`, `info` by default.
     #[must_use]
     pub fn severity(&self) -> Severity {
         self.meta.severity
     }
 
-    /// `capture`, `metadata` by default.
+    /// Returns `capture`, `metadata` by default.
     #[must_use]
     pub fn capture(&self) -> Capture {
         self.meta.capture
     }
 
-    /// How it is addressed.
+    /// Returns how the event is addressed.
     #[must_use]
     pub fn scope(&self) -> Scope {
         self.meta.scope
     }
 
-    /// The same for every copy of this event within the process; see [`Fingerprinter`].
+    /// Returns the hash that identifies duplicates within this process; see [`Fingerprinter`].
     #[must_use]
     pub fn fingerprint(&self) -> u128 {
         self.meta.fingerprint
@@ -227,14 +221,14 @@ impl<'a> Event<'a> {
         self.meta.conforms
     }
 
-    /// The extension attribute of this name.
+    /// Returns the value of the extension attribute `name`.
     #[must_use]
     pub fn extension(&self, name: &str) -> Option<Scalar<'a>> {
         let at = self.extensions.binary_search_by(|extension| self.span(extension.name).cmp(name)).ok()?;
         Some(self.scalar(self.extensions[at].value))
     }
 
-    /// All extension attributes, by name.
+    /// Returns all extension attributes, sorted by name.
     pub fn extensions(&self) -> impl ExactSizeIterator<Item = (&'a str, Scalar<'a>)> + use<'a> {
         let event = *self;
         self.extensions.iter().map(move |extension| (event.span(extension.name), event.scalar(extension.value)))

@@ -1,9 +1,9 @@
-//! The admission path: one pass of the strict scanner, then the rules of contract §2 over the outermost members.
+//! The event parser: one strict JSON scan, then validation of the top-level members (docs/protocol-activity.md §2).
 //!
-//! Owns: the buffers of one core's parsing, reused from event to event, so that steady state allocates nothing.
+//! Each core reuses its parser's buffers, so parsing normally allocates nothing.
 //!
-//! Order of judgement: the JSON itself, whether it is an object, whether its `type` makes it an event at all, then the
-//! members as they stand, then what is missing, then what the scope asks for. The first fault is the answer.
+//! The first error is reported, in this order: invalid JSON, not an object, no dotted `type`, an invalid member, a
+//! missing member, a violation of the scope's rules.
 
 mod lenient;
 mod sliced;
@@ -21,28 +21,27 @@ use super::{
 use crate::wire::json::{self, JsonFault, Kind, MemberSpan};
 use crate::wire::rfc3339::is_date_time;
 
-/// Bytes each buffer may keep from one event to the next; one huge event must not pin memory for ever.
+/// Maximum capacity that each buffer keeps between events, so that one huge event does not pin memory.
 const KEPT_BYTES_MAX: usize = 1 << 20;
-/// Characters of a peer's member name that a fault repeats.
+/// Maximum characters of a member name quoted in an error.
 const NAME_SHOWN_MAX: usize = 64;
 
-/// Why bytes are no event. The relay decides what that means on its protocol.
+/// The reason why the input is not a valid event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventFault {
-    /// No JSON the relay takes.
+    /// The input is not valid JSON.
     Json(JsonFault),
-    /// JSON, but no object.
+    /// The input is not a JSON object.
     NotAnObject,
-    /// An object whose `type` is missing, no string, or without a dot: over WebSocket that is a frame. Of a repeated
-    /// `type` the first decides.
+    /// The first `type` is missing, not a string, or has no dot. On a WebSocket, such an object is a protocol message.
     Undotted,
-    /// An event that breaks a rule.
+    /// The event fails validation.
     Invalid {
-        /// The attribute at fault.
+        /// The invalid attribute.
         attribute: Cow<'static, str>,
-        /// What it must be.
+        /// The rule that the attribute violates.
         rule: &'static str,
-        /// The event's `id`, if it has exactly one and that is legal.
+        /// The event's `id`, if it has exactly one and that is valid.
         id: Option<String>,
     },
 }
@@ -69,20 +68,19 @@ impl From<JsonFault> for EventFault {
 /// Parses events, one at a time.
 #[derive(Debug)]
 pub struct Parser {
-    /// The event without white space, if it came with line breaks.
+    /// The event without whitespace, if it contained line breaks.
     compacted: Vec<u8>,
     judge: Judge,
 }
 
-/// Reads an event out of the members of a checked object.
+/// Validates the members of a scanned object and holds the resulting attributes.
 #[derive(Debug)]
 struct Judge {
     fingerprinter: Fingerprinter,
     /// Whether events that break the schema are refused even if the reference relay accepts them.
     strict: bool,
-    /// Members of the event being read.
     members: Vec<MemberSpan>,
-    /// Attributes that had escapes, unescaped.
+    /// The unescaped text of attributes that had escapes.
     text: String,
     extensions: Vec<Extension>,
     meta: EventMeta,
@@ -108,11 +106,11 @@ impl Parser {
         Self { compacted: Vec::new(), judge }
     }
 
-    /// The event these bytes are. It borrows from both until it is copied
-    /// ([`crate::relay::event::batch::Batch::push`]).
+    /// Parses and validates one event. The result borrows the parser and `source`; [`Batch::push`](super::Batch::push)
+    /// copies it.
     ///
     /// # Errors
-    /// The first rule of §2 that is broken.
+    /// The first error found.
     pub fn parse<'a>(&'a mut self, source: &'a [u8]) -> Result<Event<'a>, EventFault> {
         self.reset();
         let members = &mut self.judge.members;
@@ -128,14 +126,14 @@ impl Parser {
         self.judge.read(root)
     }
 
-    /// The event that this checked object is, whose members are known.
+    /// Validates an object that has already been scanned.
     fn read_object<'a>(&'a mut self, root: json::Value<'a>, members: &[MemberSpan]) -> Result<Event<'a>, EventFault> {
         self.reset();
         self.judge.members.extend_from_slice(members);
         self.judge.read(root)
     }
 
-    /// Empties the buffers, and gives back what an unusually large event made them hold.
+    /// Clears the buffers and shrinks them to at most `KEPT_BYTES_MAX`.
     fn reset(&mut self) {
         let Judge { members, text, extensions, meta, .. } = &mut self.judge;
         *meta = EMPTY;
@@ -151,7 +149,7 @@ impl Parser {
 }
 
 impl Judge {
-    /// The event that this object is; its members are those of `members`.
+    /// Validates `root`, whose members must already be in `self.members`.
     fn read<'a>(&'a mut self, root: json::Value<'a>) -> Result<Event<'a>, EventFault> {
         let mut reader = AttributeReader {
             raw: root.text,
@@ -174,7 +172,7 @@ impl Judge {
 
 #[cfg(test)]
 impl Parser {
-    /// Bytes of memory the buffers hold.
+    /// Returns the buffers' total capacity in bytes.
     pub(super) fn kept_bytes(&self) -> usize {
         let Judge { members, text, extensions, .. } = &self.judge;
         members.capacity() * size_of::<MemberSpan>()
@@ -184,7 +182,7 @@ impl Parser {
     }
 }
 
-/// What an event without any attribute would be.
+/// The defaults of all attributes.
 const EMPTY: EventMeta = EventMeta {
     attributes: [Span::ABSENT; ATTRIBUTES],
     seq: None,
@@ -197,7 +195,7 @@ const EMPTY: EventMeta = EventMeta {
     disallowed: 0,
 };
 
-/// The envelope's own members.
+/// An attribute that the envelope defines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CoreAttributes {
     Text(Attribute),
@@ -214,8 +212,8 @@ enum CoreAttributes {
 impl CoreAttributes {
     #[inline(always)]
     fn named(name: &str) -> Option<Self> {
-        // One match over all names: every member of every event comes here, and a second look costs admission 2 %.
-        // Byte patterns compile to inline comparisons. String patterns can become a `memcmp` call each.
+        // Every member of every event gets here, and a second lookup slows admission by 2 %. Byte patterns compile to
+        // inline comparisons, whereas each string pattern can become a `memcmp` call.
         Some(match name.as_bytes() {
             b"id" => Self::Text(Attribute::Id),
             b"type" => Self::Text(Attribute::Type),
@@ -252,7 +250,7 @@ impl CoreAttributes {
         }
     }
 
-    /// Its bit in the set of members seen.
+    /// Returns the attribute's bit in a set of attributes.
     fn bit(self) -> u32 {
         1 << match self {
             Self::Text(attribute) => attribute as u32,
@@ -268,7 +266,6 @@ impl CoreAttributes {
     }
 }
 
-/// Without these there is no event.
 const REQUIRED: [CoreAttributes; 6] = [
     CoreAttributes::Aep,
     CoreAttributes::Text(Attribute::Id),
@@ -278,10 +275,10 @@ const REQUIRED: [CoreAttributes; 6] = [
     CoreAttributes::Text(Attribute::Agent),
 ];
 
-/// The attribute at fault and its rule.
+/// An invalid attribute and the rule it violates.
 type RuleFault = (Cow<'static, str>, &'static str);
 
-/// A rule broken by the value of one member.
+/// The error message for a validation rule.
 type EventRule = &'static str;
 
 const REPEATED: EventRule = "must not be repeated";
@@ -289,10 +286,10 @@ const LONE_SURROGATE: EventRule = "must not contain invalid Unicode (a lone surr
 const TEXT: EventRule = "must be a non-empty string";
 const POSITION: EventRule = "must be an integer from 0 to 2^63-1, without fraction or exponent";
 
-/// Reads the members of one object into an event's parts.
+/// Validates an object's members and stores their values.
 struct AttributeReader<'a> {
     raw: &'a str,
-    /// Where `raw` begins in what the member spans count from.
+    /// The offset of `raw` in the scanned source, to which member spans refer.
     origin: usize,
     text: &'a mut String,
     extensions: &'a mut Vec<Extension>,
@@ -321,7 +318,7 @@ impl AttributeReader<'_> {
         self.scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
     }
 
-    /// A member the envelope defines.
+    /// Validates and stores a core attribute.
     #[inline(always)]
     fn core(&mut self, core: CoreAttributes, member: &MemberSpan) -> Result<(), EventRule> {
         match core {
@@ -363,7 +360,7 @@ impl AttributeReader<'_> {
         Ok(())
     }
 
-    /// A member the envelope does not define.
+    /// Validates and stores an extension attribute.
     #[inline(always)]
     fn extension(&mut self, name: Span, member: &MemberSpan) -> Result<(), EventRule> {
         const SCALAR: EventRule = "an extension attribute must be a string, a boolean or a 64-bit integer";
@@ -381,7 +378,7 @@ impl AttributeReader<'_> {
         Ok(())
     }
 
-    /// Orders extension attributes by name, which shows repeated ones and lets them be looked up.
+    /// Sorts the extension attributes by name for lookup, and rejects duplicates.
     #[inline(always)]
     fn sort_extensions(&mut self) -> Result<(), RuleFault> {
         let (raw, text) = (self.raw, &*self.text);
@@ -394,7 +391,7 @@ impl AttributeReader<'_> {
         repeated.map_or(Ok(()), |name| Err((name.chars().take(NAME_SHOWN_MAX).collect(), REPEATED)))
     }
 
-    /// What the scope requires and forbids.
+    /// Checks the attributes that the event's scope requires or forbids.
     #[inline(always)]
     fn scope(&self, seen: u32) -> Result<(), (CoreAttributes, EventRule)> {
         const SESSION: CoreAttributes = CoreAttributes::Text(Attribute::Session);
@@ -457,7 +454,7 @@ impl AttributeReader<'_> {
         if member.name_escaped { self.unescape(span) } else { Ok(span) }
     }
 
-    /// A span of `raw` from offsets that count from the source.
+    /// Converts offsets in the source to a span of `raw`.
     fn raw_span(&self, start: u32, end: u32) -> Span {
         Span { start: start - self.origin as u32, len: end - start, unescaped: false }
     }
@@ -476,7 +473,7 @@ impl AttributeReader<'_> {
         span.of(self.raw, self.text)
     }
 
-    /// A member's name as a fault repeats it: as written, shortened.
+    /// Returns a member's name as written, truncated for an error message.
     #[cold]
     fn shown_name(&self, member: &MemberSpan) -> Cow<'static, str> {
         let name = self.resolve(self.raw_span(member.name_start, member.name_end));
@@ -486,7 +483,7 @@ impl AttributeReader<'_> {
         }
     }
 
-    /// The answer to an object that broke a rule: none of ours if its `type` has no dot, else with its `id`.
+    /// Builds the error for an invalid object: `Undotted` if its `type` has no dot, or else `Invalid` with its `id`.
     #[cold]
     fn refusal(&self, members: &[MemberSpan], (attribute, rule): RuleFault) -> EventFault {
         let is_dotted = |kind: &str| match json::unescape(kind) {
@@ -504,7 +501,7 @@ impl AttributeReader<'_> {
         EventFault::Invalid { attribute, rule, id }
     }
 
-    /// For each member of this name the inside of its value, if that is a string.
+    /// Returns the raw string value of each member called `name`, or `None` for a value of another type.
     fn strings_named<'m>(&'m self, name: &'m str, members: &'m [MemberSpan]) -> impl Iterator<Item = Option<&'m str>> {
         let named = move |member: &&MemberSpan| {
             let raw = self.resolve(self.raw_span(member.name_start, member.name_end));

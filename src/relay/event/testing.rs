@@ -1,8 +1,8 @@
-//! Events for the unit tests of this floor.
+//! Event builders for the activity relay's unit tests.
 
 use crate::relay::event::{Event, Fingerprinter, Parser};
 
-/// Runs `look` on the event with these members, each given as JSON text; required ones that are missing are added.
+/// Calls `look` with an event that has these JSON members, plus defaults for `aep`, `id`, `time`, `source` and `agent`.
 pub(in crate::relay) fn with_event<R>(members: &str, look: impl FnOnce(Event<'_>) -> R) -> R {
     let mut text = format!("{{{members}");
     for (name, member) in [
@@ -21,7 +21,7 @@ pub(in crate::relay) fn with_event<R>(members: &str, look: impl FnOnce(Event<'_>
     parsed(text.as_bytes(), look)
 }
 
-/// Runs `look` on the event that these bytes are.
+/// Parses `text` and calls `look` with the event.
 pub(in crate::relay) fn parsed<R>(text: &[u8], look: impl FnOnce(Event<'_>) -> R) -> R {
     let mut parser = Parser::new(Fingerprinter::new());
     match parser.parse(text) {

@@ -1,4 +1,4 @@
-//! The rules of contract §2, each with what it takes and what it refuses, from bytes to [`Event`].
+//! Tests of event parsing and validation.
 
 use super::*;
 use crate::wire::json::JsonFaultKind;
@@ -22,7 +22,7 @@ fn fault(text: &str) -> EventFault {
     }
 }
 
-/// The attribute an invalid event is refused for.
+/// Returns the attribute for which the event is rejected.
 fn attribute_at_fault(text: &str) -> String {
     match fault(text) {
         EventFault::Invalid { attribute, .. } => attribute.into_owned(),
@@ -30,7 +30,7 @@ fn attribute_at_fault(text: &str) -> String {
     }
 }
 
-/// A session event with one more, or one replaced, member.
+/// Returns a session event with one member added or replaced. An empty `value` removes it.
 fn event_with(name: &str, value: &str) -> String {
     let mut members = vec![
         ("aep", r#""0.1""#),
@@ -190,7 +190,7 @@ fn repeated_members_are_refused_after_unescaping() {
     assert_eq!(batch_of(&text).event(0).extension("z999"), Some(Scalar::Integer(999)));
     text.insert_str(text.len() - 1, r#","\u007a500":1"#);
     assert_eq!(attribute_at_fault(&text), "z500");
-    // Inside data nobody looks.
+    // Members inside `data` are not checked.
     batch_of(&event_with("data", r#"{"a":1,"a":2,"\ud800":"\ud800"}"#));
 }
 
@@ -211,7 +211,7 @@ fn delivered_bytes_are_the_received_ones() {
     let around = format!(" \t{text}\r\n ");
     let mut parser = parser();
     assert_eq!(parser.parse(around.as_bytes()).unwrap().raw(), text.as_bytes(), "white space around is not part of it");
-    // White space between tokens goes only if there are line breaks among it.
+    // Whitespace between tokens is removed only if the event contains a line break.
     for line_break in ["\n", "\r", "\r\n"] {
         let broken = text.replace("[ 1", &format!("[{line_break} 1"));
         let event = parser.parse(broken.as_bytes()).unwrap();
@@ -219,7 +219,7 @@ fn delivered_bytes_are_the_received_ones() {
         assert!(raw.ends_with(r#""data":{"a":[1,"x y"]}}"#), "{raw}");
         assert_eq!((event.session(), event.seq()), (Some("s1"), Some(7)), "spans follow the bytes");
     }
-    // What only looks like a line break stays.
+    // Unicode line separators and escaped newlines are not line breaks.
     let odd = event_with("data", "{\"a\":\"\u{2028}\u{85}data: x\\n\"}");
     assert_eq!(parser.parse(odd.as_bytes()).unwrap().raw(), odd.as_bytes());
 }
@@ -382,7 +382,7 @@ fn buffers_of_a_huge_event_are_given_back() {
     assert!(parser.kept_bytes() <= 4 << 20, "{}", parser.kept_bytes());
 }
 
-/// Events grown from a valid one by replacing members with noise that is often nearly right.
+/// Generates events by changing members of a valid one, often to nearly valid values.
 fn noisy_event() -> impl Strategy<Value = String> {
     let names = prop::sample::select(vec![
         "aep", "id", "type", "time", "source", "agent", "session", "run", "seq", "epoch", "severity", "capture",
@@ -443,7 +443,7 @@ proptest! {
                 );
                 prop_assert!(copy.extensions().eq(event.extensions()));
             }
-            // The noise is UTF-8 and shallow: beyond these two `IgnoredAny` must agree with every refusal.
+            // `IgnoredAny` checks neither UTF-8 nor depth, but these inputs are fine in both, so it must agree.
             Err(EventFault::Json(_)) => {
                 prop_assert!(serde_json::from_slice::<serde::de::IgnoredAny>(text.as_bytes()).is_err());
             }
@@ -453,7 +453,7 @@ proptest! {
         }
     }
 
-    /// Where `simd-json` takes a text, so do we: it may refuse more (wide numbers, lone surrogates), never less.
+    /// `simd-json` may reject more (wide numbers, lone surrogates), but never less.
     #[test]
     fn what_simd_json_takes_is_json(text in noisy_event()) {
         let mut scratch = text.clone().into_bytes();

@@ -13,9 +13,9 @@ use crate::wire::json::{Kind, Value};
 pub(crate) const NO_READ: &str = "the token has no read permission";
 pub(crate) const NO_PUBLISH: &str = "the token does not have permission to publish this event";
 
-/// Entries in one list. An event may be checked against each of them.
+/// Maximum entries in one list. An event may be checked against each of them.
 const ENTRIES_MAX: usize = 256;
-/// Scalars in one entry's filter.
+/// Maximum scalars in one entry's filter.
 const SCALARS_MAX: usize = 4096;
 
 /// What a token may do on the activity relay. The default is nothing.
@@ -33,7 +33,7 @@ impl ActivityGrants {
     }
 
     pub(crate) fn may_publish(&self, event: &Event<'_>) -> bool {
-        // Whatever validation makes of an odd `control.*` type, an agent could take it for a command.
+        // An agent could treat any other `control.*` type as a command, whatever scope validation gives it.
         let kind = event.kind();
         let category = kind.split('.').nth(if kind.starts_with("x.") { 2 } else { 0 });
         let is_control = category == Some("control") && !matches!(kind, "control.accepted" | "control.rejected");

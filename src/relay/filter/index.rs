@@ -1,20 +1,15 @@
-//! From what filters pin down to the few that an event can match (contract §8).
+//! An index that finds the filters an event may match. The caller must still evaluate these candidates.
 //!
-//! Every filter is entered under one key family: the most selective attribute it pins, in the order of `PINS`, then an
-//! extension attribute, then `type`, else among those that see every event. A filter that lists several values is
-//! entered under each; an event has one value per attribute, and a canonical [`Kinds`](super::Kinds) never
-//! covers a type twice, so an entry is met at most once per event. The cost of an event is a lookup per family in use,
-//! plus its candidates.
+//! Each filter is indexed by the most selective attribute it restricts: one of `PINS`, then an extension attribute,
+//! then `type`. Any other filter is a candidate for every event. A filter is indexed under each listed value, but found
+//! at most once per event: an event has one value per attribute, and a canonical [`Kinds`](super::Kinds) covers a type
+//! at most once. An event costs one lookup per attribute in use, plus its candidates.
 //!
-//! Entries are counted: the same (filter, target) may be inserted several times and stays until removed as often, so
-//! the index serves consumer cores (targets are classes) and owners (targets are cores, met once per matching *entry*:
-//! a target that entered two filters under different keys may be met twice).
+//! Entries are reference-counted, so a (filter, target) pair stays until it is removed as often as it was inserted.
+//! Targets are delivery classes on consumer cores, and cores on owners. A target with filters under different keys may
+//! be found several times.
 //!
-//! A filter with read grants is entered under those if they are more selective. It may then be met once per grant.
-//!
-//! It does not evaluate filters: a candidate may still not match.
-//!
-//! Invariant: no extension's table is empty; buckets (`base/buckets.rs`) keep the rest.
+//! A filter is indexed by its read grants if they are more selective, and may then be found once per grant.
 
 mod prefixes;
 
@@ -30,7 +25,7 @@ use crate::relay::filter::{Filter, Scalars};
 
 use prefixes::SessionPrefixes;
 
-/// String attributes by how few events share a value of theirs, most selective first.
+/// The indexed string attributes, most selective first.
 const PINS: [Attribute; 8] = [
     Attribute::Session,
     Attribute::Id,
@@ -42,14 +37,14 @@ const PINS: [Attribute; 8] = [
     Attribute::Subject,
 ];
 
-/// Filters and their targets, found by event.
+/// An index from events to the targets whose filters may match them.
 #[derive(Debug)]
 pub struct Index<T> {
-    /// By [`PINS`].
+    /// One table for each of [`PINS`].
     attributes: [Buckets<Arc<str>, T>; PINS.len()],
     /// The session prefixes of read grants.
     session_prefixes: SessionPrefixes<T>,
-    /// By name; no entry is empty.
+    /// By attribute name. Empty tables are removed.
     extensions: HashMap<Arc<str>, ExtensionTable<T>>,
     kinds: Buckets<Arc<str>, T>,
     /// Type prefixes with their trailing dot.
@@ -65,12 +60,12 @@ struct ExtensionTable<T> {
 }
 
 impl<T: Copy + Ord> Index<T> {
-    /// Enters `target` under what `filter` pins, once more if it is already there.
+    /// Adds `target` under `filter`'s most selective attribute, or increments its count.
     pub fn insert(&mut self, filter: &Filter, target: T) {
         self.change(filter, target, Change::Insert);
     }
 
-    /// Bytes that a filter's entries take in an index, beside its texts, which it shares.
+    /// Returns the bytes that a filter's index entries use, excluding the strings shared with the filter.
     #[must_use]
     pub fn footprint(filter: &Filter) -> usize {
         let entry = Buckets::<Arc<str>, T>::entry_footprint();
@@ -97,7 +92,7 @@ impl<T: Copy + Ord> Index<T> {
         }
     }
 
-    /// Takes one insertion of the same filter and target back; nothing happens if there is none.
+    /// Reverses one insertion of this filter and target, if there is one.
     pub fn remove(&mut self, filter: &Filter, target: T) {
         self.change(filter, target, Change::Remove);
     }
@@ -157,7 +152,7 @@ impl<T: Copy + Ord> Index<T> {
         }
     }
 
-    /// Calls `found` with the target of every entry whose pinned attribute has the event's value.
+    /// Calls `found` with the target of every entry whose key matches the event.
     pub fn candidates(&self, event: &Event<'_>, found: &mut impl FnMut(T)) {
         self.everything.each(found);
         for (attribute, table) in PINS.into_iter().zip(&self.attributes) {
@@ -183,7 +178,7 @@ impl<T: Copy + Ord> Index<T> {
         self.prefixes.each_prefix_of(event.kind(), found);
     }
 
-    /// Whether nothing is entered.
+    /// Returns whether the index has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.everything.is_empty()

@@ -1,17 +1,15 @@
-//! attr-match: what a subscription asks for, parsed once and matched without allocating (contract §8).
+//! Subscription filters (`attr-match`), parsed once and matched without allocating (docs/protocol-activity.md §8).
 //!
-//! A [`Filter`] is kept in a canonical form: any-of lists are sorted and free of repetitions, a type that one of the
-//! list's prefixes already covers is gone, a level rule is the set of levels it allows, and every filter that can
-//! match nothing is the same value. So `==` and `Hash` see through spelling, and equal filters can be interned.
+//! A [`Filter`] is canonical, so equivalent filters compare and hash as equal and can be interned:
+//! - Any-of lists are sorted and have no duplicates.
+//! - No prefix in [`Kinds`] covers another prefix or an exact name.
+//! - A level rule is the set of levels it allows.
+//! - All filters with a rule that no value satisfies are the same value.
 //!
-//! Decisions the contract leaves open:
+//! Choices that the protocol leaves open:
 //! - Numbers are compared by value: whole numbers of up to 64 bits exactly, others as doubles.
-//! - Level operators count as scalars toward the limit, and so do repetitions: the bound is on what was sent.
-//! - An any-of list may mix scalar kinds; those the attribute can never have match nothing.
-//!
-//! It does not know who subscribed, nor how candidates are found (`index.rs`).
-//!
-//! Invariants: any-of lists ascend strictly; no prefix of [`Kinds`] covers another or an exact type of the list.
+//! - Level operators and duplicates count toward the scalar limit, which applies to the input.
+//! - An any-of list may mix scalar types. Values that the attribute cannot have match nothing.
 
 pub(crate) mod grants;
 pub mod index;
@@ -26,19 +24,19 @@ use super::event::{Attribute, Capture, Event, Scalar};
 use crate::base::footprint;
 use crate::wire::json::{self, Value};
 
-/// Every severity allowed: one bit each.
+/// The set of all severities, one bit each.
 const SEVERITIES_ALL: u8 = 0b11_1111;
-/// Every capture level allowed: one bit each.
+/// The set of all capture levels, one bit each.
 const CAPTURES_ALL: u8 = 0b1111;
 
-/// Why a filter was refused.
+/// The reason why a filter was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FilterFault {
-    /// `invalid-filter`: names the key and the rule it breaks.
+    /// `invalid-filter`, with a message that names the key and the rule it violates.
     Invalid(String),
     /// `limit-exceeded`: more scalars than `max`.
     TooManyScalars {
-        /// The limit in force, scalars.
+        /// The maximum number of scalars.
         max: usize,
     },
 }
@@ -52,21 +50,21 @@ impl std::fmt::Display for FilterFault {
     }
 }
 
-/// An any-of list of strings, which the indices that find the filter share.
+/// An any-of list of strings, shared with the indexes that contain the filter.
 type Texts = Box<[Arc<str>]>;
 
 /// A conjunction of rules on envelope attributes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Filter {
-    /// Bit `Severity as u8` set: allowed.
+    /// The allowed severities, as bits `Severity as u8`.
     severities: u8,
-    /// Bit `Capture as u8` set: allowed.
+    /// The allowed capture levels, as bits `Capture as u8`.
     captures: u8,
     epochs: Option<Box<[u64]>>,
     kinds: Option<Kinds>,
-    /// At most one entry per attribute, in their declared order; `type` is in `kinds` instead.
+    /// At most one entry per attribute, in declaration order. `type` is in `kinds` instead.
     texts: Box<[(Attribute, Texts)]>,
-    /// Ascending by name.
+    /// Sorted by name.
     extensions: Box<[(Arc<str>, Scalars)]>,
     /// The subscriber's read grants. An event must also match one of them.
     grants: Option<GrantList>,
@@ -89,7 +87,7 @@ pub struct Scalars {
 }
 
 impl Filter {
-    /// `{}`: matches every event.
+    /// Returns the filter `{}`, which matches every event.
     #[must_use]
     pub fn everything() -> Self {
         Self {
@@ -103,40 +101,40 @@ impl Filter {
         }
     }
 
-    /// Whether it is `{}`, or says no more.
+    /// Returns whether the filter is equivalent to `{}`.
     #[must_use]
     pub fn is_everything(&self) -> bool {
         *self == Self::everything()
     }
 
-    /// The one value of all filters that no event can match.
+    /// Returns the canonical filter that matches no event.
     fn nothing() -> Self {
         Self { severities: 0, ..Self::everything() }
     }
 
-    /// Parses a whole JSON text.
+    /// Parses a filter from JSON text.
     ///
     /// # Errors
-    /// [`FilterFault::Invalid`] if it is no JSON or breaks a rule of §8, [`FilterFault::TooManyScalars`] over the
-    /// limit; the first fault in the text answers.
+    /// The first error in the text: [`FilterFault::Invalid`] for invalid JSON or an invalid rule, or
+    /// [`FilterFault::TooManyScalars`] for more than `scalars_max` values.
     pub fn parse(text: &[u8], scalars_max: usize) -> Result<Self, FilterFault> {
         let document = json::scan(text).map_err(|fault| match text.trim_ascii_start().first() {
-            // Something else altogether; where its JSON breaks off helps nobody.
+            // The text does not start like an object, so the JSON error would not help.
             Some(b'!'..=b'z') => FilterFault::Invalid(parse::NOT_AN_OBJECT.into()),
             _ => FilterFault::Invalid(format!("filter: {fault}")),
         })?;
         Self::from_value(document.root, scalars_max)
     }
 
-    /// Reads a filter that is part of an already scanned JSON text.
+    /// Parses a filter from a scanned JSON value.
     ///
     /// # Errors
-    /// As [`Filter::parse`].
+    /// As for [`Filter::parse`].
     pub fn from_value(value: Value<'_>, scalars_max: usize) -> Result<Self, FilterFault> {
         parse::filter(value, scalars_max)
     }
 
-    /// Whether every rule holds for `event`.
+    /// Returns whether `event` satisfies every rule.
     #[must_use]
     pub fn matches(&self, event: &Event<'_>) -> bool {
         self.severities & 1 << event.severity() as u8 != 0
@@ -161,37 +159,37 @@ impl Filter {
         self.grants.as_ref()
     }
 
-    /// Whether no event can match.
+    /// Returns whether the filter has a rule that no value satisfies.
     #[must_use]
     pub fn is_unsatisfiable(&self) -> bool {
         self.severities == 0
     }
 
-    /// Whether an event of this session could match.
+    /// Returns whether an event of this session could match.
     #[must_use]
     pub fn admits_session(&self, session: &str) -> bool {
         self.texts(Attribute::Session).is_none_or(|any| contains_text(any, session))
             && self.grants.as_ref().is_none_or(|grants| grants.admits_session(session))
     }
 
-    /// The values asked of a string attribute other than `type`, if any are.
+    /// Returns the allowed values of a string attribute other than `type`, if the filter restricts it.
     #[must_use]
     pub fn texts(&self, attribute: Attribute) -> Option<&[Arc<str>]> {
         self.texts.iter().find(|(key, _)| *key == attribute).map(|(_, any)| any.as_ref())
     }
 
-    /// What is asked of `type`, if anything is.
+    /// Returns the rule for `type`, if any.
     #[must_use]
     pub fn kinds(&self) -> Option<&Kinds> {
         self.kinds.as_ref()
     }
 
-    /// What is asked of extension attributes, ascending by name.
+    /// Returns the rules for extension attributes, sorted by name.
     pub fn extensions(&self) -> impl Iterator<Item = (&Arc<str>, &Scalars)> {
         self.extensions.iter().map(|(name, any)| (name, any))
     }
 
-    /// Bytes that it takes, shared by reference count.
+    /// Returns the filter's memory usage in bytes when it is stored in an `Arc`.
     #[must_use]
     pub fn footprint(&self) -> usize {
         let kinds = self.kinds.as_ref().map_or(0, Kinds::footprint);
@@ -214,7 +212,7 @@ impl Kinds {
     fn new(exact: Vec<Arc<str>>, prefixes: Vec<Arc<str>>) -> Self {
         let mut prefixes = prefixes;
         prefixes.sort_unstable();
-        // Sorted, whatever a prefix covers follows it directly.
+        // After sorting, the strings that a prefix covers follow it directly.
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_ref()));
         let mut kinds = Self { exact: Box::default(), prefixes: prefixes.into() };
         kinds.exact = ascending(exact.into_iter().filter(|kind| !kinds.has_prefix_of(kind)).collect());
@@ -235,13 +233,13 @@ impl Kinds {
             && other.prefixes.iter().all(|prefix| self.has_prefix_of(prefix))
     }
 
-    /// Types asked for by name, ascending.
+    /// Returns the exact names, sorted.
     #[must_use]
     pub fn exact(&self) -> &[Arc<str>] {
         &self.exact
     }
 
-    /// Prefixes asked for, with their trailing dot, ascending; none covers another.
+    /// Returns the prefixes, sorted. None covers another, and a type prefix includes its trailing dot.
     #[must_use]
     pub fn prefixes(&self) -> &[Arc<str>] {
         &self.prefixes
@@ -251,8 +249,8 @@ impl Kinds {
         contains_text(&self.exact, kind) || self.has_prefix_of(kind)
     }
 
-    /// Of ascending prefixes that do not cover each other, only the last one not above `kind` can cover it: all strings
-    /// between a prefix and a string it covers begin with that prefix.
+    /// Returns whether a prefix covers `kind`. Only the last prefix that sorts at or before `kind` can: every string
+    /// between a prefix and a string it covers also starts with it, and no prefix covers another.
     fn has_prefix_of(&self, kind: &str) -> bool {
         let above = self.prefixes.partition_point(|prefix| prefix.as_ref() <= kind);
         above
@@ -281,26 +279,26 @@ impl Scalars {
             + footprint::allocation(size_of_val(&*self.booleans))
     }
 
-    /// The strings, which may be shared.
+    /// Returns the allowed strings.
     #[must_use]
     pub fn texts(&self) -> &[Arc<str>] {
         &self.texts
     }
 
-    /// The integers.
+    /// Returns the allowed integers.
     #[must_use]
     pub fn integers(&self) -> &[i64] {
         &self.integers
     }
 
-    /// The booleans.
+    /// Returns the allowed booleans.
     #[must_use]
     pub fn booleans(&self) -> &[bool] {
         &self.booleans
     }
 }
 
-/// An any-of list in canonical form.
+/// Sorts and deduplicates an any-of list.
 fn ascending<V: Ord>(mut values: Vec<V>) -> Box<[V]> {
     values.sort_unstable();
     values.dedup();

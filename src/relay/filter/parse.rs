@@ -1,6 +1,6 @@
-//! JSON → [`Filter`]: the grammar of §8 and its canonical form.
+//! Parses JSON into a canonical [`Filter`] (docs/protocol-activity.md §8).
 //!
-//! Memory: what is kept is a part of the text, at most `scalars_max` strings of it; work stops at the first fault.
+//! Parsing stops at the first error, and keeps at most `scalars_max` values.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,16 +10,15 @@ use super::{CAPTURES_ALL, Filter, FilterFault, Kinds, SEVERITIES_ALL, Scalars, T
 use crate::relay::event::{ATTRIBUTES, Attribute, Capture, Severity, is_extension_name, loose};
 use crate::wire::json::{self, Kind, Value};
 
-/// Bytes of a peer's own text that a refusal repeats.
+/// Maximum bytes of a filter key quoted in an error.
 const QUOTE_BYTES_MAX: usize = 64;
 
-/// Whatever begins as anything but an object.
 pub(super) const NOT_AN_OBJECT: &str = "filter: must be a JSON object";
 
 const GRANT_WILDCARD_RULE: &str =
     "the wildcard \"*\" is allowed only at the end of a session, as in pay-*, or of a type, as in tool.*";
 
-/// What may stand on the left of a rule.
+/// The kind of attribute that a filter key names.
 enum FilterKey {
     Type,
     Text(Attribute),
@@ -45,7 +44,7 @@ impl FilterKey {
     }
 }
 
-/// A scalar of the filter that some attribute may have.
+/// A scalar value in a filter.
 enum Literal<'a> {
     Text(Cow<'a, str>),
     Integer(i64),
@@ -77,7 +76,7 @@ impl Literal<'_> {
     }
 }
 
-/// Counts down the scalars a filter may still hold.
+/// The remaining and maximum number of scalars in a filter.
 struct ScalarBudget {
     left: usize,
     max: usize,
@@ -92,7 +91,7 @@ impl ScalarBudget {
     }
 }
 
-/// The rules read so far; `None` where the key has not been met.
+/// The rules parsed so far. `None` means that the key has not occurred.
 #[derive(Default)]
 struct Draft {
     severities: Option<u8>,
@@ -295,7 +294,7 @@ fn any_scalars(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Resul
     Ok(Scalars { texts: ascending(texts), integers: ascending(integers), booleans: ascending(booleans) })
 }
 
-/// The set of levels named by a scalar or a list; names of no level add nothing.
+/// Returns the bit set of the levels in a scalar or list. Unknown names are ignored.
 fn levels(name: &str, value: Value<'_>, budget: &mut ScalarBudget, bit: fn(&str) -> u8) -> Result<u8, FilterFault> {
     let texts = scalars(name, value, budget)?.into_iter().filter_map(Literal::text);
     Ok(texts.fold(0, |set, text| set | bit(&text)))
@@ -309,7 +308,7 @@ fn capture_bit(text: &str) -> u8 {
     text.parse::<Capture>().map_or(0, |level| 1 << level as u8)
 }
 
-/// `{"gte": level}`, `{"lte": level}` or both.
+/// Parses `{"gte": level}`, `{"lte": level}` or both into a bit set.
 fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<u8, FilterFault> {
     let (mut gte, mut lte) = (None, None);
     for member in value.members() {
@@ -335,13 +334,12 @@ fn severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Re
             return Err(invalid(name, "repeated operator"));
         }
     }
-    // Levels at or above a bit: the bit and all higher ones; at or below it: the bit and all lower ones.
     let at_least = gte.map_or(SEVERITIES_ALL, |bit: u8| SEVERITIES_ALL & !(bit - 1));
     let at_most = lte.map_or(SEVERITIES_ALL, |bit: u8| (bit - 1) | bit);
     Ok(at_least & at_most)
 }
 
-/// A fault that names its key; a long key is cut, for a refusal is no echo.
+/// Builds an error that quotes the key, truncated to `QUOTE_BYTES_MAX`.
 fn invalid(name: &str, rule: &str) -> FilterFault {
     let shown = name.floor_char_boundary(QUOTE_BYTES_MAX);
     let (name, more) = name.split_at(shown);

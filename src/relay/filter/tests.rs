@@ -1,4 +1,4 @@
-//! Tests of filters: tables of §8, and properties of their canonical form.
+//! Example and property tests of filters.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -16,7 +16,7 @@ fn valid(text: &str) -> Filter {
     parse(text).unwrap_or_else(|fault| panic!("{text}: {fault}"))
 }
 
-/// The detail of an invalid filter.
+/// Returns the error message for an invalid filter.
 fn refused(text: &str) -> String {
     match parse(text) {
         Err(FilterFault::Invalid(detail)) => detail,
@@ -289,7 +289,7 @@ fn filters_that_say_the_same_are_equal() {
     assert_eq!(distinct.into_iter().map(valid).collect::<HashSet<_>>().len(), distinct.len());
 }
 
-/// §8 once more, slowly, on parsed values.
+/// Matches a filter naively, on `serde_json` values.
 fn model(filter: &serde_json::Value, event: &serde_json::Value) -> bool {
     filter.as_object().unwrap().iter().all(|(key, rule)| {
         let default = match key.as_str() {
@@ -310,7 +310,7 @@ fn model(filter: &serde_json::Value, event: &serde_json::Value) -> bool {
     })
 }
 
-/// A filter of a small vocabulary, so that matches are frequent.
+/// Generates filters from a small vocabulary, so that matches are frequent.
 pub(crate) fn filters() -> impl Strategy<Value = serde_json::Value> {
     let texts = || prop::collection::vec(prop::sample::select(vec!["a", "b", "c"]), 1..3);
     let kinds = vec![
@@ -349,7 +349,7 @@ pub(crate) fn filters() -> impl Strategy<Value = serde_json::Value> {
         })
 }
 
-/// An event of the same vocabulary.
+/// Generates events from the vocabulary of `filters`.
 pub(crate) fn events() -> impl Strategy<Value = serde_json::Value> {
     let text = || prop::sample::select(vec!["a", "b", "c"]);
     let kinds =

@@ -1,6 +1,5 @@
-//! A filter in words again, for people: the attr-match JSON that says the same as what the client sent.
-//!
-//! Nothing is kept for it; spelling that the canonical form does not have (order, repetitions) is not brought back.
+//! Formats a filter as `attr-match` JSON for display. The output is canonical, so the client's order and duplicates are
+//! lost.
 
 use std::fmt;
 
@@ -53,7 +52,7 @@ fn scalar_json(text: &str) -> Vec<u8> {
     loose::scalar_of_key(text).map_or_else(|| quoted(text), Vec::from)
 }
 
-/// A list, or its one value alone.
+/// Returns a JSON array, or the value itself if there is only one.
 fn any_of(values: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
     let values: Vec<Vec<u8>> = values.collect();
     match values.as_slice() {

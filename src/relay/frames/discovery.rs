@@ -1,9 +1,8 @@
-//! What the relay says of itself: one source for the discovery document (§4) and the answering hello (§6.1).
+//! The discovery document and the relay's `hello`, which share their capabilities (docs/protocol-activity.md §4, §6.1).
 
-/// Name the relay gives itself in its hello.
+/// The relay's agent name in its `hello`.
 const AGENT: &str = "aep-relay";
 
-/// The `capabilities` member of both.
 fn write_capabilities(out: &mut String, buffer_events_max: usize) {
     use std::fmt::Write as _;
     let _ = write!(
@@ -14,7 +13,7 @@ fn write_capabilities(out: &mut String, buffer_events_max: usize) {
     );
 }
 
-/// The discovery document.
+/// Returns the discovery document as JSON.
 #[must_use]
 pub fn document(buffer_events_max: usize) -> String {
     let mut out = String::from(
@@ -26,7 +25,7 @@ pub fn document(buffer_events_max: usize) -> String {
     out
 }
 
-/// The hello that answers a peer's. `instance` needs no escaping: it is hexadecimal.
+/// Returns the relay's `hello` as JSON. `instance` is hexadecimal, so it needs no escaping.
 #[must_use]
 pub fn hello(instance: &str, buffer_events_max: usize) -> String {
     let mut out = format!(

@@ -1,7 +1,6 @@
-//! Frames: the undotted messages of a WebSocket, and the notices that an event stream carries as comments
-//! (contract §4, §6, §9). Parses a client's, encodes the relay's.
+//! Protocol messages other than events: WebSocket frames and SSE comments (docs/protocol-activity.md §4, §6, §9).
 //!
-//! Every encoder answers the bytes that leave, framed for the binding. Knows no connection and no state.
+//! Encoders return bytes that are framed and ready to send.
 
 use std::fmt::Write as _;
 
@@ -13,7 +12,7 @@ use crate::wire::{sse, websocket};
 use crate::relay::error::Code;
 use crate::relay::event::{Position, loose};
 
-/// A frame of a client. Values borrow the message.
+/// A client's protocol message.
 #[derive(Debug)]
 pub enum ClientFrame<'a> {
     /// `subscribe`
@@ -24,12 +23,12 @@ pub enum ClientFrame<'a> {
     Ping(Option<&'a str>),
     /// `roster`
     Roster(Value<'a>),
-    /// Anything that is passed over (§6.5).
+    /// Any other type, which the relay ignores.
     Other,
 }
 
 impl<'a> ClientFrame<'a> {
-    /// What frame this object is, by its `type`; of repeated members the first counts.
+    /// Classifies an object by its first `type` member.
     #[must_use]
     pub fn of(object: Value<'a>) -> Self {
         let Some(kind) = object.member("type").and_then(Value::string) else { return Self::Other };
@@ -43,7 +42,7 @@ impl<'a> ClientFrame<'a> {
     }
 }
 
-/// The length of bytes that go into a queue, whose bound is far below 4 GiB.
+/// Returns the length of queued bytes as `u32`. Queue limits are far below 4 GiB.
 #[must_use]
 pub fn length(bytes: &[u8]) -> u32 {
     debug_assert!(u32::try_from(bytes.len()).is_ok(), "what is queued is far below 4 GiB");
@@ -62,7 +61,7 @@ fn comment(framing: StreamFraming, text: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A frame of this type being written.
+/// Starts a JSON object with this `type`.
 fn of_type(kind: &str) -> ObjectWriter {
     let mut frame = ObjectWriter::default();
     frame.string("type", kind);
@@ -87,13 +86,13 @@ fn write_id(frame: &mut ObjectWriter, name: &str, id: &str) {
     }
 }
 
-/// An answering `hello`, made by `discovery.rs`.
+/// Frames the JSON from `discovery::hello`.
 #[must_use]
 pub fn hello(json: &str) -> Vec<u8> {
     message(json.as_bytes())
 }
 
-/// `subscribed`
+/// Encodes `subscribed`.
 #[must_use]
 pub fn subscribed(id: &str) -> Vec<u8> {
     let mut frame = of_type("subscribed");
@@ -101,7 +100,7 @@ pub fn subscribed(id: &str) -> Vec<u8> {
     message(&frame.finish())
 }
 
-/// `unsubscribed`
+/// Encodes `unsubscribed`.
 #[must_use]
 pub fn unsubscribed(id: &str) -> Vec<u8> {
     let mut frame = of_type("unsubscribed");
@@ -109,7 +108,7 @@ pub fn unsubscribed(id: &str) -> Vec<u8> {
     message(&frame.finish())
 }
 
-/// `pong`, with `t` as it came.
+/// Encodes `pong`, echoing the ping's `t`.
 #[must_use]
 pub fn pong(t: Option<&str>) -> Vec<u8> {
     let mut frame = of_type("pong");
@@ -119,7 +118,7 @@ pub fn pong(t: Option<&str>) -> Vec<u8> {
     message(&frame.finish())
 }
 
-/// `roster`, with entries already written: with commas between them, and whether some were left out.
+/// Encodes `roster`. `entries` are comma-separated JSON objects, and `truncated` reports that some were omitted.
 #[must_use]
 pub fn roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     let mut frame = of_type("roster");
@@ -127,7 +126,7 @@ pub fn roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     frame.raw("entries", b"[");
     let (head, tail) = (frame.unfinished(), list_end(truncated));
     let payload_bytes = head.len() + entries.len() + tail.len();
-    // Entries are many bytes: copied once.
+    // The entries can be large, so copy them only once.
     let mut out = Vec::with_capacity(payload_bytes + 10);
     websocket::frame::encode_text_head(&mut out, payload_bytes);
     for piece in [&head, entries, tail] {
@@ -136,7 +135,7 @@ pub fn roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     out
 }
 
-/// The end of a list that is an object's last member but for what says that entries were left out, and of the object.
+/// Returns the bytes that close a list and its enclosing object, adding `truncated` if needed.
 #[must_use]
 pub fn list_end(truncated: bool) -> &'static [u8] {
     if truncated { b"],\"truncated\":true}" } else { b"]}" }
@@ -148,8 +147,7 @@ pub fn error(id: &str, code: Code, detail: &str) -> Vec<u8> {
     error_about("id", id, code, detail)
 }
 
-/// An `error` about a message that is no event (§6.2), or about a command that was not routed (§7): `cause` is its id,
-/// if it had one.
+/// Encodes the `error` for an invalid event or an unroutable command. `cause` is the event's id, if it has one.
 #[must_use]
 pub fn event_error(cause: Option<&str>, code: Code, detail: &str) -> Vec<u8> {
     let cause = cause.map(json::quoted).unwrap_or_default();
@@ -166,7 +164,7 @@ pub fn error_about(member: &str, id: &str, code: Code, detail: &str) -> Vec<u8> 
     message(&frame.finish())
 }
 
-/// The `error` that refuses a hello without a common version.
+/// Encodes the `error` for a `hello` without a supported version.
 #[must_use]
 pub fn version_unsupported(detail: &str) -> Vec<u8> {
     let mut frame = of_type("error");
@@ -176,8 +174,8 @@ pub fn version_unsupported(detail: &str) -> Vec<u8> {
     message(&frame.finish())
 }
 
-/// `closing`, with (subscription, session, position last handed over), and after how many milliseconds to come back, if
-/// that matters.
+/// Encodes `closing`. `delivered` lists (subscription, session, last delivered position), and `retry_ms` suggests a
+/// reconnect delay.
 #[must_use]
 pub fn closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
     let list = json::array(delivered.iter().map(|(sub, session, position)| {
@@ -197,7 +195,7 @@ pub fn closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Opt
     message(&frame.finish())
 }
 
-/// What slow consumers are told: how many events they missed.
+/// Encodes the notice that a slow consumer missed `count` events.
 #[must_use]
 pub fn dropped(binding: Binding, count: u64) -> Vec<u8> {
     match binding {
@@ -206,7 +204,7 @@ pub fn dropped(binding: Binding, count: u64) -> Vec<u8> {
     }
 }
 
-/// `replay-exhausted`: comment or frame. A session that holds a control character stands escaped in the comment.
+/// Encodes `replay-exhausted`. In an SSE comment, a session name with control characters is written as a JSON string.
 #[must_use]
 pub fn replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earliest: Position) -> Vec<u8> {
     let Binding::Stream(framing) = binding else {
@@ -228,7 +226,7 @@ pub fn replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earl
     comment(framing, &line)
 }
 
-/// A JSON string without any control character, those that JSON lets stand (DEL, C1) included.
+/// Writes a JSON string with all control characters escaped, including DEL and C1, which JSON allows unescaped.
 fn write_escaped(out: &mut Vec<u8>, text: &str) {
     let start = out.len();
     json::write_string(out, text);

@@ -1,6 +1,7 @@
-//! One event as the bytes that leave: framed for a binding, lowered to a ceiling, each form made at most once per event
-//! and core (contract §5), whatever the number of consumers. The lowered forms of a large event are prepared some at a
-//! time, before it is delivered.
+//! Encodes events for delivery, per binding and capture ceiling.
+//!
+//! Each live frame is built at most once per event and core, however many consumers receive it. A large event is
+//! lowered incrementally before it is delivered.
 
 pub mod cursor;
 pub mod discovery;
@@ -16,7 +17,7 @@ use super::capture::{self, Lowered, Lowering};
 use super::event::{Capture, Event, Position, Scope, Severity};
 
 pub(crate) const CEILINGS: usize = 4;
-/// The SSE bindings, which frame events differently for cursor subscriptions.
+/// The number of SSE bindings, which have extra lanes for cursor subscriptions.
 const STREAM_BINDINGS: usize = 2;
 const _: () = assert!((BINDINGS + STREAM_BINDINGS) * CEILINGS == ACTIVITY.lanes());
 
@@ -35,14 +36,14 @@ fn write_event(out: &mut dyn Outbox, lane: Lane, event: &Event<'_>, frame: &[u8]
     run
 }
 
-/// A lowered form of the present event.
+/// The current event, lowered to one capture level.
 #[derive(Debug, Default)]
 struct Form {
     made: bool,
-    /// Whether it differs from the event as received.
+    /// Whether `bytes` differs from the event as received.
     rewritten: bool,
     bytes: Vec<u8>,
-    /// While it is being prepared.
+    /// The incremental rewrite in progress.
     under_way: Option<Box<Lowering>>,
 }
 
@@ -53,16 +54,16 @@ impl Form {
     }
 }
 
-/// An event, by its owner and its arrival there.
+/// An event's owner core and arrival number.
 pub type Arrived = (CoreId, u64);
 
-/// Makes frames; buffers are reused from event to event.
+/// An encoder that caches the current event's frames and reuses its buffers.
 #[derive(Debug, Default)]
 pub struct Frames {
     to_none: Form,
     to_metadata: Form,
     frame: Vec<u8>,
-    /// Whose forms are being prepared.
+    /// The event that `prepare` is lowering.
     prepared: Option<Arrived>,
     runs: [[Option<Run>; CEILINGS]; BINDINGS],
     /// The event's frames for SSE cursor subscriptions, by lane and by whether they carry a cursor.
@@ -70,7 +71,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// A new event is to be framed: forget the last one, unless this is the one that was prepared.
+    /// Clears the cache for a new event. Lowered forms are kept if `prepare` built them for `arrived`.
     pub fn next_event(&mut self, arrived: Option<Arrived>) {
         if self.prepared.take().is_none_or(|prepared| Some(prepared) != arrived) {
             self.to_none.forget();
@@ -80,8 +81,8 @@ impl Frames {
         self.cursor_runs.clear();
     }
 
-    /// Goes on with the form of an event that a ceiling allows. Answers whether there is nothing left to be done for
-    /// it; the event is to be framed next.
+    /// Continues lowering an event to `ceiling` within `budget`. Returns whether it is done. The result is kept only if
+    /// this event is the next to be framed.
     pub fn prepare(&mut self, arrived: Arrived, event: &Event<'_>, ceiling: Capture, budget: &mut usize) -> bool {
         if self.prepared != Some(arrived) {
             self.next_event(None);
@@ -100,17 +101,17 @@ impl Frames {
         form.made
     }
 
-    /// The form of an event that a ceiling allows, and its level, if that is not the event as received.
+    /// Returns the cache slot and level for `ceiling`, or `None` if the event is within it.
     fn form(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut Form, Capture)> {
         match ceiling {
             _ if event.capture() <= ceiling => None,
             Capture::None => Some((&mut self.to_none, Capture::None)),
-            // A hop never mints the claim that text was redacted: full under redacted goes to metadata (§5).
+            // A relay cannot guarantee that text is redacted, so `full` under a `redacted` ceiling becomes `metadata`.
             _ => Some((&mut self.to_metadata, Capture::Metadata)),
         }
     }
 
-    /// The event in the core's lane of that binding and ceiling.
+    /// Returns the event's shared frame for this binding and ceiling, writing it on first use.
     pub fn run(&mut self, out: &mut dyn Outbox, event: &Event<'_>, binding: Binding, ceiling: Capture) -> Run {
         let (row, column) = (binding.index(), ceiling as usize);
         if let Some(run) = self.runs[row][column] {
@@ -144,7 +145,7 @@ impl Frames {
         run
     }
 
-    /// The event's frame, valid until the next call.
+    /// Encodes the event's frame in the scratch buffer.
     fn encode(&mut self, event: &Event<'_>, binding: Binding, ceiling: Capture) -> &[u8] {
         let mut frame = std::mem::take(&mut self.frame);
         frame.clear();
@@ -180,7 +181,7 @@ fn is_urgent(event: &Event<'_>) -> bool {
     event.severity() >= Severity::Warning || event.scope() == Scope::Command || event.kind().starts_with("attention.")
 }
 
-/// Appends the frame of an event's bytes to `out`. The id needs session and position.
+/// Appends a frame that contains `data`. `at`, the session and position, becomes the SSE id.
 pub fn append_frame(out: &mut Vec<u8>, binding: Binding, at: Option<(&str, Position)>, kind: &str, data: &[u8]) {
     let at = at.map(|(session, Position { epoch, seq })| (session, [epoch, seq]));
     let id = at.as_ref().map(|(text, numbers)| EventId { text, numbers });

@@ -1,8 +1,7 @@
-//! Parsing an event of a size that would hold up everybody else, a slice at a time: what [`Parser::parse`] does in one
-//! go, as far as its time grows with the bytes of the event. What is left for [`Parser::finish`] grows with its
-//! members.
+//! Incremental parsing of large events, so that they do not block the core.
 //!
-//! Invariant: the outcome is that of [`Parser::parse`], whatever the slices.
+//! [`SlicedParse`] does the work that grows with the event's size. [`Parser::finish`] does the rest, which grows with
+//! the number of members. The result equals that of [`Parser::parse`], however the work is split.
 
 use memchr::memchr2;
 
@@ -10,21 +9,20 @@ use super::{EventFault, Parser};
 use crate::relay::event::Event;
 use crate::wire::json::{self, Kind, SlicedScan};
 
-/// Bytes looked through for line breaks at the price of one that is scanned.
+/// Searching this many bytes for line breaks costs as much budget as scanning one.
 const SEARCH_BYTES_PER_COST: usize = 8;
 
-/// An event being parsed in slices.
+/// The state of an incremental parse.
 #[derive(Debug, Default)]
 pub struct SlicedParse {
     stage: ParseStage,
     scan: SlicedScan,
-    /// The event without white space, if it came with line breaks.
+    /// The event without whitespace, if it contained line breaks.
     compacted: Vec<u8>,
-    /// Why it is no event, once that is known.
     fault: Option<EventFault>,
 }
 
-/// Positions count from the beginning of the source.
+/// The current step. Offsets are relative to the source.
 #[derive(Debug, Clone, Copy, Default)]
 enum ParseStage {
     #[default]
@@ -37,10 +35,10 @@ enum ParseStage {
 }
 
 impl SlicedParse {
-    /// Goes on with these bytes, the same each time, as far as the budget lasts. Answers whether all is read.
+    /// Continues with the same `source` until `budget` (in bytes) is spent. Returns whether the scan is complete.
     ///
     /// # Errors
-    /// It is no JSON the relay takes, or no object.
+    /// The source is not valid JSON or not an object.
     pub fn walk(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventFault> {
         let walked = self.go_on(source, budget);
         if let Err(fault) = &walked {
@@ -101,10 +99,10 @@ impl SlicedParse {
 }
 
 impl Parser {
-    /// The event that these bytes are, of which `sliced` has read all, or up to a fault.
+    /// Validates the event after `sliced` has completed or failed on `source`.
     ///
     /// # Errors
-    /// That fault, or the first rule of §2 that is broken.
+    /// The error of `sliced`, or the first validation error.
     pub fn finish<'a>(&'a mut self, source: &'a [u8], sliced: &'a SlicedParse) -> Result<Event<'a>, EventFault> {
         if let Some(fault) = &sliced.fault {
             return Err(fault.clone());
@@ -120,7 +118,7 @@ mod tests {
     use super::*;
     use crate::relay::event::Fingerprinter;
 
-    /// What an event is seen to be, or why it is none.
+    /// Converts a parse result to a comparable form.
     fn seen(event: Result<Event<'_>, EventFault>) -> Result<String, EventFault> {
         event.map(|event| format!("{event:?} {:?}", event.extensions().collect::<Vec<_>>()))
     }

@@ -1,4 +1,4 @@
-//! Tests of the index against a walk over all filters.
+//! Tests of the filter index, including a comparison with a linear scan.
 
 use proptest::prelude::*;
 
@@ -29,7 +29,7 @@ const EVENT: &str = r#""type":"tool.a.b","session":"s","seq":1,"agent":"a","run"
 
 #[test]
 fn the_most_selective_pin_decides() {
-    // Each filter matches the event in its first pin and in nothing else, or the other way round.
+    // Each filter matches the event only in its most selective attribute, or only in the others.
     let index = index_of(&[
         r#"{"session":"s","agent":"no","type":"no.*"}"#,
         r#"{"session":"no","agent":"a","type":"tool.*"}"#,
