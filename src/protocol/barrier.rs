@@ -1,14 +1,13 @@
-//! What must not overtake: who waits here until all that was handed over before is acknowledged (admitted by its
-//! owners, committed by a store).
+//! Holds work back until everything sent before it has been acknowledged, for example by the owner cores.
 //!
-//! Each taker acknowledges in the order in which things are handed to it, so two counters per taker tell all: things
-//! handed over, and things acknowledged. Who waits notes the former, and goes on when the latter have come that far.
+//! Each receiver acknowledges items in the order in which they were sent, so two counters per receiver suffice: items
+//! sent and items acknowledged. A waiter records the first, and is released when the second catches up.
 //!
-//! Invariants: nobody acknowledges more than was handed over; those that wait go on in their order.
+//! Invariants: no receiver acknowledges more than it was sent. Waiters are released in FIFO order.
 
 use std::collections::VecDeque;
 
-/// What was handed over to a fixed number of takers, and what waits for it: `W`.
+/// Counts the items sent to a fixed set of receivers, and queues the waiters (`W`).
 #[derive(Debug)]
 pub struct Barrier<W> {
     handed_over: Vec<u64>,
@@ -18,26 +17,26 @@ pub struct Barrier<W> {
 
 #[derive(Debug)]
 struct Wait<W> {
-    /// By taker, what must be acknowledged.
+    /// The acknowledgement count that each receiver must reach.
     until: Vec<u64>,
     waiter: W,
 }
 
 impl<W> Barrier<W> {
-    /// A barrier before so many takers, numbered from 0: cores, for example.
+    /// Creates a barrier whose receivers are numbered from 0.
     #[must_use]
     pub fn new(takers: usize) -> Self {
         Self { handed_over: vec![0; takers], acknowledged: vec![0; takers], waiting: VecDeque::new() }
     }
 
-    /// Something goes to a taker.
+    /// Records an item sent to a receiver.
     pub fn hand_over(&mut self, taker: usize) {
         if let Some(count) = self.handed_over.get_mut(taker) {
             *count += 1;
         }
     }
 
-    /// A taker has acknowledged the next thing it was handed.
+    /// Records a receiver's acknowledgement of its oldest outstanding item.
     pub fn acknowledged(&mut self, taker: usize) {
         if let Some(count) = self.acknowledged.get_mut(taker) {
             *count += 1;
@@ -45,14 +44,15 @@ impl<W> Barrier<W> {
         }
     }
 
-    /// This goes on when everything handed over so far is acknowledged.
+    /// Queues `waiter` until everything sent so far is acknowledged.
     pub fn wait(&mut self, waiter: W) {
         self.waiting.push_back(Wait { until: self.handed_over.clone(), waiter });
     }
 
-    /// Asks the last that waits to take something in: if it does, it waits for everything handed over so far. So a
-    /// stream of small things need not pile up. The first is not asked: its mark never moves on, or such a stream would
-    /// put it off for ever. Whether it was taken in.
+    /// Offers to merge work into the last waiter, so that small items do not pile up. Returns whether it was merged.
+    ///
+    /// After a merge, that waiter waits for everything sent so far. The first waiter is never extended, because a
+    /// steady stream of items would then delay it forever.
     pub fn join_last(&mut self, takes_in: impl FnOnce(&mut W) -> bool) -> bool {
         let is_first = self.waiting.len() == 1;
         let Some(last) = self.waiting.back_mut().filter(|_| !is_first) else { return false };
@@ -63,14 +63,14 @@ impl<W> Barrier<W> {
         taken_in
     }
 
-    /// Takes the first that need not wait any longer.
+    /// Removes the first waiter if its wait is over.
     pub fn take(&mut self) -> Option<W> {
         let mut counts = self.waiting.front()?.until.iter().zip(&self.acknowledged);
         let reached = counts.all(|(until, acknowledged)| acknowledged >= until);
         if reached { self.waiting.pop_front().map(|wait| wait.waiter) } else { None }
     }
 
-    /// Whether everything is acknowledged, and nobody waits.
+    /// Returns whether everything is acknowledged and no waiter is queued.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.handed_over == self.acknowledged

@@ -1,7 +1,7 @@
-//! How a stream's messages are framed for a connection: what carries them, and the bytes of one message there.
+//! Opens SSE streams and WebSockets, and frames messages for them.
 //!
-//! Invariant: a message is appended whole, in a chunk or frame of its own where there are such, so that a queue can be
-//! cut behind it.
+//! Invariant: each message is appended whole, in its own chunk or frame if the framing has those, so that a write queue
+//! can be truncated after any message.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -14,17 +14,16 @@ use crate::wire::sse::EventId;
 use crate::wire::websocket::Handshake;
 use crate::wire::{sse, websocket};
 
-/// What carries messages to a connection.
+/// A connection's message framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Binding {
-    /// An event stream, delimited as its request's version has it.
+    /// An SSE stream, chunked or unchunked according to the request's HTTP version.
     Stream(StreamFraming),
-    /// A WebSocket.
     WebSocket,
 }
 
-/// What an event stream begins with, whatever it will tell: fields that keep proxies from storing, changing or holding
-/// it up, and a first comment, by which a client knows that it is open.
+/// Returns the start of an SSE response: headers that stop proxies from caching, transforming or buffering it, and a
+/// comment that tells the client that the stream is open.
 #[must_use]
 pub fn event_stream(group: Group, heartbeat: &'static [u8], heartbeat_interval: Duration) -> EventStreamOpen {
     EventStreamOpen {
@@ -40,11 +39,10 @@ pub fn event_stream(group: Group, heartbeat: &'static [u8], heartbeat_interval: 
     }
 }
 
-/// The answer to a request for a WebSocket, as far as it depends on its key: first the handshake, then whether the page
-/// may open it.
+/// Validates a WebSocket handshake and then its origin. Returns the `Sec-WebSocket-Accept` value.
 ///
 /// # Errors
-/// The refusal: 426, 400 or 403.
+/// Returns a response with status 426, 400 or 403.
 pub fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
     let refused = |code, detail: &'static str, fields| Err(Refusal::new(code, detail).response(fields));
     let upgrade = ("upgrade", Cow::Borrowed("websocket"));
@@ -66,11 +64,11 @@ pub fn accept_websocket(request: &Request<'_>) -> Result<[u8; 28], Response> {
     }
 }
 
-/// How many there are.
+/// The number of distinct [`Binding`] values.
 pub const BINDINGS: usize = 3;
 
 impl Binding {
-    /// Its place among all, `0 .. BINDINGS`.
+    /// Returns a unique index below [`BINDINGS`].
     #[must_use]
     pub const fn index(self) -> usize {
         match self {
@@ -80,7 +78,7 @@ impl Binding {
         }
     }
 
-    /// Appends one message to `out`: an event of that kind under that id, or a text frame, which has neither.
+    /// Appends one SSE event or WebSocket text frame to `out`. A text frame omits `id` and `kind`.
     pub fn append(self, out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
         match self {
             Self::Stream(framing) => sse::encode_event(out, framing, id, kind, data),

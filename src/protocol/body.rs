@@ -1,10 +1,9 @@
-//! Bodies that hold events, one JSON value or one per line: what a head must say of them, and the walk over their
-//! lines.
+//! Checks the headers of a publish request, and splits its JSON or NDJSON body into lines.
 //!
-//! A body may be as large as all bounds allow, and be nothing but line ends, so who walks it spends of a budget and
-//! goes on in another turn. What a line means is its protocol's.
+//! A body of the maximum size may consist only of newlines, so counting lines spends a work budget and can continue in
+//! a later event loop iteration. The protocol interprets each line.
 //!
-//! Invariant: lines are told in order, each once, and the same ones whatever the budgets.
+//! Invariant: each line is returned once and in order, whatever the budgets.
 
 use std::ops::Range;
 
@@ -14,29 +13,29 @@ use crate::wire::http1::gzip::has_coding;
 use crate::wire::http1::{Framing, RequestHead};
 use crate::wire::ndjson::LineCount;
 
-/// How a body holds its events.
+/// The format of a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyKind {
     /// One JSON value.
     Single,
-    /// One per line.
+    /// One JSON value per line.
     Lines,
 }
 
-/// Why a request with such a body is refused before it is read.
+/// Why a body is refused before it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyRefusal {
-    /// 415: another type or coding; the rule.
+    /// 415: unsupported content type or encoding. Holds the error detail.
     Unsupported(&'static str),
-    /// 413: more bytes than it may have.
+    /// 413: `Content-Length` exceeds the limit.
     TooLarge,
 }
 
 impl BodyKind {
-    /// What the head says of the body, which may have so many bytes.
+    /// Determines a body's format from the request headers.
     ///
     /// # Errors
-    /// Type and coding are checked before the length.
+    /// Fails for an unsupported type or encoding first, and then for a declared length above `bytes_max`.
     pub fn of(head: &RequestHead<'_>, bytes_max: usize) -> Result<Self, BodyRefusal> {
         let kind = match head.field("content-type").map(media_type) {
             Some(kind) if kind.eq_ignore_ascii_case(b"application/json") => Self::Single,
@@ -56,39 +55,38 @@ impl BodyKind {
         }
     }
 
-    /// The tag under which the engine hands the body over.
+    /// Encodes the format as the tag that the engine passes back to `on_body`.
     #[must_use]
     pub const fn tag(self) -> u32 {
         self as u32
     }
 
-    /// The kind of that tag.
+    /// Decodes a [`BodyKind::tag`].
     #[must_use]
     pub const fn of_tag(tag: u32) -> Self {
         if tag == Self::Lines.tag() { Self::Lines } else { Self::Single }
     }
 }
 
-/// A media type without its parameters.
+/// Strips the parameters from a media type.
 fn media_type(field: &[u8]) -> &[u8] {
     field.split(|b| *b == b';').next().unwrap_or_default().trim_ascii()
 }
 
-/// The lines of a body, one after the other.
+/// A cursor over the lines of a body. A [`BodyKind::Single`] body is one line.
 #[derive(Debug)]
 pub struct BodyLines {
     kind: BodyKind,
     body: Vec<u8>,
-    /// The first look at the body, until it is through.
+    /// The state of counting the lines, or `None` once they are counted.
     count: Option<LineCount>,
-    /// The present line, without its end.
+    /// The current line, without its newline.
     line: Range<usize>,
-    /// Its number, from 1.
+    /// The current line's 1-based number.
     number: u64,
 }
 
 impl BodyLines {
-    /// The lines of a body.
     #[must_use]
     pub fn new(kind: BodyKind, body: Vec<u8>) -> Self {
         let mut lines = Self { kind, body, count: Some(LineCount::default()), line: 0..0, number: 1 };
@@ -96,8 +94,8 @@ impl BodyLines {
         lines
     }
 
-    /// Counts the lines that are not blank, as far as the budget lasts, and no further than one beyond `most`. Answers
-    /// once, when they are known; then there is nothing more to count.
+    /// Counts non-blank lines while `budget` lasts, stopping at `most + 1`. Returns the count only from the call that
+    /// finishes it.
     pub fn count(&mut self, most: usize, budget: &mut usize) -> Option<usize> {
         let enough = match self.kind {
             BodyKind::Single => 1,
@@ -108,20 +106,18 @@ impl BodyLines {
         Some(lines)
     }
 
-    /// Whether they are counted.
     #[must_use]
     pub const fn is_counted(&self) -> bool {
         self.count.is_none()
     }
 
-    /// The present line, and its number from 1; nothing behind the last.
+    /// Returns the current line and its 1-based number, or `None` after the last line.
     #[must_use]
     pub fn line(&self) -> Option<(u64, &[u8])> {
         let line = self.body.get(self.line.clone())?;
         (self.line.start < self.body.len()).then_some((self.number, line))
     }
 
-    /// Goes on to the next line.
     pub fn advance(&mut self) {
         self.number += 1;
         self.seek((self.line.end + 1).min(self.body.len()));

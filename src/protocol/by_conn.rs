@@ -1,10 +1,10 @@
-//! A value per connection. Connections are dense small slots, so a vector serves.
-//!
-//! Invariant: a stale generation misses, so no value is ever found by a connection that it was not entered for.
+//! A map from connections to values.
 
 use crate::engine::service::ConnId;
 
-/// See the module.
+/// A vector indexed by connection slot, since slots are small and dense.
+///
+/// Lookups compare the generation, so a connection never sees the value of another that used the same slot.
 #[derive(Debug)]
 pub struct ByConn<T> {
     slots: Vec<Option<(u32, T)>>,
@@ -18,7 +18,7 @@ impl<T> Default for ByConn<T> {
 }
 
 impl<T> ByConn<T> {
-    /// Enters a value, replacing any that the slot had.
+    /// Inserts a value, replacing the slot's previous value of any generation.
     pub fn insert(&mut self, conn: ConnId, value: T) {
         let slot = conn.slot as usize;
         if slot >= self.slots.len() {
@@ -29,7 +29,6 @@ impl<T> ByConn<T> {
         }
     }
 
-    /// The connection's value.
     #[must_use]
     pub fn get(&self, conn: ConnId) -> Option<&T> {
         match self.slots.get(conn.slot as usize) {
@@ -38,7 +37,6 @@ impl<T> ByConn<T> {
         }
     }
 
-    /// The connection's value, to be changed.
     pub fn get_mut(&mut self, conn: ConnId) -> Option<&mut T> {
         match self.slots.get_mut(conn.slot as usize) {
             Some(Some((generation, value))) if *generation == conn.generation => Some(value),
@@ -46,33 +44,30 @@ impl<T> ByConn<T> {
         }
     }
 
-    /// Takes the connection's value out.
     pub fn remove(&mut self, conn: ConnId) -> Option<T> {
         self.get(conn)?;
         self.len -= 1;
         self.slots.get_mut(conn.slot as usize)?.take().map(|(_, value)| value)
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// How many slots there are, in use or not.
+    /// Returns the number of slots, including vacant ones.
     #[must_use]
     pub fn slots(&self) -> u32 {
         u32::try_from(self.slots.len()).unwrap_or(u32::MAX)
     }
 
-    /// The connection in a slot, if it has a value.
+    /// Returns a slot's connection and value, if it is occupied.
     #[must_use]
     pub fn in_slot(&self, slot: u32) -> Option<(ConnId, &T)> {
         let (generation, value) = self.slots.get(slot as usize)?.as_ref()?;
         Some((ConnId { slot, generation: *generation }, value))
     }
 
-    /// All connections that have a value.
     pub fn iter(&self) -> impl Iterator<Item = (ConnId, &T)> {
         (0u32..).zip(&self.slots).filter_map(|(slot, entry)| {
             entry.as_ref().map(|(generation, value)| (ConnId { slot, generation: *generation }, value))

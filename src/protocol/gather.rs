@@ -1,10 +1,10 @@
-//! Answers of which every core has a part: the asker's side. What is asked and how parts become one answer, joined or
-//! merged by key, is the [`Gathering`]'s; it may ask more than once, for what it asks next may rest on what all cores
-//! have told.
+//! Builds a response from parts that every core contributes (scatter-gather). This is the querying core's side.
 //!
-//! Invariants: a core has one gathering under way; the others wait, in order. What is queued for a connection is
-//! bounded between turns only, so that many answers at once would be as much memory as they like, and a turn as long.
-//! Every core answers every ask once, in whatever order.
+//! A [`Gathering`] defines the query and merges the parts. It may take several rounds, each based on the last.
+//!
+//! Invariants: every core answers each query once, in any order. A core runs one gathering at a time and queues the
+//! rest in order. Write queue limits are enforced only between event loop iterations, so concurrent responses could
+//! otherwise take unlimited memory and time.
 
 use std::collections::VecDeque;
 
@@ -12,47 +12,47 @@ use crate::engine::service::ConnId;
 
 use super::by_conn::ByConn;
 
-/// What is gathered for a connection.
+/// A response that is being collected from all cores.
 pub trait Gathering {
-    /// What every core is asked.
+    /// The query sent to every core.
     type Ask;
-    /// What a core answers.
+    /// One core's reply.
     type Part;
 
-    /// It is its turn: the first ask.
+    /// Returns the first query.
     fn begin(&mut self) -> Self::Ask;
 
-    /// Takes in one core's part of what was asked last.
+    /// Merges one core's reply to the latest query.
     fn take(&mut self, part: Self::Part);
 
-    /// Every core has told its part. What they are asked next; nothing if the answer is complete.
+    /// Returns the next query once all cores have replied, or `None` if the response is complete.
     fn ask_again(&mut self) -> Option<Self::Ask>;
 }
 
-/// What follows from a part.
+/// The step that follows a completed round.
 #[derive(Debug)]
 pub enum NextAsk<G: Gathering> {
-    /// Every core is asked again.
+    /// Send this query to every core.
     Ask(G::Ask),
-    /// This is the answer to the connection, which may be gone.
+    /// Respond to the connection, which may have closed.
     Answer(ConnId, G),
 }
 
-/// The gathering under way.
+/// The gathering in progress.
 #[derive(Debug)]
 struct Open<G> {
     conn: ConnId,
     gathering: G,
-    /// Cores that have not answered the last ask.
+    /// The number of cores yet to answer the latest query.
     missing: usize,
 }
 
-/// Gatherings of one core. Each holds up its connection, so there are at most as many as connections.
+/// One core's gatherings. Each pauses its connection, so there is at most one per connection.
 #[derive(Debug)]
 pub struct Gatherings<G> {
     open: Option<Open<G>>,
     waiting: ByConn<G>,
-    /// The order of `waiting`; who is gone from there is passed over.
+    /// The FIFO order of `waiting`. Connections that have been removed from `waiting` are skipped.
     order: VecDeque<ConnId>,
 }
 
@@ -63,24 +63,24 @@ impl<G> Default for Gatherings<G> {
 }
 
 impl<G: Gathering> Gatherings<G> {
-    /// A connection asks, which has nothing gathered for it yet.
+    /// Queues a gathering. The connection must not already have one.
     pub fn push(&mut self, conn: ConnId, gathering: G) {
         self.waiting.insert(conn, gathering);
         self.order.push_back(conn);
     }
 
-    /// The connection is gone: if it waits, nothing need be gathered for it.
+    /// Drops a closed connection's gathering, unless it has started.
     pub fn forget(&mut self, conn: ConnId) {
         self.waiting.remove(conn);
     }
 
-    /// Whether the next gathering could begin.
+    /// Returns whether a queued gathering can start.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.open.is_none() && !self.waiting.is_empty()
     }
 
-    /// Begins the next gathering, unless one is under way: what every one of `cores` is to be asked.
+    /// Starts the next gathering unless one is in progress. Returns the query to send to all `cores`.
     pub fn begin(&mut self, cores: usize) -> Option<G::Ask> {
         if self.open.is_some() {
             return None;
@@ -94,7 +94,7 @@ impl<G: Gathering> Gatherings<G> {
         }
     }
 
-    /// Takes in a part of what `cores` were asked; with the last one tells how it goes on.
+    /// Merges one core's reply. Returns the next step once all `cores` have replied.
     pub fn take(&mut self, part: G::Part, cores: usize) -> Option<NextAsk<G>> {
         let open = self.open.as_mut()?;
         open.gathering.take(part);
@@ -109,7 +109,7 @@ impl<G: Gathering> Gatherings<G> {
         self.open.take().map(|open| NextAsk::Answer(open.conn, open.gathering))
     }
 
-    /// Whether nothing is being gathered, nor waits to be.
+    /// Returns whether no gathering is queued or in progress.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.open.is_none() && self.waiting.is_empty()
@@ -124,7 +124,7 @@ mod tests {
         ConnId { slot, generation: 0 }
     }
 
-    /// Asks for a number so many times over, and sums what it is told.
+    /// Sums the replies of `rounds` queries.
     #[derive(Debug)]
     struct Sum {
         rounds: usize,

@@ -1,43 +1,40 @@
-//! Mail that waits for its turn: what has come and has not been acted on yet.
+//! Queues received inter-core messages, and limits the work spent on them in one event loop iteration.
 //!
-//! Mostly nothing waits here. But one piece of mail may hold hundreds of items, and an item may have to be looked at
-//! for thousands of consumers. So a turn has a budget of looks; what is behind it waits for the next turn, and between
-//! the two the core reads and writes for everybody else. Its protocol tells how much waits
-//! ([`Outbox::tell_undone`](crate::engine::service::Outbox::tell_undone)): publishers wait, too, while that is much, so
-//! it is bounded.
+//! The queue is usually empty. But one message can hold hundreds of items, and an item may have to be matched against
+//! thousands of consumers. Work beyond an iteration's budget therefore waits, so that the core can serve its sockets.
+//! The protocol reports the queued bytes with [`Outbox::tell_undone`](crate::engine::service::Outbox::tell_undone), and
+//! the resulting backpressure bounds the queue.
 //!
-//! What a turn may do begins with its mail and ends with [`Inflow::begin_turn`], at the end of
-//! [`Service::on_turn`](crate::engine::service::Service::on_turn). What is as large as [`Pace::large_bytes`] costs
-//! milliseconds at each station: read, admitted, delivered. So it is the last that its turn does of that kind, at
-//! whichever of them ([`Inflow::deal`]), and mail of that size is acted on at the beginning of a turn.
+//! The budget is reset at the end of [`Service::on_turn`](crate::engine::service::Service::on_turn), so it also covers
+//! the messages that arrive before the next call. An item of [`Pace::large_bytes`] or more takes milliseconds in each
+//! stage: parsing, buffering and delivery. Such an item uses up the budget in any stage ([`Inflow::deal`]), and a
+//! message of that size starts only on a full budget.
 //!
-//! Invariants: mail leaves in the order in which it came, so what follows something is never acted on before it; an
-//! item once begun is done with in the same turn.
+//! Invariants: messages leave in arrival order. An item is finished in the iteration in which it starts.
 
 use std::collections::VecDeque;
 
 use crate::engine::service::{CoreId, Mail};
 
-/// How much a turn may do.
+/// The work limits of one event loop iteration.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// Looks of one turn.
+    /// The budget, in units such as items processed and subscriptions checked.
     pub looks_per_turn: usize,
-    /// What has so many bytes or more has a turn of its own at each station.
+    /// The size from which an item needs a separate iteration for each stage.
     pub large_bytes: usize,
 }
 
-/// How far the work of a turn may go, and how far it has come.
+/// An iteration's remaining budget, and the progress through the first queued message.
 #[derive(Debug)]
 pub struct TurnBudget {
-    /// Looks left in this turn.
     looks: usize,
-    /// The first item not done yet of the mail that comes first.
+    /// The index of the message's first unprocessed item.
     item: usize,
 }
 
 impl TurnBudget {
-    /// The next of so many items, if there is one and the turn may go on.
+    /// Returns the next index below `items`, or `None` if the items or the budget are exhausted.
     pub fn next_item(&mut self, items: usize) -> Option<usize> {
         if self.looks == 0 || self.item >= items {
             return None;
@@ -46,19 +43,18 @@ impl TurnBudget {
         Some(self.item - 1)
     }
 
-    /// Whether all of so many items are done.
+    /// Returns whether all `items` have been processed.
     #[must_use]
     pub fn is_through(&self, items: usize) -> bool {
         self.item >= items
     }
 
-    /// Counts what was looked at.
     pub fn spend(&mut self, looks: usize) {
         self.looks = self.looks.saturating_sub(looks);
     }
 }
 
-/// Mail that waits, with the weight it is counted with.
+/// A queued message, with the size that was added to `Inflow::bytes` for it.
 #[derive(Debug)]
 struct WaitingMail<M> {
     from: CoreId,
@@ -66,38 +62,34 @@ struct WaitingMail<M> {
     weight: usize,
 }
 
-/// What waits, first to last, each with the core it came from.
+/// A FIFO queue of messages and the cores that sent them.
 #[derive(Debug)]
 pub struct Inflow<M> {
     waiting: VecDeque<WaitingMail<M>>,
     bytes: usize,
     pace: Pace,
     slice: TurnBudget,
-    /// Whether this turn has had what is large.
     had_large: bool,
 }
 
 impl<M: Mail> Inflow<M> {
-    /// Nothing waits, and a turn begins.
     #[must_use]
     pub fn new(pace: Pace) -> Self {
         let slice = TurnBudget { looks: pace.looks_per_turn, item: 0 };
         Self { waiting: VecDeque::new(), bytes: 0, pace, slice, had_large: false }
     }
 
-    /// Whether nothing waits.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Takes mail in.
     pub fn push(&mut self, from: CoreId, mail: M) {
         let waiting = self.weigh(from, mail);
         self.waiting.push_back(waiting);
     }
 
-    /// The mail that comes next, if this turn may go on, with the slice that it may take.
+    /// Removes the next message if the budget allows it, and lends the budget for processing it.
     pub fn take(&mut self) -> Option<(CoreId, M, &mut TurnBudget)> {
         if self.slice.looks == 0 {
             return None;
@@ -111,31 +103,31 @@ impl<M: Mail> Inflow<M> {
         Some((from, mail, &mut self.slice))
     }
 
-    /// Counts mail in.
+    /// Adds a message's size to the queued bytes.
     fn weigh(&mut self, from: CoreId, mail: M) -> WaitingMail<M> {
         let weight = mail.weight();
         self.bytes += weight;
         WaitingMail { from, mail, weight }
     }
 
-    /// Mail was acted on as far as the slice went: the rest of it comes first again.
+    /// Returns a partly processed message to the front of the queue.
     pub fn put_back(&mut self, from: CoreId, mail: M) {
         let waiting = self.weigh(from, mail);
         self.waiting.push_front(waiting);
     }
 
-    /// Mail is not ready to be acted on: it comes first in the next turn.
+    /// Returns a message that is not ready to the front of the queue, and ends this iteration's work.
     pub fn pause(&mut self, from: CoreId, mail: M) {
         self.put_back(from, mail);
         self.slice.looks = 0;
     }
 
-    /// Mail of several items was acted on to its end.
+    /// Resets the item index after a message with several items has been fully processed.
     pub fn finish(&mut self) {
         self.slice.item = 0;
     }
 
-    /// Something of so many bytes has been dealt with at some station.
+    /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
     pub fn deal(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {
             self.slice.looks = 0;
@@ -143,19 +135,19 @@ impl<M: Mail> Inflow<M> {
         }
     }
 
-    /// Whether this turn has had what is large.
+    /// Returns whether this iteration has processed a large item.
     #[must_use]
     pub fn had_large(&self) -> bool {
         self.had_large
     }
 
-    /// A new turn may look as much again.
+    /// Resets the budget for the next iteration.
     pub fn begin_turn(&mut self) {
         self.slice.looks = self.pace.looks_per_turn;
         self.had_large = false;
     }
 
-    /// Bytes of all that waits.
+    /// Returns the total size of the queued messages.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
@@ -171,7 +163,7 @@ mod tests {
 
     const PACE: Pace = Pace { looks_per_turn: 24, large_bytes: 2 << 10 };
 
-    /// Mail of so many bytes.
+    /// A message of the given size in bytes.
     struct Letter(usize);
 
     impl Mail for Letter {
@@ -234,7 +226,7 @@ mod tests {
     }
     #[test]
     fn mail_is_counted_off_with_the_weight_it_was_counted_with() {
-        /// Heavier each time it is asked.
+        /// A message that reports a larger size on each call.
         #[derive(Debug, Default)]
         struct Growing(AtomicUsize);
         impl Mail for Growing {

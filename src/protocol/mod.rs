@@ -355,20 +355,21 @@ use extra::ExtraEndpoint;
 use principal::{Principal, TokenLapse};
 use routes::Path;
 
-/// One protocol on one core. The gateway composes several of them into one [`Service`], finds a request's path in their
-/// tables and checks who may make it; from then on the connection belongs to that protocol, until its next request or
-/// its end. What is not told here is told of the service's call of that name. What comes only to who asked for it, and
-/// what only some have to say, need not be written.
+/// One core's instance of a protocol.
+///
+/// The gateway combines several protocols into one [`Service`]. It routes each request by its path and checks its
+/// authorization. The connection then belongs to that protocol until its next request or until it closes, and only that
+/// protocol receives its callbacks. A method named after a [`Service`] method follows the same rules.
 pub trait Protocol {
-    /// What the cores' parts of it send one another.
+    /// The messages that the protocol sends between cores.
     type Mail: Mail;
-    /// What requests may be for.
+    /// Identifies the handler of a route.
     type Endpoint: Copy + 'static;
 
-    /// Its paths. No two protocols have the same.
+    /// Returns the route table. No two protocols may serve the same path.
     fn paths(&self) -> &'static [Path<Self::Endpoint>];
 
-    /// A request for one of its endpoints, whose maker may make it.
+    /// Handles an authorized request for one of the [`Protocol::paths`].
     fn on_request(
         &mut self,
         out: &mut dyn Post<Self::Mail>,
@@ -391,7 +392,7 @@ pub trait Protocol {
         )))
     }
 
-    /// Returns the paths that [`Protocol::Endpoint`] has no variant for. The gateway looks at [`Protocol::paths`]
+    /// Returns the paths that [`Protocol::Endpoint`] has no variant for. The gateway searches [`Protocol::paths`]
     /// first.
     fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
         &[]
@@ -420,111 +421,110 @@ pub trait Protocol {
         lapse.close(out.outbox(), conn);
     }
 
-    /// The answer to a request of one of its paths that is not served, in its own form.
+    /// Builds the error response for a refused request, in the protocol's format.
     fn refusal(&self, refused: Refused) -> Response;
 
-    /// Writes what `/healthz` tells of it to who may know.
+    /// Adds the protocol's JSON members to the `/healthz` response for an authorized client.
     fn health(&self, members: &mut ObjectWriter);
 
-    /// Writes what it knows of a connection that belongs to it, for who watches the process: a few short members, or in
-    /// full.
+    /// Adds a connection's details to its admin API entry: a short summary, or everything if `in_full` is set.
     fn describe(&self, _conn: ConnId, _members: &mut ObjectWriter, _in_full: bool) {}
 
-    /// Tells of the sessions that this core owns, the one written last first: when it was written, its name, and what
-    /// there is to tell as JSON; until `take` wants no more, or after so many.
+    /// Lists this core's sessions for the admin API, most recently written first.
+    ///
+    /// Passes each session's time of last write, name and JSON entry to `take`. Stops when `take` returns false, or
+    /// after `looks` sessions.
     fn sessions(&self, _looks: usize, _take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {}
 
-    /// Tells in full of the session of that name, if this core owns it.
+    /// Returns a session's full JSON entry for the admin API, if this core owns the session.
     fn session(&self, _name: &str) -> Option<Vec<u8>> {
         None
     }
 
-    /// Ends a stream or WebSocket that belongs to it as a drain would, so that its client comes back.
+    /// Closes a stream or WebSocket as a graceful shutdown would, so that the client reconnects.
     fn dismiss(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {
         out.outbox().end_event_stream(conn, b"");
         out.outbox().close_websocket(conn, WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: "" });
     }
 
-    /// See [`Service::on_body`]. To be written by who returns [`Verdict::ReadBody`].
+    /// Handles a request body ([`Service::on_body`]). Required if the protocol returns [`Verdict::ReadBody`].
     fn on_body(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _tag: u32, _body: Vec<u8>) {
         debug_assert!(false, "who asks for a body takes it");
     }
-    /// See [`Service::on_message`]. To be written by who returns [`Verdict::Upgrade`].
+    /// Handles a WebSocket message ([`Service::on_message`]). Required if the protocol accepts WebSockets.
     fn on_message(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _message: Message<'_>) -> Flow {
         debug_assert!(false, "who upgrades to a WebSocket takes its messages");
         Flow::Continue
     }
-    /// See [`Service::on_drained`].
+    /// Handles a write queue that has emptied ([`Service::on_drained`]).
     fn on_drained(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
-    /// See [`Service::on_overflow`].
+    /// Handles the largest write queue when all queues together exceed their limit ([`Service::on_overflow`]).
     fn on_overflow(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
-    /// See [`Service::on_alarm`].
+    /// Handles a connection's timer ([`Service::on_alarm`]).
     fn on_alarm(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
-    /// In which group its connections and publishers are paced: that of its row in [`shares`].
+    /// Returns the protocol's backpressure group, as assigned in [`shares`].
     fn group(&self) -> Group;
-    /// See [`Service::on_mail`].
+    /// Handles a message from a core or a background thread ([`Service::on_mail`]).
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
     /// Handles a message of this protocol's group that was sent with [`Post::mail_extra`].
     fn on_extra_mail(&mut self, _out: &mut dyn Post<Self::Mail>, _from: CoreId, _mail: ExtraMail) {}
-    /// See [`Service::on_turn`].
+    /// Does a limited amount of queued work ([`Service::on_turn`]).
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
-    /// See [`Service::next_deadline`].
+    /// Returns the earliest timer that belongs to no connection ([`Service::next_deadline`]).
     fn next_deadline(&self) -> Option<Deadline> {
         None
     }
-    /// Other bounds hold from now on, and control is possible or not. Of the bounds only those differ that the table of
-    /// settings calls reloadable.
+    /// Applies reloaded limits, and whether control commands are enabled. Only reloadable limits can change.
     fn on_reload(&mut self, _limits: &Limits, _control: bool) {}
-    /// See [`Service::on_closing`]: of a connection that belongs to it.
+    /// Handles a connection that has started to close ([`Service::on_closing`]).
     fn on_closing(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
-    /// See [`Service::on_gone`]: of a connection that belongs to it.
+    /// Handles a connection that is fully closed ([`Service::on_gone`]).
     fn on_gone(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, ending: Ending);
-    /// See [`Service::on_drain`].
+    /// Handles the start of a graceful shutdown ([`Service::on_drain`]).
     fn on_drain(&mut self, _out: &mut dyn Post<Self::Mail>) {}
-    /// See [`Service::hears_late`]: of a request for one of its paths, or a message of a connection that belongs to it.
+    /// Returns whether to accept this input during a shutdown's grace period ([`Service::hears_late`]).
     fn hears_late(&self, _input: LateInput<'_>) -> bool {
         false
     }
-    /// See [`Service::who`]: of a connection that belongs to it.
+    /// Returns the client's identity for the log and the admin API ([`Service::who`]).
     fn who(&self, _conn: ConnId) -> Who {
         Who::default()
     }
-    /// See [`Service::is_quiescent`].
+    /// Returns whether all accepted work has been answered ([`Service::is_quiescent`]).
     fn is_quiescent(&self) -> bool;
-    /// See [`Service::on_end`].
+    /// Consumes the protocol when its core exits ([`Service::on_end`]).
     fn on_end(self)
     where
         Self: Sized,
     {
     }
-    /// See [`Service::on_goodbye`].
+    /// Sends closing messages at the end of a shutdown ([`Service::on_goodbye`]).
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
 }
 
-/// A request as a protocol hears of it.
+/// A routed HTTP request.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// Its head.
+    /// The request line and headers.
     pub head: &'a RequestHead<'a>,
-    /// Its target, taken apart.
+    /// The path and query.
     pub target: Target<'a>,
-    /// What stands in the path's variable segment, as it came.
+    /// The path parameter, still percent-encoded.
     pub segment: Option<&'a str>,
-    /// It comes from a page that may not open a WebSocket here.
+    /// Whether the request's `Origin` is forbidden to open a WebSocket.
     pub is_foreign: bool,
 }
 
-/// Why a request of a known path is not served, before its protocol has heard of it or because of what the engine
-/// found.
+/// Why the gateway or the engine refuses a request for a known path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
     /// 405. The gateway adds `Allow`.
     Method,
     /// 401. The gateway adds `WWW-Authenticate`.
     Unauthorized,
-    /// 403: it needs a token, and none is configured.
+    /// 403: the route requires a token, but none is configured.
     Forbidden,
-    /// What the engine found while it read the body, or waited for it.
+    /// An error that the engine detected while waiting for the body or reading it.
     Fault(HttpFault),
 }
 

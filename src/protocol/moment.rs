@@ -1,28 +1,28 @@
-//! The time of a turn, by both clocks, and the time of day as people read it.
+//! Timestamps for protocols.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::base::time::{Now, whole_ms};
 
-/// The time of a turn, by both clocks.
+/// The monotonic and wall-clock time of an event loop iteration.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
-    /// What is waited for is measured by this.
+    /// Monotonic time, for timeouts.
     pub now: Now,
-    /// What people are told.
+    /// Wall-clock time, for timestamps.
     pub time: SystemTime,
 }
 
-/// Milliseconds since 1970.
+/// Returns the milliseconds since the Unix epoch, or 0 for an earlier time.
 #[must_use]
 pub fn milliseconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, whole_ms)
 }
 
-/// A time as events have it.
+/// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp.
 #[must_use]
 pub fn date_time(milliseconds: u64) -> String {
-    // Beyond the year 9999 there is no such text.
+    // RFC 3339 cannot represent years after 9999.
     let time = Duration::from_millis(milliseconds.min(253_402_300_799_999));
     humantime::format_rfc3339_millis(UNIX_EPOCH + time).to_string()
 }

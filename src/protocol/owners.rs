@@ -12,7 +12,7 @@ use siphasher::sip::SipHasher13;
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 
-/// See the module: one value, shared by the cores of a process or copied to each.
+/// Maps names to cores by a keyed hash. All cores must use the same value.
 #[derive(Debug, Clone, Copy)]
 pub struct Owners {
     cores: usize,
@@ -20,14 +20,13 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Owners among so many cores, at least one and at most [`CORES_MAX`], by keys nobody else has.
+    /// Creates a mapping with random keys, for 1 to [`CORES_MAX`] cores.
     #[must_use]
     pub fn new(cores: usize) -> Self {
         let random = || RandomState::new().hash_one(cores);
         Self::with_keys(cores, (random(), random()))
     }
 
-    /// Owners by these keys.
     #[must_use]
     pub fn with_keys(cores: usize, keys: (u64, u64)) -> Self {
         debug_assert!((1..=CORES_MAX).contains(&cores), "a process has 1 to {CORES_MAX} cores");
@@ -39,18 +38,16 @@ impl Owners {
         self.keys
     }
 
-    /// How many cores there are.
     #[must_use]
     pub fn cores(&self) -> usize {
         self.cores
     }
 
-    /// Every core, ascending.
+    /// Iterates over all cores in ascending order.
     pub fn every_core(&self) -> impl Iterator<Item = CoreId> + use<> {
         (0u16..).map(CoreId).take(self.cores)
     }
 
-    /// The owner of a name, which is any bytes.
     #[must_use]
     pub fn owner_of(&self, name: impl AsRef<[u8]>) -> CoreId {
         if self.cores == 1 {
@@ -67,48 +64,42 @@ impl Owners {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CoreMask(u64);
 
-/// A bit for each core.
+/// Each core needs one bit.
 const _: () = assert!(CORES_MAX <= u64::BITS as usize);
 
 impl CoreMask {
-    /// No core.
     pub const NONE: Self = Self(0);
 
-    /// Every one of so many cores, at least one.
+    /// Returns the set of the first `cores` cores, which must be at least 1.
     #[must_use]
     pub fn all(cores: usize) -> Self {
         Self(u64::MAX >> (64 - cores.clamp(1, 64)))
     }
 
-    /// That core alone.
     #[must_use]
     pub const fn of(core: CoreId) -> Self {
         Self(1 << core.0)
     }
 
-    /// Adds a core.
     pub fn insert(&mut self, core: CoreId) {
         self.0 |= 1 << core.0;
     }
 
-    /// Takes a core out.
     pub fn remove(&mut self, core: CoreId) {
         self.0 &= !(1 << core.0);
     }
 
-    /// Whether the core is in it.
     #[must_use]
     pub const fn contains(self, core: CoreId) -> bool {
         self.0 & (1 << core.0) != 0
     }
 
-    /// Whether no core is in it.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Its cores, ascending.
+    /// Iterates in ascending order.
     pub fn iter(self) -> impl Iterator<Item = CoreId> {
         let mut left = self.0;
         std::iter::from_fn(move || {
@@ -119,12 +110,13 @@ impl CoreMask {
     }
 }
 
-/// A set of cores that all of them read and each changes for itself. Who is told of a change, in whatever way, sees it.
+/// An atomic set of cores, in which each core changes only its own bit.
+///
+/// Accesses are sequentially consistent, so a core that learns of a change by any route also sees it here.
 #[derive(Debug, Default)]
 pub struct SharedCoreMask(AtomicU64);
 
 impl SharedCoreMask {
-    /// Puts a core in, or takes it out.
     pub fn set(&self, core: CoreId, is_in: bool) {
         if is_in {
             self.0.fetch_or(1 << core.0, Ordering::SeqCst);
@@ -133,7 +125,6 @@ impl SharedCoreMask {
         }
     }
 
-    /// The set as it is.
     #[must_use]
     pub fn get(&self) -> CoreMask {
         CoreMask(self.0.load(Ordering::SeqCst))

@@ -1,57 +1,54 @@
-//! What is read for a connection in pages, from one core after the other: one page is outstanding, and the next is
-//! asked for when the socket has drained. A core that has been read to the end is live from then on.
+//! Replays events to a connection in batches (pages), from one core after another.
 //!
-//! A core keeps nothing of who reads it. The *cursor* (`C`) says how far it has been read: it goes along with each
-//! request, and comes back moved on with the page; with the last page comes none. What a page holds, and what it means
-//! to be live, is the protocol's.
+//! Once a core's last page has arrived, its events are delivered live. The queried core keeps no state for the reader:
+//! a cursor (`C`) travels with each request and returns, advanced, with each page but the last. The protocol defines
+//! the pages and live delivery.
 //!
-//! Invariants: a page is asked for only while none is outstanding, and behind a page only once the socket has drained;
-//! cores are read in their order, each to its end.
+//! Invariants: at most one page is outstanding. A core's next page is requested only after the write queue has emptied.
+//! Cores are read in order, each to its end.
 
 use std::collections::VecDeque;
 
 use crate::base::footprint;
 use crate::engine::service::CoreId;
 
-/// What is to be done for a reading.
+/// The next step of a replay.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PageStep<C> {
-    /// Ask that core for a page from there on.
+    /// Request the page at this cursor from this core.
     Ask(CoreId, C),
-    /// Nothing yet: a page is outstanding, or the socket has not drained.
+    /// A page is outstanding, or the write queue has not emptied.
     Wait,
-    /// Nothing any more: every core has been read to the end.
+    /// Every core has been read to the end.
     Over,
 }
 
-/// A reading, and how far it has come.
+/// The progress of one replay.
 #[derive(Debug)]
 pub struct Paging<C> {
-    /// The cores that have not been read to the end; the first is being read. Its cursor is away while a page is
-    /// outstanding.
+    /// The unfinished cores. The first is being read, and its cursor is `None` while a page is outstanding.
     cores: VecDeque<(CoreId, Option<C>)>,
-    /// Whether the socket has a page that it has not taken.
+    /// Whether the next request must wait for the write queue to empty.
     undrained: bool,
 }
 
 impl<C> Paging<C> {
-    /// A reading of these cores, each from there on.
     pub fn new(cores: impl IntoIterator<Item = (CoreId, C)>) -> Self {
         Self { cores: cores.into_iter().map(|(core, cursor)| (core, Some(cursor))).collect(), undrained: false }
     }
 
-    /// Bytes on the heap of one that reads so many cores.
+    /// Returns the heap size in bytes of a replay from `cores` cores.
     #[must_use]
     pub const fn footprint(cores: usize) -> usize {
         footprint::allocation(cores * size_of::<(CoreId, Option<C>)>())
     }
 
-    /// From where a core will be read on.
+    /// Returns a core's cursor, unless the core is finished or its page is outstanding.
     pub fn cursor_mut(&mut self, core: CoreId) -> Option<&mut C> {
         self.cores.iter_mut().find(|(other, _)| *other == core)?.1.as_mut()
     }
 
-    /// Goes on, if it is time.
+    /// Returns the next step. After [`PageStep::Ask`], the page counts as outstanding.
     pub fn go_on(&mut self) -> PageStep<C> {
         if self.undrained {
             return PageStep::Wait;
@@ -62,9 +59,10 @@ impl<C> Paging<C> {
         }
     }
 
-    /// The outstanding page has come, and the socket has been given what it holds. Answers whether there is more of
-    /// that core, for which the socket has to drain first ([`Paging::drained`]). Else the core is live, and it is the
-    /// turn of the next.
+    /// Records that the outstanding page has arrived and has been queued for the client.
+    ///
+    /// Returns true if its core has more pages, which must wait for [`Paging::drained`]. Otherwise that core is live,
+    /// and the replay moves to the next core.
     pub fn on_page(&mut self, next: Option<C>) -> bool {
         let Some((_, cursor)) = self.cores.front_mut() else { return false };
         debug_assert!(cursor.is_none(), "a page was asked for");
@@ -76,7 +74,7 @@ impl<C> Paging<C> {
         self.undrained
     }
 
-    /// The socket has drained. Answers whether that was waited for.
+    /// Records that the write queue has emptied. Returns whether the replay was waiting for that.
     pub fn drained(&mut self) -> bool {
         std::mem::take(&mut self.undrained)
     }

@@ -1,8 +1,8 @@
-//! Refusals of requests in the form that the gateway and the activity relay share: one JSON object with the code, what
-//! was at fault, and the line of a batch. The codes of HTTP itself stand here; a protocol has a table of its own for
-//! what only it refuses, and may have another form altogether.
+//! The JSON error responses that the gateway and the activity relay share.
 //!
-//! Invariant: a detail names an attribute, a limit or a rule, never a secret and never a payload.
+//! This module defines the general HTTP error codes. A protocol adds its own codes, and may use a different format.
+//!
+//! Invariant: an error's detail names an attribute, a limit or a rule, never a secret or a payload.
 
 use std::borrow::Cow;
 
@@ -12,7 +12,7 @@ use crate::protocol::{AccessRefusal, Refused};
 use crate::wire::http1::answer::{Fields, json_response};
 use crate::wire::json::ObjectWriter;
 
-/// Seconds after which a refused client may come back.
+/// The `Retry-After` value, in seconds.
 const RETRY_AFTER: &str = "1";
 
 /// The headers of a 403 for a valid token that lacks a grant (RFC 6750 §3.1).
@@ -27,44 +27,44 @@ pub(crate) fn with_insufficient_scope(mut response: Response) -> Response {
     response
 }
 
-/// A code on the wire.
+/// An error code that is sent to clients.
 pub trait WireCode: Copy {
-    /// Its word, and the HTTP status it is answered with (0: never over HTTP).
+    /// Returns the code's name and HTTP status. The status is 0 if the code is never sent over HTTP.
     fn row(self) -> (&'static str, u16);
 }
 
-/// What HTTP asks a server to refuse, whatever the request was for.
+/// The HTTP errors that apply to any endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HttpCode {
-    /// The request breaks HTTP.
+    /// The request is invalid.
     BadRequest,
-    /// The origin may neither change anything nor open a WebSocket.
+    /// The request's `Origin` is not allowed.
     ForbiddenOrigin,
     /// No such path.
     NotFound,
-    /// The path knows other methods.
+    /// The path does not support the method.
     MethodNotAllowed,
-    /// Head or body too slow.
+    /// The headers or the body arrived too slowly.
     Timeout,
-    /// Body over its limit.
+    /// The body exceeds its size limit.
     PayloadTooLarge,
-    /// Request line over the head limit.
+    /// The request line exceeds the header size limit.
     UriTooLong,
-    /// Content type or coding not served.
+    /// The content type or encoding is unsupported.
     UnsupportedMediaType,
     /// `Expect` other than `100-continue`.
     ExpectationFailed,
-    /// The request is for another host.
+    /// The request's host is not allowed.
     Misdirected,
-    /// The path speaks WebSocket only, or another WebSocket version is asked for.
+    /// The path requires a WebSocket upgrade, or the WebSocket version is unsupported.
     UpgradeRequired,
-    /// Head over its limit.
+    /// The headers exceed their size or count limit.
     HeadTooLarge,
-    /// No room for the connection or its body.
+    /// The relay has no capacity for the request at present.
     Busy,
-    /// The process is stopping.
+    /// The relay is shutting down.
     Draining,
-    /// Another HTTP version.
+    /// The HTTP version is unsupported.
     VersionNotSupported,
     /// A scoped token lacks a grant.
     NotGranted,
@@ -96,25 +96,25 @@ impl WireCode for HttpCode {
     }
 }
 
-/// Why something was refused.
+/// An error for a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal<C> {
-    /// The code.
+    /// The machine-readable code.
     pub code: C,
-    /// What was at fault.
+    /// The human-readable explanation.
     pub detail: Cow<'static, str>,
-    /// 1-based line of a batch, if it was one of its lines.
+    /// The 1-based line of a batch that caused the error.
     pub line: Option<u64>,
 }
 
 impl<C: WireCode> Refusal<C> {
-    /// A refusal without a line.
+    /// Creates an error without a line number.
     #[must_use]
     pub fn new(code: C, detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code, detail: detail.into(), line: None }
     }
 
-    /// The HTTP answer: `{"error":…,"detail":…,"line":…}` under `fields`.
+    /// Builds the HTTP response, with the headers `fields` and the body `{"error":…,"detail":…,"line":…}`.
     #[must_use]
     pub fn response(&self, fields: Fields) -> Response {
         self.response_with(fields, &[])
@@ -139,7 +139,7 @@ impl<C: WireCode> Refusal<C> {
     }
 }
 
-/// The answer to a request in which the engine found a fault.
+/// Builds the response for an error that the engine detected.
 #[must_use]
 pub fn fault_response(fault: HttpFault) -> Response {
     let refusal = match fault {
@@ -173,7 +173,7 @@ pub fn fault_response(fault: HttpFault) -> Response {
     refusal.response(if later { come_back_later() } else { Vec::new() })
 }
 
-/// The answer to a request of a known path that is not served.
+/// Builds the default response for a [`Refused`] request.
 #[must_use]
 pub fn refused_response(refused: Refused) -> Response {
     match refused {
@@ -187,13 +187,13 @@ pub fn refused_response(refused: Refused) -> Response {
     }
 }
 
-/// When a client may come back that is refused for want of room.
+/// Returns the `Retry-After` header for a temporary refusal.
 #[must_use]
 pub fn come_back_later() -> Fields {
     vec![("retry-after", Cow::Borrowed(RETRY_AFTER))]
 }
 
-/// Returns the response to a request that a scoped token or a per-client limit stops.
+/// Builds the default response for an [`AccessRefusal`].
 pub(crate) fn access_response(reason: AccessRefusal) -> Response {
     match reason {
         AccessRefusal::InvalidToken => refused_response(Refused::Unauthorized),

@@ -1,60 +1,58 @@
-//! A protocol's table of paths: what a request is for, who may make it, what `Allow` says.
+//! Route tables, which map a path and a method to an endpoint and its authentication requirement.
 //!
-//! Paths are matched byte for byte, methods are case-sensitive. A pattern may have one variable segment, written `{}`;
-//! what stands there is handed over as it came, and is decoded by whoever knows what it means.
-//!
-//! Invariant: the first row that matches counts, so `/a/b` stands before `/a/{}`.
+//! Paths are matched byte for byte, and methods are case-sensitive. A pattern may have one variable segment, written
+//! `{}`, which the handler must percent-decode. The first matching row wins, so list `/a/b` before `/a/{}`.
 
 use crate::ops::metrics;
 
-/// A known path, whose requests are for an `E` each.
+/// A row of a route table, with endpoints of type `E`.
 #[derive(Debug)]
 pub struct Path<E: 'static> {
-    /// Its name, or its pattern with one `{}`.
+    /// The path, with at most one `{}`.
     pub pattern: &'static str,
-    /// What its answers are counted under.
+    /// The metric label of the responses.
     pub label: metrics::Endpoint,
-    /// Every method that is served, `OPTIONS` apart.
+    /// The supported methods, except `OPTIONS`.
     pub methods: &'static [(&'static str, Auth, E)],
 }
 
-/// Who may make a request.
+/// A route's authentication requirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Auth {
-    /// Everybody.
+    /// No token is required.
     Open,
-    /// Whoever bears the token, if one is configured; else 401.
+    /// The token is required if one is configured (401 without it).
     Token,
-    /// Whoever bears the token; 403 where none is configured.
+    /// The token is required. If none is configured, every request gets 403.
     TokenOrForbidden,
-    /// The protocol finds out itself.
+    /// The protocol authenticates the client itself.
     Own,
 }
 
-/// What a table makes of a path and a method.
+/// The result of looking up a known path.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Match<'a, E> {
-    /// What stands in place of the variable segment; never empty.
+    /// The variable segment, which is never empty.
     pub segment: Option<&'a str>,
-    /// Where the request goes.
+    /// The route for the request's method.
     pub route: Route<E>,
 }
 
-/// What a path makes of a method.
+/// How a path handles a method.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Route<E> {
-    /// A request for this endpoint.
+    /// Pass the request to this endpoint.
     To(Auth, E),
-    /// `OPTIONS`; with what `Allow` says.
+    /// An `OPTIONS` request. Holds the `Allow` header's value.
     Preflight(String),
-    /// 405; with what `Allow` says.
+    /// Status 405. Holds the `Allow` header's value.
     NotAllowed(String),
 }
 
 impl<E: Copy> Path<E> {
-    /// Whether the path is meant, and what stands in its variable segment.
+    /// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
     fn segment<'a>(&self, path: &'a str) -> Option<Option<&'a str>> {
-        // By one byte: looking for two costs more than all else that a request asks of a table.
+        // Search for one byte, because searching for `{}` costs more than the rest of the lookup.
         let Some((before, behind)) = self.pattern.split_once('{') else {
             return (self.pattern == path).then_some(None);
         };
@@ -77,20 +75,20 @@ impl<E: Copy> Path<E> {
     }
 }
 
-/// What a table makes of a path and a method; none if it does not know the path.
+/// Looks up a path and a method. Returns `None` for an unknown path.
 #[must_use]
 pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str) -> Option<Match<'a, E>> {
     paths.iter().find_map(|known| Some(Match { segment: known.segment(path)?, route: known.route(method) }))
 }
 
-/// What answers to requests of that path are counted under; none if the table does not know it.
+/// Returns a path's metric label, or `None` for an unknown path.
 #[must_use]
 pub fn label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
     paths.iter().find(|known| known.segment(path).is_some()).map(|known| known.label)
 }
 
 impl<'a, E> Match<'a, E> {
-    /// The same, of an endpoint among others.
+    /// Converts the endpoint to another type.
     pub fn map<F>(self, among: impl FnOnce(E) -> F) -> Match<'a, F> {
         let route = match self.route {
             Route::To(auth, endpoint) => Route::To(auth, among(endpoint)),

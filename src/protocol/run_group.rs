@@ -1,11 +1,13 @@
-//! The frames of a turn that one set of connections gets: each is written once, and every member takes all of them with
-//! one push, or with as few as they join into. Who has no room for all of them is told to whom the group belongs.
+//! Batches the frames that a group of connections receives in one event loop iteration.
 //!
-//! A group has a stream of bytes: all that was ever added. A push bears as its mark where it ends there, so that
-//! [`Outbox::unsent`] tells how far a member has got.
+//! Each frame is stored once, and adjacent frames are queued for a member with a single push. A member whose write
+//! queue cannot take all of them is reported to the caller.
 //!
-//! Invariants: nobody joins or leaves while pieces are pending, so all of them are for all members; they are pushed in
-//! the turn that wrote them; a member is given a turn's pieces in order, up to the first that it has no room for.
+//! All frames ever added form the group's byte stream. Each push is marked with its end offset in that stream, so that
+//! [`Outbox::unsent`] shows how far a member has got.
+//!
+//! Invariants: no member joins or leaves while frames are pending. Frames are pushed in the iteration that stored them.
+//! A member receives them in order, up to the first that does not fit.
 
 use std::ops::Range;
 
@@ -13,66 +15,62 @@ use crate::base::footprint;
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::Room;
 
-/// Pieces that a group keeps room for between turns.
+/// The capacity of `pieces` that is retained between iterations.
 const PIECES_KEPT: usize = 4;
-/// Members that a group has room for with its first one.
+/// The capacity that `members` allocates for its first element.
 const FIRST_MEMBERS: usize = 4;
 
-/// A connection that takes the group's frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupMember<K> {
-    /// The connection.
     pub conn: ConnId,
-    /// What its protocol knows it by.
+    /// The protocol's key for the member.
     pub key: K,
 }
 
 /// One frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunPiece {
-    /// Its bytes.
     pub run: Run,
-    /// How much of a queue it may fill.
+    /// How much of a write queue's capacity the frame may use.
     pub room: Room,
-    /// Where it ends in the group's stream.
+    /// The frame's end offset in the group's stream.
     pub end: u64,
 }
 
 impl RunPiece {
-    /// Where it begins in the group's stream.
+    /// Returns the frame's start offset in the group's stream.
     #[must_use]
     pub fn start(&self) -> u64 {
         self.end - u64::from(self.run.len)
     }
 }
 
-/// A member that had no room for all pieces. It is a member still.
+/// A member whose write queue could not take all frames. It remains a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Behind<K> {
-    /// Who.
     pub member: GroupMember<K>,
-    /// The first of the pieces that it was not given; nor was it given those behind.
+    /// The index of the first frame that was not queued. No later frame was queued either.
     pub first: usize,
 }
 
-/// What became of a turn's pieces.
+/// The result of [`RunGroup::settle`].
 #[derive(Debug)]
 pub struct Settled<K> {
-    /// The pieces, good until the end of the turn. Their memory is given back with [`RunGroup::recycle`].
+    /// The frames, valid until the iteration ends. Return the vector with [`RunGroup::recycle`].
     pub pieces: Vec<RunPiece>,
-    /// How many were queued, for all members together.
+    /// The number of frames queued, summed over all members.
     pub queued: usize,
-    /// Who had no room for all, in the order of the members.
+    /// The members whose queues were full, in member order.
     pub behind: Vec<Behind<K>>,
 }
 
-/// One set of connections, and their frames of this turn.
+/// A set of connections and their pending frames.
 #[derive(Debug)]
 pub struct RunGroup<K> {
     members: Vec<GroupMember<K>>,
-    /// Added and not pushed yet.
+    /// The frames that have not been pushed yet.
     pieces: Vec<RunPiece>,
-    /// Bytes ever added.
+    /// The total bytes ever added.
     bytes: u64,
     /// The engine's key for the compression state that the members share.
     compression: Option<(u32, u32)>,
@@ -87,42 +85,41 @@ impl<K> Default for RunGroup<K> {
 }
 
 impl<K: Copy> RunGroup<K> {
-    /// Bytes on the heap of a group with a first member.
+    /// The heap size in bytes of a group with one member.
     pub const FOOTPRINT: usize = footprint::allocation(FIRST_MEMBERS * size_of::<GroupMember<K>>())
         + footprint::allocation(PIECES_KEPT * size_of::<RunPiece>());
 
-    /// Who takes the frames, by place.
     #[must_use]
     pub fn members(&self) -> &[GroupMember<K>] {
         &self.members
     }
 
-    /// Where the stream ends, pending pieces included.
+    /// Returns the stream's end offset, including pending frames.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Where pending pieces begin in the stream; its end, if there are none.
+    /// Returns the stream's end offset, excluding pending frames.
     #[must_use]
     pub fn pushed(&self) -> u64 {
         self.pieces.first().map_or(self.bytes, RunPiece::start)
     }
 
-    /// Whether nothing is pending.
+    /// Returns whether no frames are pending.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// Takes a connection in. Answers its place, which it has until [`RunGroup::leave`] gives it another.
+    /// Adds a member and returns its index, which only [`RunGroup::leave`] can change.
     pub fn join(&mut self, conn: ConnId, key: K) -> u32 {
         debug_assert!(self.is_settled(), "who joins while pieces are pending gets what is not for it");
         self.members.push(GroupMember { conn, key });
         u32::try_from(self.members.len() - 1).unwrap_or(u32::MAX)
     }
 
-    /// Takes out who has this place. Answers who has it now, if anybody.
+    /// Removes the member at index `place`. Returns the key of the member that moves to that index, if any.
     pub fn leave(&mut self, place: u32) -> Option<K> {
         debug_assert!(self.is_settled(), "who leaves while pieces are pending misses them");
         let was_last_reported = self.reported as usize == self.members.len();
@@ -131,7 +128,7 @@ impl<K: Copy> RunGroup<K> {
         self.members.get(place as usize).map(|member| member.key)
     }
 
-    /// Adds a frame, written in this turn and pending until [`RunGroup::settle`]. Answers where it lies in the stream.
+    /// Adds a frame that was stored in this iteration. Returns its range in the stream.
     pub fn add(&mut self, run: Run, room: Room) -> Range<u64> {
         let start = self.bytes;
         self.bytes += u64::from(run.len);
@@ -139,8 +136,10 @@ impl<K: Copy> RunGroup<K> {
         start..self.bytes
     }
 
-    /// Pushes what is pending to all members. It goes out joined and leaves the reserve of a queue alone; who has no
-    /// room for it in that form is given it piece by piece, each with its own room.
+    /// Pushes the pending frames to all members.
+    ///
+    /// Frames are first pushed merged, without using a write queue's reserve. A member that cannot take them that way
+    /// gets them one by one, each with its own [`Room`].
     pub fn settle(&mut self, out: &mut dyn Outbox) -> Settled<K> {
         let pieces = std::mem::take(&mut self.pieces);
         let joined = joined(&pieces);
@@ -149,7 +148,7 @@ impl<K: Copy> RunGroup<K> {
             out.share_compression(&mut self.compression, self.bytes, &mut joiners);
             self.reported = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
         }
-        // Counted are those that were not: for who was given everything there is nothing to do.
+        // Count the frames not queued, so that a member that takes everything costs no bookkeeping.
         let (mut missed, mut behind) = (0, Vec::new());
         for &member in &self.members {
             for &Joined { run, first, end } in &joined {
@@ -184,7 +183,7 @@ impl<K: Copy> RunGroup<K> {
         Settled { pieces, queued, behind }
     }
 
-    /// Takes the memory of settled pieces back, for the next turn.
+    /// Takes back [`Settled::pieces`] to reuse its allocation.
     pub fn recycle(&mut self, mut pieces: Vec<RunPiece>) {
         debug_assert!(self.is_settled(), "the pieces of a turn are given back before the next come");
         pieces.clear();
@@ -193,13 +192,13 @@ impl<K: Copy> RunGroup<K> {
     }
 }
 
-/// Pieces that lie one behind the other, as one run.
+/// Adjacent frames, merged into one run.
 #[derive(Debug)]
 struct Joined {
     run: Run,
-    /// The first of its pieces.
+    /// The index of the first frame.
     first: usize,
-    /// Where they end in the group's stream.
+    /// The end offset in the group's stream.
     end: u64,
 }
 

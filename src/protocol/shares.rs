@@ -1,28 +1,27 @@
-//! Which protocol writes into which lanes of a core, and paces in which group: one table, so that no two meet.
+//! Assigns each protocol its own output buffers (lanes) and backpressure group.
 //!
-//! Invariant: no lane and no group is in two rows (checked when this is compiled).
+//! A compile-time check ensures that no two protocols share a lane or a group.
 
 use crate::engine::service::{GROUPS, Group, LANES, Lane};
 
-/// A protocol's part of what all share.
+/// One protocol's output buffers and backpressure group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Share {
-    /// Its pace group.
+    /// The backpressure group.
     pub group: Group,
     first_lane: u8,
     lanes: u8,
 }
 
-/// The activity relay's.
+/// The activity relay's share.
 pub const ACTIVITY: Share = Share { group: Group(0), first_lane: 0, lanes: 20 };
 
-/// The session transport's: a lane for each framing of a stream.
+/// The session transport's share, with one lane for each SSE framing.
 pub const SESSIONS: Share = Share { group: Group(1), first_lane: 20, lanes: 2 };
 
-/// The device relay's.
+/// The device relay's share.
 pub const DEVICES: Share = Share { group: Group(2), first_lane: 22, lanes: 2 };
 
-/// Every protocol of the process.
 const TABLE: &[Share] = &[ACTIVITY, SESSIONS, DEVICES];
 
 const _: () = {
@@ -38,13 +37,13 @@ const _: () = {
 };
 
 impl Share {
-    /// How many lanes it has.
+    /// Returns the number of lanes.
     #[must_use]
     pub const fn lanes(self) -> usize {
         self.lanes as usize
     }
 
-    /// Its lane of that number, `0 .. lanes`.
+    /// Returns the lane with index `number`, which must be below [`Share::lanes`].
     #[must_use]
     pub fn lane(self, number: usize) -> Lane {
         debug_assert!(number < self.lanes(), "a lane of its own");

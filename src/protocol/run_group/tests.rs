@@ -1,4 +1,4 @@
-//! Groups before an outbox that keeps what it is given, push by push.
+//! Tests [`RunGroup`] against an outbox that records each push.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -9,22 +9,22 @@ use crate::engine::service::{
     Admits, CoreId, Ending, EventStreamOpen, Group, Lane, Response, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 
-/// What a queue takes beyond the reserve.
+/// A queue's capacity in bytes, without its reserve.
 const UNRESERVED: usize = 8;
-/// What it takes as a whole.
+/// A queue's capacity in bytes, with its reserve.
 const WHOLE: usize = 12;
 
-/// The queue of a connection that reads nothing.
+/// The write queue of a client that never reads.
 #[derive(Debug, Default)]
 struct Queue {
     queued: usize,
-    /// What was taken, with its marks.
+    /// The accepted pushes and their marks.
     pushes: Vec<(String, u64)>,
-    /// What the next pushes are answered with instead of being taken.
+    /// Results that the next pushes return instead of being accepted.
     refusals: VecDeque<Pushed>,
 }
 
-/// Takes runs only: a group asks for nothing else.
+/// An outbox that implements only what a group calls.
 #[derive(Debug, Default)]
 struct Queues {
     lanes: BTreeMap<u8, String>,
@@ -32,7 +32,6 @@ struct Queues {
 }
 
 impl Queues {
-    /// A frame for a group, in that lane.
     fn write(&mut self, lane: u8, frame: &str) -> Run {
         self.write_run(Lane(lane), frame.as_bytes())
     }
@@ -41,7 +40,7 @@ impl Queues {
         self.queues.entry(conn(slot)).or_default()
     }
 
-    /// What a connection was pushed since this was asked last, from its queue, which is empty now.
+    /// Empties a connection's queue, and returns its recorded pushes.
     fn take(&mut self, slot: u32) -> Vec<(String, u64)> {
         std::mem::take(self.queue(slot)).pushes
     }
@@ -148,7 +147,7 @@ fn conn(slot: u32) -> ConnId {
     ConnId { slot, generation: 0 }
 }
 
-/// A group whose members have these slots, and as their keys the letters from `a` on.
+/// Creates a group of the connections in `slots`, with the keys `a`, `b` and so on.
 fn group(slots: &[u32]) -> RunGroup<char> {
     let mut group = RunGroup::default();
     for (place, (slot, key)) in (0..).zip(slots.iter().zip('a'..)) {

@@ -1,7 +1,8 @@
-//! The engine's side of a simulated core: a recording [`Outbox`] whose sockets take bytes as the simulation lets them.
+//! A simulated core's [`Outbox`], which records output and sends it as fast as the simulation allows.
 //!
-//! It keeps the promises of `engine/service.rs` that protocols rest on (order, whole messages, marks, one `drained` per
-//! asking) and checks their duties: a run is used in the turn that wrote it, a request is answered once.
+//! It provides the guarantees of `engine/service.rs`: ordering, whole messages, marks, and one `on_drained` per
+//! `notify_drained`. It asserts that a run is used only in the iteration that stored it, and that each request is
+//! answered once.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,7 +24,7 @@ use crate::ops::metrics::ExtraMetrics;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::websocket::frame::encode_text;
 
-/// The lanes.
+/// The indices of the two inter-core lanes.
 pub(crate) const INGEST: usize = 0;
 pub(crate) const FANOUT: usize = 1;
 
@@ -31,11 +32,11 @@ pub(crate) const FANOUT: usize = 1;
 struct Block {
     number: u64,
     bytes: Vec<u8>,
-    /// What this turn wrote begins here.
+    /// The offset at which this iteration's bytes begin.
     turn: usize,
 }
 
-/// Mail with the weight that it had when it was sent.
+/// A message, with the size that it reported when it was sent.
 #[derive(Debug)]
 pub(crate) struct Weighed<M> {
     pub(crate) mail: AnyMail<M>,
@@ -48,10 +49,10 @@ impl<M: Mail> Weighed<M> {
     }
 }
 
-/// Bytes that wait in the ingest lanes of each core.
+/// The bytes queued in each core's ingest lanes.
 pub(crate) type IngestBytes = Arc<[AtomicUsize]>;
 
-/// One core's connections, and what its protocol did in the present call.
+/// One core's connections, and the effects of its protocol's callbacks.
 #[derive(Debug)]
 pub(crate) struct SimOutbox<M> {
     core: CoreId,
@@ -64,21 +65,21 @@ pub(crate) struct SimOutbox<M> {
     limits: Limits,
     pub(crate) extra_limits: ExtraLimits,
     pub(crate) extra_metrics: ExtraMetrics,
-    /// Mail in order: whether it takes the ingest lane, where to, what.
+    /// Outgoing messages in order: whether each uses the ingest lane, its destination, and the message.
     pub(crate) mail: VecDeque<(bool, CoreId, Weighed<M>)>,
     ingest_bytes: IngestBytes,
-    /// What the protocol keeps of what it was sent.
+    /// The unprocessed bytes that the protocol last reported.
     undone: Undone,
-    /// Of all that was read of the peers and has reached them, and of the order of mail.
+    /// A hash of all client input and output, and of the order of inter-core messages.
     pub(crate) trace: DefaultHasher,
-    /// What the engine and the other cores let publishers bring; of room in lanes, at most.
+    /// The backpressure that `admits` reports. The next field caps the result of `ingest_room`.
     pub(crate) admits: Admits,
     pub(crate) ingest_room: Admits,
-    /// It was told of less than everything in this turn: another follows.
+    /// Whether the protocol saw backpressure in this iteration, so that another must follow.
     pub(crate) waits: Cell<bool>,
-    /// Whom the protocol has asked about in this turn.
+    /// The cores whose `ingest_room` the protocol has checked in this iteration.
     asked: RefCell<BTreeSet<CoreId>>,
-    /// This core has ended that lane.
+    /// Whether this core has ended each lane.
     pub(crate) ended: [bool; 2],
 }
 
@@ -107,13 +108,13 @@ impl<M> SimOutbox<M> {
         }
     }
 
-    /// Time passes, by both clocks.
+    /// Advances both clocks.
     pub(crate) fn pass(&mut self, milliseconds: u64) {
         self.now = Now(self.now.0 + milliseconds);
         self.time_of_day += Duration::from_millis(milliseconds);
     }
 
-    /// What may be published for what this core's consumers have before them.
+    /// Returns the backpressure caused by this core's undelivered events.
     pub(crate) fn own_admits(&self) -> Admits {
         Admits::of(self.undone.fanout, self.limits.fanout_bytes_max())
     }
@@ -123,7 +124,7 @@ impl<M> SimOutbox<M> {
         admits
     }
 
-    /// The turn is over: its runs are no more. A block either goes on in the next turn or is sealed.
+    /// Ends an iteration, which invalidates its runs. With `seal`, the next iteration starts new blocks.
     pub(crate) fn end_turn(&mut self, seal: bool) {
         self.asked.get_mut().clear();
         for block in &mut self.blocks {
@@ -139,7 +140,7 @@ impl<M> SimOutbox<M> {
         self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing() && socket.kind != Kind::Http)
     }
 
-    /// The connection whose request is answered now, if it still waits for that.
+    /// Marks a connection's request as answered. Returns `None` if the connection is closing or closed.
     fn answered(&mut self, conn: ConnId) -> Option<&mut Socket> {
         let socket = self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing())?;
         let owed = socket.kind == Kind::Http && matches!(socket.exchange, Exchange::Answer);

@@ -1,4 +1,4 @@
-//! One seed drives all (SplitMix64).
+//! A seeded random number generator (SplitMix64).
 
 #[derive(Debug)]
 pub(crate) struct Random(pub(crate) u64);
@@ -12,7 +12,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Below `bound` ≥ 1.
+    /// Returns a number below `bound`, which must be at least 1.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }

@@ -1,30 +1,29 @@
-//! The rules that `protocol/mod.rs` promises a protocol, held against every call that one gets: the life of a
-//! connection, and the order of mail.
+//! Checks callbacks against the rules in `protocol/mod.rs` for connection lifecycles and message order.
 
 use std::collections::BTreeMap;
 
 use crate::engine::service::{ConnId, CoreId, Group, Mail};
 
-/// What the small protocols are paced in.
+/// The test protocols' backpressure group.
 pub(super) const GROUP: Group = Group(1);
 
-/// How far a connection's life has come, as its protocol was told.
+/// A connection's state, as reported to its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Life {
-    /// Its last request was answered.
+    /// The last request has been answered.
     Kept,
-    /// An answer is owed.
+    /// A request awaits its response.
     Asked,
-    /// Its body was asked for.
+    /// The protocol has asked for the request's body.
     Body,
     /// A stream or WebSocket.
     Open,
-    /// Its end was told.
+    /// `on_closing` has been called.
     Closing,
     Gone,
 }
 
-/// The lives of one core's connections.
+/// The states of one core's connections.
 #[derive(Debug, Default)]
 pub(super) struct Lives(BTreeMap<ConnId, Life>);
 
@@ -35,7 +34,6 @@ impl Lives {
         *life = to;
     }
 
-    /// The next request comes behind the answer to the last one.
     pub(super) fn request(&mut self, conn: ConnId) {
         self.go(conn, &[Life::Kept], Life::Asked);
     }
@@ -44,7 +42,6 @@ impl Lives {
         self.go(conn, &[Life::Asked], Life::Body);
     }
 
-    /// A body comes once, to who asked for it.
     pub(super) fn body(&mut self, conn: ConnId) {
         self.go(conn, &[Life::Body], Life::Asked);
     }
@@ -57,28 +54,26 @@ impl Lives {
         self.go(conn, &[Life::Asked], Life::Open);
     }
 
-    /// A message or an alarm comes between the opening and the end.
+    /// Checks that a message or a timer arrives only while the connection is open.
     pub(super) fn input(&mut self, conn: ConnId) {
         self.go(conn, &[Life::Open], Life::Open);
     }
 
-    /// The end is told once, and first.
     pub(super) fn closing(&mut self, conn: ConnId) {
         self.go(conn, &[Life::Kept, Life::Asked, Life::Body, Life::Open], Life::Closing);
     }
 
-    /// Nothing comes behind it: no call permits it.
     pub(super) fn gone(&mut self, conn: ConnId) {
         self.go(conn, &[Life::Closing], Life::Gone);
     }
 
-    /// Everybody was told of twice.
+    /// Checks that every connection got both `on_closing` and `on_gone`.
     pub(super) fn check_all_gone(&self) {
         assert!(self.0.values().all(|life| *life == Life::Gone), "{self:?}");
     }
 }
 
-/// Mail with its number among that of its lane, sender and receiver.
+/// A message with a sequence number per lane, sender and receiver.
 #[derive(Debug)]
 pub(super) struct Numbered<T> {
     lane: usize,
@@ -97,7 +92,7 @@ impl<T: Send + 'static> Mail for Numbered<T> {
     }
 }
 
-/// What was sent to others and has come from them, by lane.
+/// Counts the messages sent and received, by lane and core.
 #[derive(Debug, Default)]
 pub(super) struct Order {
     sent: BTreeMap<(usize, CoreId), u64>,
@@ -111,7 +106,7 @@ impl Order {
         Numbered { lane, number: *sent, weight, what }
     }
 
-    /// All mail of a lane comes, in the order in which it was sent.
+    /// Checks that a lane delivers its messages in order and without gaps.
     pub(super) fn take<T>(&mut self, from: CoreId, mail: Numbered<T>) -> T {
         let came = self.came.entry((mail.lane, from)).or_default();
         *came += 1;

@@ -1,5 +1,4 @@
-//! A peer's connection as the simulated engine has it: what was pushed and has not left, what the peer has sent and was
-//! not read, and how far its present request has come.
+//! A simulated connection: its unsent output, its unread input and the state of its current request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use crate::protocol::principal::Principal;
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::frame_len;
 
-/// A request: its head, and its body in the pieces in which it comes, the first of them with the head.
+/// A client's request. The body arrives in fragments, the first together with the headers.
 #[derive(Debug, Clone)]
 pub(crate) struct Ask {
     pub(super) head: String,
@@ -19,7 +18,7 @@ pub(crate) struct Ask {
 }
 
 impl Ask {
-    /// A request without body. The line is method and target; each field ends in CR LF.
+    /// Creates a request without a body. `line` is the method and target, and each header in `fields` ends in CRLF.
     pub(crate) fn new(line: &str, fields: &str) -> Self {
         Self { head: format!("{line} HTTP/1.1\r\nHost: x\r\n{fields}\r\n"), body: VecDeque::new(), principal: None }
     }
@@ -29,14 +28,14 @@ impl Ask {
         Self { principal: Some(Arc::clone(principal)), ..self }
     }
 
-    /// For a WebSocket.
+    /// Creates a WebSocket upgrade request.
     pub(crate) fn upgrade(path: &str) -> Self {
         let fields = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                       Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
         Self::new(&format!("GET {path}"), fields)
     }
 
-    /// The same with further fields, each of which ends in CR LF.
+    /// Appends headers, each of which must end in CRLF.
     pub(crate) fn with_fields(mut self, fields: &str) -> Self {
         self.head.insert_str(self.head.len() - 2, fields);
         self
@@ -49,25 +48,21 @@ impl Ask {
     }
 }
 
-/// What a connection is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Requests, one after the other.
     Http,
-    /// An event stream.
+    /// An SSE stream.
     Stream,
-    /// A WebSocket.
     WebSocket,
 }
 
-/// How far the present request of a connection has come.
+/// The state of a connection's current request.
 #[derive(Debug)]
 pub(crate) enum Exchange {
-    /// There is none.
     Idle,
-    /// Its body is being read.
+    /// The body is being read.
     Body { tag: u32, bytes_max: usize, bytes: Vec<u8>, to_come: VecDeque<Vec<u8>> },
-    /// The protocol owes its answer.
+    /// The protocol has yet to respond.
     Answer,
 }
 
@@ -75,11 +70,10 @@ pub(crate) enum Exchange {
 struct Piece {
     bytes: Vec<u8>,
     mark: u64,
-    /// Block and offset behind it.
+    /// The block and the offset at which the piece ends.
     end: (u64, u32),
 }
 
-/// A connection.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) kind: Kind,
@@ -87,26 +81,26 @@ pub(crate) struct Socket {
     pieces: VecDeque<Piece>,
     sent: usize,
     pub(crate) queued: usize,
-    /// Why it ends, once that is decided: nothing more is pushed; it is over once the queue is empty.
+    /// Why the connection is closing. Once this is set, pushes fail, and it closes when its queue is empty.
     pub(crate) ending: Option<Ending>,
-    /// Whether the protocol was told that it ends.
+    /// Whether `on_closing` has been called.
     pub(crate) told_closing: bool,
     pub(crate) alarm: Option<Deadline>,
     pub(crate) tell_drained: bool,
     pub(crate) parked: bool,
-    /// No bound: the queue of a consumer that is never slow.
+    /// Disables the write queue limit, for a consumer that is never slow.
     pub(crate) unbounded: bool,
-    /// The bound of a WebSocket's queue; the process's, if there is none.
+    /// A WebSocket's write queue limit. With `None`, the process-wide setting applies.
     pub(crate) queue_bytes_max: Option<usize>,
-    /// Bytes that the peer takes.
+    /// The number of bytes that the peer will still accept.
     pub(crate) window: usize,
-    /// Bytes that have reached the peer and were not looked at.
+    /// Bytes delivered to the peer that the test has not consumed.
     pub(crate) received: Vec<u8>,
-    /// Requests of the peer that were not read.
+    /// Requests that the core has not read.
     pub(crate) requests: VecDeque<Ask>,
-    /// Messages of the peer that were not read.
+    /// WebSocket messages that the core has not read.
     pub(crate) inbox: VecDeque<Vec<u8>>,
-    /// Answers that have reached the peer and were not looked at.
+    /// Responses delivered to the peer that the test has not consumed.
     pub(crate) answers: VecDeque<Response>,
 }
 
@@ -137,12 +131,12 @@ impl Socket {
         self.ending.is_some()
     }
 
-    /// Whether a body of it is on its way.
+    /// Returns whether a request body is in flight.
     pub(crate) fn is_in_body(&self) -> bool {
         matches!(self.exchange, Exchange::Body { .. }) && !self.is_closing()
     }
 
-    /// Whether something of the peer is to be handed over, if not now; to a core that is deaf to it, of bodies alone.
+    /// Returns whether input is waiting, even if the connection is paused. With `deaf`, only a body counts.
     pub(crate) fn has_unread(&self, deaf: bool) -> bool {
         match (self.kind, &self.exchange) {
             (Kind::Http, Exchange::Body { .. }) => true,
@@ -152,18 +146,18 @@ impl Socket {
         }
     }
 
-    /// Whether some of that can be handed over now.
+    /// Returns whether waiting input can be delivered now.
     pub(crate) fn has_input(&self, deaf: bool) -> bool {
         self.has_unread(deaf) && !self.parked && !self.is_closing()
     }
 
-    /// It is decided that it ends. What came first counts; an alarm is forgotten.
+    /// Starts closing, and cancels the timer. The first reason is kept.
     pub(crate) fn end(&mut self, ending: Ending) {
         self.ending.get_or_insert(ending);
         self.alarm = None;
     }
 
-    /// Writes what the window takes. Whether the queue is empty.
+    /// Sends as many bytes as the window allows. Returns whether the queue is empty.
     pub(crate) fn flush(&mut self) -> bool {
         while let Some(front) = self.pieces.front() {
             let taken = (front.bytes.len() - self.sent).min(self.window);
@@ -180,7 +174,7 @@ impl Socket {
         self.pieces.is_empty()
     }
 
-    /// Pieces join as they do in the engine: neighbours in a block whose marks go on with their bytes.
+    /// Queues bytes. As in the engine, adjacent runs merge if their marks are equal or continue as stream offsets.
     pub(crate) fn push(&mut self, bytes: &[u8], run: Run, mark: u64) {
         self.queued += bytes.len();
         let end = (run.block, run.start + run.len);
@@ -200,13 +194,13 @@ impl Socket {
         self.pieces.back_mut().unwrap().end = (u64::MAX, u32::MAX);
     }
 
-    /// Everything queued, first to last: marks, and bytes that are unsent.
+    /// Iterates over the queue, yielding each piece's mark and unsent byte count.
     pub(crate) fn unsent(&self) -> impl Iterator<Item = (u64, usize)> {
         let mut sent = self.sent;
         self.pieces.iter().map(move |piece| (piece.mark, piece.bytes.len() - std::mem::take(&mut sent)))
     }
 
-    /// Discards what is unsent, except a message begun.
+    /// Discards the unsent bytes, except the rest of a partly sent message.
     pub(crate) fn cut(&mut self) {
         let message_len: fn(&[u8]) -> Option<usize> = if self.kind == Kind::WebSocket { frame_len } else { chunk_len };
         self.pieces.truncate(1);

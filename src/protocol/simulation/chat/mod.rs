@@ -1,8 +1,9 @@
-//! A small protocol of WebSockets, to be driven by the machine: what one says all hear. Some of it is filed first, by
-//! an archive that is a thread and no core: its answer is mail from outside, and who waits for it is parked.
+//! A small WebSocket protocol that broadcasts each message, for testing the simulator.
 //!
-//! Invariants: a parked member is read no further; what was taken in is heard, also if its speaker is gone before it
-//! was filed.
+//! Some messages first go to an archive, a simulated background thread. Their sender is paused until it replies.
+//!
+//! Invariants: a paused connection delivers no input. An accepted message is broadcast even if its sender disconnects
+//! before the archive replies.
 
 mod world;
 
@@ -27,7 +28,7 @@ use crate::wire::websocket::handshake::Handshake;
 const PATHS: &[Path<()>] =
     &[Path { pattern: "/chat", label: metrics::Endpoint::Other, methods: &[("GET", Auth::Open, ())] }];
 
-/// Something that a member has said: its name, and which of its messages that is.
+/// A chat message: its sender, and its sequence number for that sender.
 #[derive(Debug, Clone, Copy)]
 struct Word {
     speaker: usize,
@@ -36,18 +37,17 @@ struct Word {
 
 #[derive(Debug)]
 enum ChatMail {
-    /// To all cores.
+    /// A broadcast to all cores.
     Said(Word),
-    /// From the archive: that member's word is filed.
+    /// The archive's confirmation that it stored this connection's message.
     Filed(ConnId, Word),
 }
 
 type Out<'a> = &'a mut dyn Post<Numbered<ChatMail>>;
 
-/// What a core knows of a connection.
 #[derive(Debug, Default)]
 struct Member {
-    /// Messages taken in.
+    /// The number of messages received.
     came: u64,
     parked: bool,
     awaits_drained: bool,
@@ -58,11 +58,11 @@ struct Chat {
     lives: Lives,
     order: Order,
     members: BTreeMap<ConnId, Member>,
-    /// What the archive is to take away.
+    /// Messages for the archive to collect.
     to_file: VecDeque<(ConnId, Word)>,
-    /// How many the archive has not answered.
+    /// The number of messages that the archive has not confirmed.
     unfiled: usize,
-    /// Messages taken in.
+    /// The number of messages accepted.
     taken: u64,
 }
 

@@ -1,5 +1,4 @@
-//! Who speaks and listens: members that are slow, go, or are parked until the archive, a thread that is no core, has
-//! filed what they said; and what each must have heard.
+//! The chat protocol's test driver: clients that send, read slowly or disconnect, and checks of what they receive.
 
 use std::collections::BTreeMap;
 
@@ -17,21 +16,21 @@ use crate::wire::websocket::frame::frame_len;
 
 const SEEDS: u64 = 300;
 const STEPS: usize = 250;
-/// Of what the archive answers: more of them find room in a small lane than a turn takes, but not many.
+/// The size of an archive reply. A small ingest queue holds only a few more of these than one iteration takes.
 const FILED_BYTES: usize = 900;
 
 struct Peer {
     at: At,
     name: usize,
     sent: u64,
-    /// Bytes that are no whole frame yet.
+    /// The bytes of an incomplete frame.
     rest: Vec<u8>,
-    /// The last word of each speaker.
+    /// The last sequence number received from each sender.
     last: BTreeMap<usize, u64>,
     heard: u64,
 }
 
-/// A thread that is no core: it answers one thing after the other, in whatever order.
+/// A simulated background thread that confirms messages in random order.
 #[derive(Default)]
 struct Archive {
     order: Order,
@@ -46,7 +45,7 @@ struct World {
     names: usize,
 }
 
-/// The member that is never slow.
+/// The index of the client that is never slow.
 const WITNESS: usize = 0;
 
 impl World {
@@ -100,7 +99,7 @@ impl World {
         }
     }
 
-    /// Takes in what has reached the peers, and parts from connections that are over.
+    /// Processes what the clients have received, and removes closed connections.
     fn hear(&mut self) {
         let machine = &mut self.machine;
         self.peers.retain_mut(|peer| {
@@ -115,7 +114,7 @@ impl World {
         });
     }
 
-    /// Every message is read, filed and heard.
+    /// Runs until every message has been read, archived and delivered.
     fn settle(&mut self) {
         for _ in 0..500 {
             for core in 0..self.machine.cores.len() {
@@ -164,7 +163,7 @@ impl World {
 }
 
 impl Archive {
-    /// Takes away what is to be filed, and files some of it.
+    /// Collects the cores' messages, and confirms some of them.
     fn work(&mut self, machine: &mut Machine<Chat>, random: &mut Random) {
         for (index, core) in machine.cores.iter_mut().enumerate() {
             self.to_file.extend(core.protocol.to_file.drain(..).map(|(conn, word)| (index, conn, word)));

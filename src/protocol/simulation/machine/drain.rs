@@ -1,5 +1,4 @@
-//! The end of the process: stages as in `engine/core/drain.rs`, core by core, each as soon as that core's turn finds it
-//! complete.
+//! Simulates the graceful shutdown of `engine/core/drain.rs`. Each core advances through the stages separately.
 
 use crate::engine::service::{ConnId, LateInput, Work};
 use crate::protocol::Protocol;
@@ -9,18 +8,18 @@ use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::{Exchange, Kind, Socket};
 use crate::wire::http1::RequestHead;
 
-/// How far a core's drain has come.
+/// A core's shutdown stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// It has not learnt of the drain.
+    /// The shutdown has not begun on this core.
     Serve,
-    /// What was taken in is answered.
+    /// The core is answering the requests that it accepted.
     Answer,
-    /// Its ingest lane has ended.
+    /// The core has ended its ingest lane.
     Own,
-    /// Its fan-out lane has ended.
+    /// The core has ended its fan-out lane.
     Deliver,
-    /// Everybody was told.
+    /// The core has sent all closing messages.
     Leave,
 }
 
@@ -29,8 +28,8 @@ impl<P: Protocol> Core<P> {
         self.stage
     }
 
-    /// Whether it takes nothing of that connection any more but a body on its way. What is heard late is, up to the end
-    /// of the ingest lane.
+    /// Returns whether the shutdown blocks a connection's input, apart from a body in flight. Input that passes
+    /// `hears_late` is accepted until the ingest lane ends.
     pub(in crate::protocol::simulation) fn is_deaf_to(&self, conn: ConnId, socket: &Socket) -> bool {
         match (self.stage, socket.kind, socket.requests.front()) {
             (Stage::Serve, _, _) => false,
@@ -50,7 +49,6 @@ impl<P: Protocol> Core<P> {
 }
 
 impl<P: Protocol> Machine<P> {
-    /// A core learns that the process ends.
     pub(crate) fn begin_drain(&mut self, core: usize) {
         let node = &mut self.cores[core];
         node.stage = Stage::Answer;
@@ -59,8 +57,8 @@ impl<P: Protocol> Machine<P> {
         self.dispatch(core);
     }
 
-    /// Turns every core until everybody was told. Behind each turn comes what goes on outside; it begins the drain of
-    /// that core, too.
+    /// Runs all cores until they have shut down. `outside` runs after each iteration, and must call `begin_drain` for
+    /// each core.
     pub(crate) fn drain(&mut self, random: &mut Random, mut outside: impl FnMut(&mut Self, &mut Random, usize)) {
         for _ in 0..5_000 {
             for core in 0..self.cores.len() {
@@ -75,7 +73,7 @@ impl<P: Protocol> Machine<P> {
         panic!("the drain does not end: {:?}", self.cores.iter().map(Core::stage).collect::<Vec<_>>());
     }
 
-    /// Goes on to whatever stage a core has reached by its last turn.
+    /// Advances a core through every stage that it has completed.
     fn advance(&mut self, core: usize) {
         while let Some(next) = self.next_stage(core) {
             self.cores[core].stage = next;

@@ -1,4 +1,4 @@
-//! What peers send, handed over piece by piece: heads, bodies in the pieces in which they come, messages.
+//! Delivers client input to the protocol: request headers, body fragments and WebSocket messages.
 
 use std::hash::Hash;
 
@@ -11,7 +11,7 @@ use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
 impl<P: Protocol> Machine<P> {
-    /// Hands over what comes next of a connection. Whether something did.
+    /// Delivers a connection's next input. Returns whether there was any to deliver.
     pub(in crate::protocol::simulation) fn take_input(&mut self, at: At) -> bool {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get(&at.conn) else { return false };
@@ -35,7 +35,7 @@ impl<P: Protocol> Machine<P> {
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
         let Some(text) = socket.inbox.pop_front() else { return };
         (at.conn, &text).hash(&mut core.out.trace);
-        // A resume in the same call cancels the park.
+        // Pause first, so that a `resume` during the callback cancels the pause.
         socket.parked = true;
         let flow = core.protocol.on_message(&mut core.out, at.conn, Message::Text(Payload::Joined(text)));
         if let (Flow::Continue, Some(socket)) = (flow, core.out.sockets.get_mut(&at.conn)) {
@@ -84,7 +84,7 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    /// A piece of a body has come: it may be the last, or too much.
+    /// Refuses a body that has grown too large, or delivers it if it is complete.
     fn read_body(&mut self, at: At) {
         let core = &mut self.cores[at.core];
         let exchange = core.exchange_of(at.conn);

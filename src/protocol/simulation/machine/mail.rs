@@ -1,5 +1,5 @@
-//! Mail between cores, and from threads that are none: two lanes from each to each core, in order within one, in any
-//! order between them.
+//! Delivers messages from cores and background threads. Each sender has two FIFO lanes to each core, and different
+//! lanes interleave randomly.
 
 use std::hash::Hash;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
 
 impl<P: Protocol> Machine<P> {
-    /// Moves what a core has sent into the lanes.
+    /// Moves a core's outgoing messages into the receivers' lanes.
     pub(in crate::protocol::simulation) fn dispatch(&mut self, from: usize) {
         while let Some((ingest, to, mail)) = self.cores[from].out.mail.pop_front() {
             let lane = if ingest { INGEST } else { FANOUT };
@@ -22,7 +22,7 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    /// What a thread that is no core sends. It is lost where a core has ended.
+    /// Sends a message from a background thread. The message is lost if the core has exited.
     pub(crate) fn post(&mut self, to: usize, lane: usize, mail: P::Mail) {
         self.post_any(to, lane, AnyMail::Released(mail));
     }
@@ -40,7 +40,7 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    /// What such a thread may send into an ingest lane.
+    /// Returns the backpressure that a background thread sees on a core's ingest lane.
     pub(crate) fn room(&self, to: usize) -> Admits {
         Admits::of(self.ingest_bytes[to].load(Ordering::Relaxed), self.ingest_bytes_max)
     }

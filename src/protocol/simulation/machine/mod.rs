@@ -1,7 +1,8 @@
-//! The machine that protocols run on: cores, FIFO lanes between them delivered in random interleavings, turns.
+//! The simulated engine: cores, connected by FIFO queues that are delivered in random interleavings.
 //!
-//! A turn has the order of `engine/core/`: alarms, input, ends, mail, [`Protocol::on_turn`], the flush and what comes
-//! behind it. Cores turn when the world says so, each with a clock of its own that only goes forward.
+//! An iteration follows the order of `engine/core/`: timers, input, closing connections, inter-core messages,
+//! [`Protocol::on_turn`], the flush and the callbacks after it. The test driver decides when a core runs. Each core has
+//! its own monotonic clock.
 
 pub(crate) mod drain;
 mod input;
@@ -20,27 +21,27 @@ use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::drain::Stage;
 use crate::protocol::simulation::socket::Ask;
 
-/// A connection of the machine: its core, and its name there.
+/// A connection and its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct At {
     pub(crate) core: usize,
     pub(crate) conn: ConnId,
 }
 
-/// What comes out of a lane.
+/// An entry in a queue between cores.
 #[derive(Debug)]
 pub(in crate::protocol::simulation) enum Letter<M> {
     Mail(Weighed<M>),
-    /// That core has ended this lane.
+    /// The sender has finished with this queue.
     End,
 }
 
 pub(crate) struct Core<P: Protocol> {
     pub(crate) protocol: P,
     pub(crate) out: SimOutbox<P::Mail>,
-    /// Mail that waits here, by lane and sender; the last of these is no core.
+    /// Incoming messages, by lane and sender. The last sender stands for background threads.
     pub(in crate::protocol::simulation) lanes: [Vec<VecDeque<Letter<P::Mail>>>; 2],
-    /// Ends that have come out of each lane.
+    /// The number of end markers received on each lane.
     pub(in crate::protocol::simulation) ends: [usize; 2],
     pub(in crate::protocol::simulation) stage: Stage,
     free: Vec<u32>,
@@ -49,12 +50,12 @@ pub(crate) struct Core<P: Protocol> {
 }
 
 impl<P: Protocol> Core<P> {
-    /// How far the present request of a connection that is open has come.
+    /// Returns the state of an open connection's current request.
     pub(in crate::protocol::simulation) fn exchange_of(&mut self, conn: ConnId) -> &mut Exchange {
         &mut self.out.sockets.get_mut(&conn).expect("it is open").exchange
     }
 
-    /// Whether it would sleep: nothing is left to do but what peers do not take, or what is due later.
+    /// Returns whether the core would sleep: only blocked output and future timers remain.
     fn is_idle(&self) -> bool {
         let mut sockets = self.out.sockets.iter();
         self.work == Work::Idle
@@ -64,7 +65,7 @@ impl<P: Protocol> Core<P> {
             && !sockets.any(|(conn, socket)| socket.has_input(self.is_deaf_to(*conn, socket)))
     }
 
-    /// Whether nothing is left to do at this time, whatever peers take.
+    /// Returns whether the core is idle and also has no unsent output or unread input.
     fn is_at_rest(&self) -> bool {
         let is_unread =
             |conn: &ConnId, socket: &Socket| socket.has_unread(self.is_deaf_to(*conn, socket)) && !socket.is_closing();
@@ -78,7 +79,7 @@ pub(crate) struct Machine<P: Protocol> {
     pub(crate) cores: Vec<Core<P>>,
     pub(in crate::protocol::simulation) ingest_bytes: IngestBytes,
     pub(in crate::protocol::simulation) ingest_bytes_max: usize,
-    /// What holds of a protocol between two calls.
+    /// Checks the protocol's invariants between callbacks.
     invariants: fn(&P),
 }
 
@@ -103,7 +104,7 @@ impl<P: Protocol> Machine<P> {
         Self { cores, ingest_bytes, ingest_bytes_max: limits.stage_bytes(), invariants }
     }
 
-    /// A new connection on that core, whose first request is read at once.
+    /// Opens a connection, and delivers its first request at once.
     pub(crate) fn connect(&mut self, core: usize, ask: Ask) -> At {
         let node = &mut self.cores[core];
         let slot = node.free.pop().unwrap_or_else(|| {
@@ -124,7 +125,7 @@ impl<P: Protocol> Machine<P> {
         self.cores[at.core].out.sockets.get_mut(&at.conn)
     }
 
-    /// The connection is over; of its peer's making, if it was not ending. Answers what had reached the peer.
+    /// Closes a connection, as the peer unless it was already closing. Returns the bytes that the peer had received.
     pub(crate) fn disconnect(&mut self, at: At) -> Vec<u8> {
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return Vec::new() };
@@ -140,7 +141,7 @@ impl<P: Protocol> Machine<P> {
         socket.received
     }
 
-    /// The peer sends nothing more.
+    /// Starts closing a connection from the peer's side.
     pub(crate) fn hang_up(&mut self, at: At) {
         if let Some(socket) = self.socket(at) {
             socket.end(Ending::Peer);
@@ -148,7 +149,7 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    /// All backlogs together are over their bound, and that connection's is the largest.
+    /// Reports that all write queues together exceed their limit, and that this connection's is the largest.
     pub(crate) fn overflow(&mut self, at: At) {
         let node = &mut self.cores[at.core];
         node.protocol.on_overflow(&mut node.out, at.conn);
@@ -159,7 +160,7 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    /// One turn of a core, of which the random source decides how much mail and input it meets.
+    /// Runs one event loop iteration, with a random amount of input and messages.
     pub(crate) fn turn(&mut self, core: usize, random: &mut Random) {
         let admits = self.cores.iter().map(|core| core.out.own_admits()).min();
         let node = &mut self.cores[core];
@@ -188,8 +189,7 @@ impl<P: Protocol> Machine<P> {
         self.cores[core].out.end_turn(random.chance(1, 3));
     }
 
-    /// A core that has nothing to do sleeps until something is due, if anything will be. A turn follows, as behind
-    /// every poll.
+    /// Advances an idle core's clock to its next timer, if any. Then runs an iteration, as after every poll.
     pub(crate) fn sleep(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let alarms = node.out.sockets.values().filter_map(|socket| socket.alarm);
@@ -204,7 +204,7 @@ impl<P: Protocol> Machine<P> {
         self.cores[core].out.sockets.keys().copied().collect()
     }
 
-    /// Alarms that are due go off now or later, never before.
+    /// Fires due timers. A timer may be late, but never early.
     fn ring_alarms(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let now = node.out.now;
@@ -212,7 +212,7 @@ impl<P: Protocol> Machine<P> {
         let sockets = node.out.sockets.iter();
         let due: Vec<ConnId> = sockets.filter(|(_, socket)| due(socket)).map(|(conn, _)| *conn).collect();
         for conn in due {
-            // What another has done in its call may have moved this one.
+            // An earlier callback may have moved this timer.
             let socket = node.out.sockets.get_mut(&conn);
             let Some(socket) = socket.filter(|socket| socket.alarm.is_some_and(|alarm| alarm.is_due(now))) else {
                 continue;
@@ -224,7 +224,7 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    /// Ends that have been decided are told, each once.
+    /// Calls `on_closing` once for each connection that has started to close.
     fn tell_endings(&mut self, core: usize) {
         let node = &mut self.cores[core];
         let sockets = node.out.sockets.iter_mut();
@@ -257,14 +257,14 @@ impl<P: Protocol> Machine<P> {
         for conn in drained {
             node.protocol.on_drained(&mut node.out, conn);
             node.work = Work::Left;
-            // The engine tells of it behind the flush, and the service's turn follows at once or later.
+            // The engine calls `on_drained` after the flush, and `on_turn` may follow at once or later.
             if random.chance(1, 2) {
                 node.work = node.protocol.on_turn(&mut node.out);
             }
         }
     }
 
-    /// Opens every window and turns until nothing is left to do.
+    /// Lifts all backpressure, and runs the cores until no work remains.
     pub(crate) fn rest(&mut self, random: &mut Random) {
         for _ in 0..5_000 {
             for core in 0..self.cores.len() {
@@ -282,7 +282,7 @@ impl<P: Protocol> Machine<P> {
         panic!("the machine does not come to rest: {stuck:?}");
     }
 
-    /// What the peers of all cores said and were told up to now, and in which order mail came, in a number.
+    /// Returns a hash of all client input and output so far, and of the order of inter-core messages.
     pub(crate) fn trace(&self) -> u64 {
         let mut trace = DefaultHasher::new();
         self.cores.iter().for_each(|core| core.out.trace.finish().hash(&mut trace));

@@ -1,9 +1,9 @@
-//! A small protocol of streams and bodies, to be driven by the machine: what is posted comes out of every stream,
-//! numbered by the core that owns it. It has deferred answers, an alarm per stream, and deadlines that are no
-//! connection's.
+//! A small SSE protocol for testing the simulator: an owner core numbers each posted note, and all streams receive it.
 //!
-//! Invariants: a note that was taken is numbered, fanned out and answered, whoever is gone meanwhile; answers of
-//! `GET /notes/later` are due at the deadline told.
+//! It exercises deferred responses, per-connection timers and timers that belong to no connection.
+//!
+//! Invariants: an accepted note is numbered, fanned out and confirmed even if clients disconnect meanwhile. `GET
+//! /notes/later` is answered when the deadline from `next_deadline` is due.
 
 mod world;
 
@@ -26,7 +26,7 @@ use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::json::ObjectWriter;
 
 const BODY_BYTES_MAX: usize = 200;
-/// Between two beats of a stream.
+/// The heartbeat interval.
 const BEAT: Duration = Duration::from_millis(300);
 const LATER: Duration = Duration::from_millis(120);
 
@@ -48,14 +48,14 @@ const PATHS: &[Path<Endpoint>] = &[
     Path { pattern: "/notes/{}", label: metrics::Endpoint::Other, methods: &[("GET", Auth::Open, Endpoint::Show)] },
 ];
 
-/// What its cores tell one another.
+/// An inter-core message.
 #[derive(Debug)]
 enum Note {
-    /// To the owner: a note, and who waits for its number.
+    /// To the owner: a note, and the connection that awaits its number.
     Posted { text: Vec<u8>, conn: ConnId },
-    /// From the owner to all.
+    /// From the owner to all cores.
     Taken { number: u64, text: Vec<u8> },
-    /// From the owner to who has asked.
+    /// From the owner to the posting core.
     Answer { number: u64, conn: ConnId },
 }
 
@@ -65,14 +65,14 @@ type Out<'a> = &'a mut dyn Post<Numbered<Note>>;
 struct Notes {
     lives: Lives,
     order: Order,
-    /// Each with the time of its next beat.
+    /// Each stream's next heartbeat time.
     streams: BTreeMap<ConnId, Deadline>,
-    /// Notes that wait for room, with their owners.
+    /// Notes held back by backpressure, with their owners.
     waiting: VecDeque<(CoreId, Note)>,
-    /// Posts that are to be answered.
+    /// Connections whose POST awaits a response.
     owed: BTreeSet<ConnId>,
     later: BTreeSet<(Deadline, ConnId)>,
-    /// Notes numbered, as an owner.
+    /// The number of notes that this core has numbered.
     taken: u64,
     is_draining: bool,
 }
@@ -82,7 +82,7 @@ impl Notes {
         out.mail_fanout(to, self.order.number(FANOUT, to, 0, note));
     }
 
-    /// Sends what waits, as far as its owners have room.
+    /// Sends waiting notes until an owner's queue is full.
     fn hand_over(&mut self, out: Out<'_>) -> Work {
         while let Some((owner, note)) = self.waiting.pop_front() {
             if out.ingest_room(owner, GROUP) < Admits::Everything {

@@ -1,5 +1,5 @@
-//! Who posts notes and reads them: kept connections that ask one thing after the other, streams that are slow, bodies
-//! that are too long or cut off; and what each must have been told.
+//! The notes protocol's test driver: keep-alive clients, slow streams, oversized and aborted bodies, and checks of what
+//! each client receives.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,17 +15,16 @@ use crate::wire::http1::chunk::chunk_len;
 const SEEDS: u64 = 300;
 const STEPS: usize = 250;
 
-/// A peer's connection.
 struct Peer {
     at: At,
     is_stream: bool,
-    /// Answers that are to come, in order: status, and the body where it is known.
+    /// The expected responses in order: the status, and the body if it is known.
     expected: VecDeque<(u16, Option<&'static str>)>,
-    /// Bytes of a stream that are no whole chunk yet.
+    /// The bytes of an incomplete chunk.
     rest: Vec<u8>,
-    /// The last note of each owner.
+    /// The last note number received from each owner.
     last: BTreeMap<usize, u64>,
-    /// Notes and beats heard.
+    /// The number of notes received.
     notes: u64,
     beats: u64,
 }
@@ -36,7 +35,7 @@ struct World {
     peers: Vec<Peer>,
 }
 
-/// The stream that is never slow.
+/// The index of the stream that is never slow.
 const WITNESS: usize = 0;
 
 impl World {
@@ -56,7 +55,7 @@ impl World {
         self.peers.push(Peer { at, is_stream, expected, rest: Vec::new(), last, notes: 0, beats: 0 });
     }
 
-    /// A request, and its answer.
+    /// Returns a random request and its expected response.
     fn draw_ask(&mut self) -> (Ask, (u16, Option<&'static str>)) {
         let bytes = match self.random.below(8) {
             0 => return (Ask::new("GET /notes/later", ""), (200, Some("later"))),
@@ -123,14 +122,14 @@ impl World {
         self.hear();
     }
 
-    /// Any stream, or any other connection; never the witness.
+    /// Picks a random stream or non-stream client other than [`WITNESS`].
     fn any(&mut self, is_stream: bool) -> Option<usize> {
         let some: Vec<usize> =
             (WITNESS + 1..self.peers.len()).filter(|index| self.peers[*index].is_stream == is_stream).collect();
         (!some.is_empty()).then(|| self.random.pick(&some))
     }
 
-    /// Takes in what has reached the peers, and parts from connections that are over.
+    /// Processes what the clients have received, and removes closed connections.
     fn hear(&mut self) {
         let machine = &mut self.machine;
         self.peers.retain_mut(|peer| {
@@ -151,7 +150,7 @@ impl World {
         });
     }
 
-    /// Everything asked for is answered, everything taken is told to whoever is still there.
+    /// Runs until every request is answered and every accepted note is delivered.
     fn settle(&mut self) {
         for _ in 0..50 {
             self.machine.rest(&mut self.random);
