@@ -1,5 +1,4 @@
-//! The place of a protocol that does not run, or only if it is asked for: then it has no path, so it hears of no
-//! connection, and it sends no mail.
+//! Placeholders for disabled protocols, which have no paths and so receive no connections and send no messages.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,11 +16,11 @@ use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
-/// See the module.
+/// Fills an unused slot of [`Protocols`](super::Protocols).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Absent;
 
-/// Mail that cannot be.
+/// The uninhabited message type of [`Absent`].
 #[derive(Debug)]
 pub enum NoMail {}
 
@@ -78,7 +77,7 @@ impl Protocol for Absent {
     fn on_gone(&mut self, _: Out<'_>, _: ConnId, _: Ending) {}
 }
 
-/// A protocol that runs if it is there.
+/// An optional protocol. `None` behaves like [`Absent`].
 impl<P: Protocol> Protocol for Option<P> {
     type Mail = P::Mail;
     type Endpoint = P::Endpoint;

@@ -1,5 +1,4 @@
-//! Cross-origin rules: the fields that every answer carries, refusals too, preflights, and who may change something or
-//! open a WebSocket (contract §4, §6).
+//! CORS headers, preflights and origin checks (`docs/protocol-activity.md` §4, §6).
 
 use std::borrow::Cow;
 
@@ -10,10 +9,9 @@ use crate::wire::http1::answer::Fields;
 
 const ALLOW_HEADERS: &str =
     "authorization, content-type, aep-version, last-event-id, cache-control, accept, content-encoding";
-/// Seconds a browser may remember a preflight.
+/// How long a browser may cache a preflight, in seconds.
 const MAX_AGE: &str = "86400";
 
-/// The cross-origin rules of a process.
 #[derive(Debug)]
 pub(super) struct Cors {
     origins: Origins,
@@ -24,12 +22,12 @@ impl Cors {
         Self { origins }
     }
 
-    /// Whether answers differ by origin.
     fn depends_on_origin(&self) -> bool {
         self.origins != Origins::Any
     }
 
-    /// The fields of whatever answers this request; without a head if none can be read.
+    /// Returns the CORS headers for any response to a request, including errors. `head` is `None` if the request cannot
+    /// be parsed.
     pub(super) fn fields(&self, head: Option<&RequestHead<'_>>) -> Fields {
         if self.origins == Origins::Own {
             return Vec::new();
@@ -46,7 +44,7 @@ impl Cors {
         fields
     }
 
-    /// The answer to `OPTIONS`. A foreign origin is told no method and no header.
+    /// Builds the response to `OPTIONS`. A forbidden origin gets no CORS methods or headers.
     pub(super) fn preflight(&self, allow: String, head: &RequestHead<'_>) -> Response {
         let mut fields = Vec::new();
         if self.allows(head) {
@@ -58,13 +56,15 @@ impl Cors {
         Response { status: 204, fields, body: Cow::Borrowed(b""), close: false }
     }
 
-    /// Whether a request may be made that CORS does not hold back: one that changes something, which a browser sends
-    /// and only hides the answer of, or an upgrade. No `Origin` is no browser; otherwise exactly one, and allowed.
+    /// Returns whether a request may change state or open a WebSocket.
+    ///
+    /// CORS does not prevent either: a browser may send the request and only hide the response. A request without
+    /// `Origin` is not from a browser, and passes. Any other must have exactly one `Origin`, unless all are allowed.
     pub(super) fn admits(&self, head: &RequestHead<'_>) -> bool {
         head.field("origin").is_none() || self.allows(head)
     }
 
-    /// Whether a page may read the answer to its request.
+    /// Returns whether the request's origin may read the response.
     fn allows(&self, head: &RequestHead<'_>) -> bool {
         if self.origins == Origins::Own {
             let host = head.field("host").unwrap_or_default();
@@ -77,7 +77,7 @@ impl Cors {
     }
 }
 
-/// The request's `Origin`, if it has exactly one.
+/// Returns the request's `Origin` if it has exactly one.
 fn only_origin<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
     let mut origins = head.fields_named("origin");
     origins.next().filter(|_| origins.next().is_none())

@@ -27,7 +27,7 @@ use tokens::{AuthLink, TokenResolver};
 
 /// How often a core compares the wall clock, which may jump, with the earliest expiry.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Connections that one event-loop iteration checks.
+/// The number of connection slots that one event loop iteration checks.
 const CHECKS_PER_TURN: u32 = 1024;
 
 /// A refusal, and the header that explains it.
@@ -60,7 +60,7 @@ impl Denial {
     }
 }
 
-/// The access of a connection's latest request.
+/// The token and connection permits of a connection's latest request.
 #[derive(Debug)]
 struct GuardedRequest {
     token: Option<Arc<ScopedToken>>,
@@ -186,7 +186,7 @@ impl ClientGuard {
         })
     }
 
-    /// Forgets a connection's latest request, and frees its place in the limits.
+    /// Forgets a connection's latest request, and releases its connection permits.
     pub(super) fn leave(&mut self, conn: ConnId) {
         self.requests.remove(conn);
     }

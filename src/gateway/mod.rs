@@ -55,36 +55,36 @@ use guard::tokens::AuthLink;
 use protocols::{EndpointOf, MailOf};
 use watch::{Inquiry, Watchable};
 
-/// What the gateways of all cores go by.
+/// The gateway settings that all cores share.
 #[derive(Debug)]
 pub struct GatewayConfig {
-    /// Who may do what.
+    /// The token, and the access that it grants.
     pub access: Access,
-    /// Who may read from a browser.
+    /// The browser origins that are allowed.
     pub origins: Origins,
-    /// What hosts a request may be for; all, if none.
+    /// The allowed hosts, or `None` to allow all.
     pub hosts: Option<Hosts>,
-    /// The metrics, if they are served.
+    /// The source for `/metrics`, or `None` to disable that path.
     pub exposition: Option<Metrics>,
-    /// Whether browsers get the watch page.
+    /// Whether to serve the watch page.
     pub page: bool,
 }
 
-/// The gateway of one core, in front of its protocols.
+/// One core's HTTP router and its protocols.
 #[derive(Debug)]
 pub struct Gateway<A, B, C> {
     live: Arc<LiveSettings>,
     config: Arc<GatewayConfig>,
     cors: Cors,
     protocols: Protocols<A, B, C>,
-    /// Of who watches the process, if anybody may.
+    /// Queries from the admin listener, if it is enabled.
     questions: Option<Receiver<Inquiry>>,
     /// `None` on the admin listener, which accepts no scoped tokens.
     auth: Option<Arc<AuthLink>>,
     guard: Option<Box<ClientGuard>>,
 }
 
-/// Who answers a request: the gateway, or a protocol.
+/// A request's handler: the gateway itself, or a protocol.
 #[derive(Debug, Clone, Copy)]
 enum Handler<E> {
     Own(routes::OwnEndpoint),
@@ -94,7 +94,7 @@ enum Handler<E> {
 type HandlerOf<A, B, C> = Handler<EndpointOf<A, B, C>>;
 
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
-    /// The gateway of a core.
+    /// Creates a core's gateway.
     #[must_use]
     pub fn new(live: Arc<LiveSettings>, protocols: Protocols<A, B, C>) -> Self {
         let (config, _) = live.current();
@@ -107,13 +107,13 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         Self { guard: ClientGuard::if_needed(link), auth: Some(Arc::clone(link)), ..self }
     }
 
-    /// The same, answering these questions.
+    /// Makes the gateway answer the admin listener's queries.
     #[must_use]
     pub fn watched(self, questions: Option<Receiver<Inquiry>>) -> Self {
         Self { questions, ..self }
     }
 
-    /// Answers the next question, if there is one.
+    /// Answers the next admin query, if any.
     fn answer(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
         let Some(questions) = &self.questions else { return Work::Idle };
         let Ok(Inquiry { about, reply }) = questions.try_recv() else { return Work::Idle };
@@ -137,7 +137,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         self.config.page && page::is_meant(head, path)
     }
 
-    /// What answers to such requests are counted under, if their path is known.
+    /// Returns the metric label of a request, or `None` for an unknown path.
     fn label(&self, head: &RequestHead<'_>) -> Option<metrics::Endpoint> {
         let path = Target::parse(head.target).path;
         let known = routes::label(path, self.config.exposition.is_some()).or_else(|| self.protocols.label(path));
@@ -157,15 +157,16 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own
     }
 
-    /// Whether the request is for a host that is served. Without `Host` (HTTP/1.0) it is from no browser.
+    /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
+    /// always send that header.
     fn is_for_us(&self, head: &RequestHead<'_>) -> bool {
         let Some(hosts) = &self.config.hosts else { return true };
-        // RFC 9112 §3.2.2: of absolute-form, the target counts.
+        // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
         let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
         host.is_none_or(|host| hosts.include(host))
     }
 
-    /// Decides a request: host, origin, path, method, token.
+    /// Checks a request's host, origin, path, method and token, in that order.
     fn admit(
         &self,
         head: &RequestHead<'_>,
@@ -199,7 +200,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
     }
 
-    /// A refusal in the form of the protocol that knows the path, with a field of the gateway's in front.
+    /// Builds an error response in the format of the path's protocol, with `field` as its first header.
     fn refuse(&self, path: &str, refused: Refused, field: (&'static str, Cow<'static, str>)) -> Response {
         let mut response = self.answer_to(path, refused);
         response.fields.insert(0, field);
@@ -225,7 +226,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
     }
 
-    /// Returns `/healthz` for a valid token. The pages recognize one by `uptime_s`.
+    /// Builds `/healthz` for a valid token. The web pages detect a valid token by the presence of `uptime_s`.
     fn health(&self, out: &dyn Outbox, with_counts: bool) -> Response {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");
@@ -301,7 +302,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool {
-        // Who asks how the process is.
+        // Monitoring must keep working at the connection limit.
         matches!(self.label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
     }
 
@@ -390,7 +391,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
             LateInput::Request(head) => Some(Target::parse(head.target).path),
             LateInput::Message(_) => None,
         };
-        // How the process is counts to its end.
+        // Health checks are answered throughout the grace period.
         path.and_then(|path| routes::label(path, false)) == Some(metrics::Endpoint::Health)
             || self.protocols.hears_late(input)
     }

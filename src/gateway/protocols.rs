@@ -1,8 +1,7 @@
-//! Several protocols as one: which of them a connection belongs to, and what all of them together say.
+//! Combines three protocols, and dispatches each callback to the right one.
 //!
-//! Invariants: a connection belongs to at most one protocol, the one its last request was for, and every call about it
-//! goes there and nowhere else. What is kept for that is one byte and a generation per connection, however many
-//! protocols there are.
+//! Invariant: a connection belongs to at most one protocol, that of its latest request, and only that protocol receives
+//! its callbacks. Tracking this takes one byte and a generation per connection.
 
 use std::sync::Arc;
 
@@ -25,14 +24,14 @@ use crate::wire::url::Target;
 
 use super::watch::Watchable;
 
-/// One of three, each of its own kind.
+/// A value, such as a message or an endpoint, of one of the three protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OneOf<A, B, C> {
-    /// The first protocol's.
+    /// A value of the first protocol.
     First(A),
-    /// The second one's.
+    /// A value of the second protocol.
     Second(B),
-    /// The third one's.
+    /// A value of the third protocol.
     Third(C),
 }
 
@@ -54,9 +53,7 @@ impl<A: Mail, B: Mail, C: Mail> Mail for OneOf<A, B, C> {
     }
 }
 
-/// The mail of all.
 pub(super) type MailOf<A, B, C> = OneOf<<A as Protocol>::Mail, <B as Protocol>::Mail, <C as Protocol>::Mail>;
-/// The endpoints of all.
 pub(super) type EndpointOf<A, B, C> = OneOf<EndpointIn<A>, EndpointIn<B>, EndpointIn<C>>;
 type EndpointIn<P> = AnyEndpoint<<P as Protocol>::Endpoint>;
 
@@ -67,7 +64,6 @@ pub(super) enum AnyEndpoint<E> {
     Extra(ExtraEndpoint),
 }
 
-/// Which protocol a connection belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Which {
     First,
@@ -84,7 +80,7 @@ pub struct Protocols<A, B, C> {
     belongs: ByConn<Which>,
 }
 
-/// The post of one protocol on that of all.
+/// Adapts the combined [`Post`] to one protocol by wrapping that protocol's messages.
 struct Wrapping<'a, M, W> {
     post: &'a mut dyn Post<W>,
     wrap: fn(M) -> W,
@@ -124,7 +120,7 @@ impl<M, W> Post<M> for Wrapping<'_, M, W> {
     }
 }
 
-/// Calls one protocol, or each of them, with its own post.
+/// Calls a method of the named or selected protocol, adapting `out` to its message type.
 macro_rules! call {
     ($self:ident.$protocol:ident.$method:ident($out:ident as $wrap:path $(, $argument:expr)*)) => {
         $self.$protocol.$method(&mut Wrapping { post: $out, wrap: $wrap } $(, $argument)*)
@@ -139,7 +135,7 @@ macro_rules! call {
 }
 
 impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
-    /// These three, no connection yet.
+    /// Combines three protocols.
     #[must_use]
     pub fn new(first: A, second: B, third: C) -> Self {
         Self { first, second, third, belongs: ByConn::default() }
@@ -166,12 +162,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
             .or_else(|| label(&self.third, path).map(|_| Which::Third))
     }
 
-    /// The protocol that knows the path refuses the request.
+    /// Builds an error response in the format of the protocol that serves `path`, if any.
     pub(super) fn refuse(&self, path: &str, refused: Refused) -> Option<Response> {
         self.knowing(path).map(|which| refusal(self, which, refused))
     }
 
-    /// The protocol that the connection belongs to refuses its request.
+    /// Builds an error response in the format of the connection's protocol, if any.
     pub(super) fn refuse_of(&self, conn: ConnId, fault: HttpFault) -> Option<Response> {
         self.belongs.get(conn).map(|which| refusal(self, *which, Refused::Fault(fault)))
     }
@@ -186,7 +182,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         }
     }
 
-    /// Whether the protocol that it is for still hears it while the process drains.
+    /// Returns whether the input's protocol accepts it during a shutdown's grace period.
     pub(super) fn hears_late(&self, input: LateInput<'_>) -> bool {
         let which = match input {
             LateInput::Request(head) => self.knowing(Target::parse(head.target).path),
@@ -199,14 +195,14 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         })
     }
 
-    // ── one connection's ──
+    // Callbacks for one protocol.
 
-    /// The connection belongs to none of them while its present request is answered.
+    /// Detaches a connection from its protocol, for a request that the gateway answers itself.
     pub(super) fn release(&mut self, conn: ConnId) {
         self.belongs.remove(conn);
     }
 
-    /// The connection belongs to the protocol of this endpoint from now on.
+    /// Assigns the connection to the endpoint's protocol, and passes the request to that protocol.
     pub(super) fn on_request(
         &mut self,
         out: &mut dyn Post<MailOf<A, B, C>>,
@@ -316,7 +312,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         call!(self[which].on_extra_mail(out, from, mail));
     }
 
-    // ── all together ──
+    // Callbacks for all protocols.
 
     pub(super) fn on_turn(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
         let first = call!(self.first.on_turn(out as OneOf::First));
@@ -360,8 +356,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 }
 
-/// What who watches the process is told of a protocol's connections and sessions, and may do to them: each as the
-/// [`Protocol`] that it belongs to has it.
+/// Forwards calls about a connection to its protocol. Only the first protocol's sessions are listed.
 impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Protocols<A, B, C> {
     fn health(&self, members: &mut ObjectWriter) {
         self.first.health(members);

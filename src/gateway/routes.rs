@@ -1,17 +1,15 @@
-//! The gateway's own paths (contract §4): they tell how the process is, also where there is no room for another
-//! connection.
+//! The gateway's own routes (`docs/protocol-activity.md` §4). They are served even at the connection limit.
 
 use crate::ops::metrics;
 use crate::protocol::routes::{self, Auth, Match, Path};
 
-/// What a request is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnEndpoint {
-    /// `GET /healthz`, which tells more to who bears the token.
+    /// `GET /healthz`, which gives more detail to an authorized client.
     Health,
     /// `GET /metrics`
     Metrics,
-    /// `GET /` by a browser: not in the table, since for all others there is no such path.
+    /// The watch page or its client script. It has no table row, because `/` exists only for browsers.
     Page,
 }
 
@@ -38,17 +36,15 @@ pub(super) fn not_found_detail(path: &str) -> &'static str {
     }
 }
 
-/// `/metrics` is known only where metrics are served.
+/// Returns the route table, which includes `/metrics` only if metrics are enabled.
 const fn paths(metrics: bool) -> &'static [Path<OwnEndpoint>] {
     if metrics { &[HEALTH, METRICS] } else { &[HEALTH] }
 }
 
-/// See [`routes::find`].
 pub(super) fn find<'a>(path: &'a str, method: &str, metrics: bool) -> Option<Match<'a, OwnEndpoint>> {
     routes::find(paths(metrics), path, method)
 }
 
-/// See [`routes::label`].
 pub(super) fn label(path: &str, metrics: bool) -> Option<metrics::Endpoint> {
     routes::label(paths(metrics), path)
 }

@@ -1,10 +1,10 @@
-//! What a core tells who watches the process of its connections and sessions, and that it ends connections for them.
+//! Answers the admin listener's queries about a core's connections and sessions, and disconnects clients on request.
 //!
-//! Who watches is no core: a [`Inquiry`] comes through a channel of the core's own, whose core is then woken, and the
-//! answer leaves the way that the question brings. One is answered a turn.
+//! The admin thread sends an [`Inquiry`] through the core's channel and wakes the core. The core answers one query per
+//! event loop iteration, by calling the query's `reply`.
 //!
-//! Invariants: nothing is kept between two questions; an answer holds a core for no longer than a page of a replay does
-//! ([`LOOKS_MAX`]), and who asked goes on where it stopped.
+//! Invariants: the core keeps no state between queries. A query takes no longer than a page of a replay
+//! ([`LOOKS_MAX`]), and the caller continues with another query.
 
 use std::fmt;
 
@@ -17,90 +17,89 @@ use crate::protocol::moment::{date_time, milliseconds};
 use crate::protocol::principal::TokenLapse;
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
-/// What one answer looks at: a connection passed over is one look, one that is told of as many as that costs.
+/// The work budget of one query. Each slot costs 1, and each entry that is built costs [`LOOKS_OF_ENTRY`] more.
 const LOOKS_MAX: usize = 4096;
 const LOOKS_OF_ENTRY: usize = 8;
 
-/// A question to one core.
+/// An admin query to one core.
 pub struct Inquiry {
-    /// What is wanted.
+    /// The subject of the query.
     pub about: About,
-    /// Takes the answer, on the core's thread.
+    /// Receives the result, on the core's thread.
     pub reply: Box<dyn FnOnce(Report) + Send>,
 }
 
-/// What is wanted.
+/// The subject of an admin query.
 #[derive(Debug, Clone)]
 pub enum About {
-    /// To be told of connections.
+    /// Lists connections.
     Connections {
-        /// Of which.
+        /// The filter.
         which: Selection,
-        /// The slot to begin with.
+        /// The first slot to examine.
         from: u32,
-        /// At most so many.
+        /// The maximum number of rows.
         limit: usize,
-        /// Whether to end them.
+        /// Whether to disconnect the listed connections.
         end: bool,
     },
-    /// To be told in full of the session of that name.
+    /// Describes the named session in full.
     Session(String),
-    /// To be told of the sessions written last.
+    /// Lists the most recently written sessions.
     Sessions {
-        /// Of those that have this in their name.
+        /// Text that a session's name must contain.
         text: Option<String>,
-        /// At most so many.
+        /// The maximum number of rows.
         limit: usize,
     },
-    /// To be told of connections that were cut.
+    /// Lists recent forced disconnects.
     Cuts {
         /// Text to search for in the entries.
         text: Option<String>,
-        /// At most so many.
+        /// The maximum number of rows.
         limit: usize,
     },
 }
 
-/// Which connections are meant; all, if nothing is said.
+/// A connection filter. The default matches all connections.
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
-    /// That one.
+    /// Selects one connection.
     pub only: Option<ConnId>,
-    /// Who speaks that.
+    /// Selects one kind of connection.
     pub kind: Option<ConnectionKind>,
-    /// Those who have most of that; who has none is not meant.
+    /// The sort key. Connections for which it is zero are excluded.
     pub most: Option<Ranking>,
     /// Text to search for, such as an address, an agent or a session name.
     pub text: Option<String>,
 }
 
-/// By what connections are put in order.
+/// A sort key for connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ranking {
-    /// Bytes that wait for them.
+    /// Bytes in the write queue.
     Queue,
-    /// For how long the oldest of these have waited.
+    /// The age of the oldest queued bytes.
     Lag,
-    /// Bytes that they were sent.
+    /// Bytes sent.
     Out,
 }
 
-/// What a core has to tell.
+/// A core's result for an [`Inquiry`].
 #[derive(Debug, Default)]
 pub struct Report {
-    /// In the order of slots; of sessions and cuts, the newest first.
+    /// Connections in slot order, or sessions or disconnects with the newest first.
     pub rows: Vec<ReportRow>,
-    /// The slot to go on with, if there may be more.
+    /// The slot at which to continue, if there may be more rows.
     pub next: Option<u32>,
 }
 
-/// A connection or a session.
+/// One connection, session or disconnect in a [`Report`].
 #[derive(Debug)]
 pub struct ReportRow {
-    /// By which entries of several cores are put in order, the highest first: what was asked for, or when it was
-    /// written or cut.
+    /// The key for merging the cores' rows, highest first: the [`Ranking`], or the time of the write or disconnect.
     pub rank: u64,
-    /// What there is to tell, a JSON object.
+    /// The row as a JSON object.
     pub json: Vec<u8>,
 }
 
@@ -148,27 +147,20 @@ fn has_string_containing(value: Value<'_>, text: &str) -> bool {
     }
 }
 
-/// What is watched.
+/// The [`Protocol`](crate::protocol::Protocol) methods that inspect and close connections and sessions.
 pub(super) trait Watchable<M> {
-    /// Writes what `/healthz` tells to who may know.
     fn health(&self, members: &mut ObjectWriter);
-    /// Who a connection is, as the protocol that it belongs to knows.
     fn who(&self, conn: ConnId) -> Who;
-    /// Writes what else that protocol knows of it, in short or in full.
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool);
-    /// Tells of sessions until nobody wants more, or after so many: see [`Protocol::sessions`].
-    ///
-    /// [`Protocol::sessions`]: crate::protocol::Protocol::sessions
     fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
-    /// Tells of the session of that name, if this core owns it.
     fn session(&self, name: &str) -> Option<Vec<u8>>;
     /// Ends a connection whose scoped token has lapsed.
     fn end_access(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
-    /// Ends a connection as a drain would.
+    /// Closes a connection as a graceful shutdown would.
     fn dismiss(&mut self, out: &mut dyn Post<M>, conn: ConnId);
 }
 
-/// Answers a question.
+/// Answers an admin query.
 pub(super) fn report<M>(
     watched: &mut dyn Watchable<M>,
     guard: Option<&ClientGuard>,

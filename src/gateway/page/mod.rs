@@ -1,5 +1,4 @@
-//! What the relay serves to browsers: the watch page at `/`, and the client module at `/client.js`. Neither holds data,
-//! so neither needs a token.
+//! Serves the watch page at `/` and the browser client at `/client.js`. Neither holds data, so neither needs a token.
 //!
 //! The page is one response with its markup, style and script. Its Content Security Policy names the hashes of exactly
 //! that style and script, so nothing else runs on the page, whatever an event contains.
@@ -41,7 +40,7 @@ const SCRIPT: &str = concat!(
     include_str!("script/follow.js"),
     include_str!("script/controls.js"),
 );
-/// What it shares with the page of the admin listener comes first.
+/// The page's style, starting with the rules that it shares with the admin page.
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
@@ -97,7 +96,7 @@ fn names_html(accept: &[u8]) -> bool {
     accept.split(|byte| *byte == b',').any(|range| {
         let mut parts = range.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let is_html = parts.next().is_some_and(|kind| kind.eq_ignore_ascii_case(b"text/html"));
-        // A weight of nothing (RFC 9110 §12.4.2) says that it is not accepted.
+        // A weight of zero means "not acceptable" (RFC 9110 §12.4.2).
         is_html && !parts.any(|part| matches!(part, b"q=0" | b"q=0." | b"q=0.0" | b"q=0.00" | b"q=0.000"))
     })
 }
@@ -106,7 +105,7 @@ fn names_html(accept: &[u8]) -> bool {
 pub(super) fn response(head: &RequestHead<'_>) -> Response {
     let file: &'static BrowserFile = if Target::parse(head.target).path == CLIENT_PATH { &CLIENT } else { &PAGE };
     let fields = file.headers.iter().map(|(name, value)| (*name, Cow::Borrowed(value.as_str()))).collect();
-    // A proxy that compresses makes the tag a weak one, which is as good here.
+    // A compressing proxy turns the ETag into a weak one, which also matches.
     let known = |tag: &[u8]| {
         let tag = tag.trim_ascii();
         tag.strip_prefix(b"W/").unwrap_or(tag) == file.etag.as_bytes()
