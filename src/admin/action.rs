@@ -1,4 +1,4 @@
-//! What an operator may do: requests with a JSON body, each said in the log and counted.
+//! Operator actions: POST requests with a JSON body, which are logged and counted.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -17,38 +17,37 @@ use super::endpoints::ActionKind;
 use super::listing::{CoreList, kind_of, refused};
 use super::watched::WatchedRelay;
 
-/// For how long another filter of the log holds, unless asked otherwise, and at most.
+/// The default duration of a temporary log filter.
 const LOG_SECONDS: u64 = 600;
 const LOG_SECONDS_MAX: u64 = 3600;
 
-/// Something to be done as soon as its body has come.
+/// An action that is waiting for its request body.
 #[derive(Debug)]
 pub(super) struct Action {
     kind: ActionKind,
-    /// The connection that the path names.
+    /// The connection id in the path, if any.
     id: String,
 }
 
-/// What is left to do.
+/// The work that remains for the listener after [`Action::read`].
 #[derive(Debug)]
 pub(super) enum ActionStep {
-    /// To end connections.
     Disconnect(CoreList),
-    /// To have the settings read.
     Reload,
-    /// To take back the log's filter after that time, and to answer.
+    /// Respond, and restore the log filter after this duration.
     Log(Duration, Response),
-    /// To answer: it is done.
+    /// The action is complete.
     Answer(Response),
 }
 
-/// Whether the body is said to be JSON. A page of another site cannot say so without asking first, which nobody allows.
+/// Returns whether the content type is JSON. This prevents CSRF: a cross-origin page needs a preflight to send that
+/// type, and the admin listener allows none.
 pub(super) fn is_json(head: &RequestHead<'_>) -> bool {
     let media_type = head.field("content-type").unwrap_or_default().split(|byte| *byte == b';').next();
     media_type.is_some_and(|media_type| media_type.trim_ascii().eq_ignore_ascii_case(b"application/json"))
 }
 
-/// What is answered to who had the settings read.
+/// Builds the response to `POST /reload`.
 pub(super) fn reloaded(outcome: Result<Vec<&'static str>, ReloadError>) -> Response {
     let mut body = ObjectWriter::default();
     let status = match outcome {
@@ -73,7 +72,7 @@ impl Action {
         Self { kind, id: segment.unwrap_or_default().to_owned() }
     }
 
-    /// Reads the body, and does what needs no core to be asked.
+    /// Parses the body, and performs the part of the action that needs no other thread.
     pub(super) fn read(self, body: &[u8], watched: &WatchedRelay) -> Result<ActionStep, Response> {
         let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
         let document = json::scan(body).map_err(|_| refused("body: must be a JSON object"))?;
@@ -124,7 +123,7 @@ impl Action {
     }
 }
 
-/// A member that is a time, if it is there.
+/// Parses an optional member as a number of seconds within `range`.
 fn seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Response> {
     let Some(member) = members.member(name) else { return Ok(None) };
     let seconds = member.text.parse().ok().filter(|seconds| range.contains(seconds));
@@ -132,7 +131,7 @@ fn seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> Result
     seconds.map(Some).ok_or_else(rule)
 }
 
-/// `{"filter","for_s"}`: so that nobody forgets a log that says much, it does so for an hour at most.
+/// Sets a temporary log filter. It lasts at most an hour, so that verbose logging cannot be left on by mistake.
 fn log_for_a_while(members: Value<'_>, watched: &WatchedRelay) -> Result<ActionStep, Response> {
     let filter = members.member("filter").and_then(Value::string).filter(|filter| log::is_filter(filter));
     let filter = filter.ok_or_else(|| refused(format!("filter: must be {}", log::FILTER_ACCEPTED)))?;

@@ -3,12 +3,12 @@
 use crate::ops::metrics;
 use crate::protocol::routes::{Auth, Path};
 
-/// What a request is for.
+/// An endpoint of the admin API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminEndpoint {
-    /// `GET /` and its parts.
+    /// `GET /` and the page's assets.
     Page(PageFile),
-    /// `GET /livez`: whether every core takes its turns.
+    /// `GET /livez`: whether every core's event loop is running.
     Livez,
     /// `GET /readyz`: whether clients should be sent here.
     Readyz,
@@ -22,13 +22,13 @@ pub enum AdminEndpoint {
     Sessions,
     /// `GET /sessions/{name}`
     Session,
-    /// `GET /slow`: connections that were cut.
+    /// `GET /slow`: recent forced disconnects.
     Slow,
-    /// `GET /live`: how the process is, every second.
+    /// `GET /live`: statistics, once a second.
     Live,
     /// `GET /tail`: events as they are delivered.
     Tail,
-    /// `POST …`
+    /// A `POST` that performs an operator action.
     Act(ActionKind),
     /// The device relay's account API.
     Accounts(AccountRoute),
@@ -60,7 +60,7 @@ pub enum AccountRoute {
     RevokeKey,
 }
 
-/// A file of the page.
+/// A file of the admin page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageFile {
     /// `/`
@@ -71,24 +71,24 @@ pub enum PageFile {
     Js,
 }
 
-/// What may be done.
+/// An operator action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActionKind {
-    /// To end one connection.
+    /// Disconnects one connection.
     DisconnectOne,
-    /// To end those that are meant.
+    /// Disconnects the connections that match a filter.
     Disconnect,
-    /// To end the process.
+    /// Starts a graceful shutdown.
     Drain,
-    /// To say whether clients should be sent here.
+    /// Sets the readiness that `/readyz` reports.
     Ready,
-    /// To read the settings anew.
+    /// Reloads the settings.
     Reload,
-    /// To log through another filter for a while.
+    /// Sets a temporary log filter.
     Log,
 }
 
-/// What tells how the process is answers also where there is no room for another connection.
+/// Declares a `GET` route. Routes with the label `Health` are served even at the connection limit.
 macro_rules! get {
     ($pattern:literal, $auth:ident, $endpoint:expr) => {
         get!($pattern, $auth, $endpoint, Other)

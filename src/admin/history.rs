@@ -1,5 +1,4 @@
-//! How the process was in each of the last seconds, as the page draws it: what was counted in that second, and levels
-//! at its end. Kept as the text that is sent.
+//! Per-second statistics for `/live` and the admin page's charts: counter rates, and gauges at the end of each second.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,13 +11,12 @@ use crate::wire::json::{ObjectWriter, array};
 use super::state;
 use super::watched::WatchedRelay;
 
-/// Seconds that are kept.
+/// The number of samples retained.
 const SECONDS: usize = 300;
 
-/// Reads a count of a core.
 type ReadCount = fn(&CoreMetrics) -> u64;
 
-/// What is told as the difference between two seconds.
+/// The counters that are reported as rates per second.
 const COUNTED: [(&str, ReadCount); 7] = [
     ("events_in", |core| core.events_in.value()),
     ("deliveries", |core| core.deliveries.value()),
@@ -29,25 +27,24 @@ const COUNTED: [(&str, ReadCount); 7] = [
     ("gaps", |core| core.replay_exhausted.value()),
 ];
 
-/// See the module.
+/// The recent samples as JSON, and the totals needed to compute the next one.
 #[derive(Debug)]
 pub(super) struct History {
     seconds: VecDeque<Vec<u8>>,
     cores: Vec<Arc<CoreMetrics>>,
-    /// Counts at the end of the last second, in the order of [`COUNTED`].
+    /// The totals at the last sample, in the order of [`COUNTED`].
     counted: [u64; COUNTED.len()],
-    /// How many deliveries had taken how long by then.
+    /// The delivery latency histogram at the last sample.
     delivered: Vec<u64>,
-    /// Microseconds that each core had been busy for by then.
+    /// Each core's total busy time at the last sample, in microseconds.
     busy: Vec<u64>,
-    /// For how many hundredths of the last second each was.
+    /// Each core's utilization during the last second.
     busy_percent: Vec<u64>,
-    /// When that was, milliseconds.
+    /// The time of the last sample, in milliseconds since 1970.
     at: u64,
 }
 
 impl History {
-    /// Nothing was seen yet.
     pub(super) fn new(watched: &WatchedRelay) -> Self {
         let cores: Vec<_> = (0..watched.cores).map(|core| watched.metrics.core(core)).collect();
         let (busy, delivered) = (vec![0; cores.len()], vec![0; Histogram::ENDS_US.len() + 1]);
@@ -55,21 +52,20 @@ impl History {
         Self { seconds, cores, counted: [0; COUNTED.len()], delivered, busy, busy_percent, at: 0 }
     }
 
-    /// For how many hundredths of the last second each core was busy.
     pub(super) fn busy_percent(&self) -> &[u64] {
         &self.busy_percent
     }
 
-    /// A second is over. Returns what there is to tell of it.
+    /// Records a sample, and returns its JSON.
     pub(super) fn tick(&mut self, watched: &WatchedRelay, now: SystemTime) -> &[u8] {
         let at = milliseconds(now);
-        // A clock that was set, or a process that stood still, makes no second of no length.
+        // Avoid dividing by zero if the wall clock was set back or has not advanced.
         let passed = at.saturating_sub(std::mem::replace(&mut self.at, at)).max(1);
         let mut second = ObjectWriter::with_capacity(768);
         second.number("t", at);
         for ((name, count), before) in COUNTED.iter().zip(&mut self.counted) {
             let now: u64 = self.cores.iter().map(|core| count(core)).sum();
-            // Rounded up, so that whatever has happened is seen.
+            // Round up, so that any activity is visible.
             second.number(name, (now.saturating_sub(std::mem::replace(before, now)) * 1000).div_ceil(passed));
         }
         let mut delivered = vec![0; self.delivered.len()];
@@ -105,7 +101,7 @@ impl History {
         self.seconds.back().map_or(b"", |second| second)
     }
 
-    /// All of them, as the first message of a stream.
+    /// Returns all samples as the first SSE message of `/live`.
     pub(super) fn message(&self) -> Vec<u8> {
         let seconds: Vec<&[u8]> = self.seconds.iter().map(Vec::as_slice).collect();
         [b"event: history\ndata: [", &seconds.join(&b',')[..], b"]\n\n"].concat()

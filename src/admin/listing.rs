@@ -1,9 +1,7 @@
-//! A list that is gathered from the cores, one after the other: each is asked for a slice until it has no more, or the
-//! list is long enough.
+//! Builds the admin API's lists by querying one core after another, until all are exhausted or the list is full.
 //!
-//! Connections come in the order of their ids, so that a page can go on where the last one stopped, or those with most
-//! of something first; sessions and connections that were cut the newest first. A core that does not answer is passed
-//! over and named.
+//! Connections are in id order, so that a page can continue the previous one, or in descending order of a sort key.
+//! Sessions and disconnects are listed newest first. A core that does not reply is skipped and named in the response.
 
 use std::borrow::Cow;
 
@@ -15,16 +13,15 @@ use crate::wire::http1::answer::json_response;
 use crate::wire::json::{ObjectWriter, array};
 use crate::wire::url::{Target, form_decode};
 
-/// Entries of a page, unless asked otherwise, and at most.
+/// The default page size.
 const ENTRIES: usize = 100;
 const ENTRIES_MAX: usize = 1000;
-/// Bytes of a page, at which it ends.
+/// A page ends once its entries reach this size.
 const BYTES_MAX: usize = 1 << 20;
 
-/// What is to be done next.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// That core is to be asked, under that number.
+    /// Send this numbered query to this core.
     Ask(CoreId, u64, About),
     /// The list is complete.
     Done,
@@ -34,38 +31,38 @@ pub(super) enum Step {
 enum ListKind {
     /// A page of connections.
     Page,
-    /// Those with most of something.
+    /// The connections with the highest sort key.
     Top,
     /// One connection, or 404.
     One,
     /// One session, or 404.
     Session,
-    /// The sessions written last.
+    /// The most recently written sessions.
     Sessions,
-    /// Those that were cut last.
+    /// The most recent forced disconnects.
     Slow,
-    /// Connections that are ended; one that was named, or 404.
+    /// Connections to disconnect. With `is_named`, one connection or 404.
     Ended { is_named: bool },
 }
 
 impl ListKind {
-    /// Whether the entries of all cores are put in order; each core may have all that count.
+    /// Returns whether the cores' entries are merged by rank, in which case every core must be queried.
     const fn is_ranked(self) -> bool {
         matches!(self, Self::Top | Self::Sessions | Self::Slow)
     }
 }
 
-/// See the module.
+/// A list that is being collected from the cores.
 #[derive(Debug)]
 pub(super) struct CoreList {
     kind: ListKind,
     which: Selection,
     limit: usize,
     cores: u16,
-    /// Who is being asked, and from which slot on.
+    /// The core being queried. `from` is the slot at which the query starts.
     core: u16,
     from: u32,
-    /// Of the question under way.
+    /// The sequence number of the outstanding query.
     number: u64,
     entries: Vec<ReportRow>,
     bytes: usize,
@@ -106,7 +103,7 @@ impl CoreList {
         Self::new(ListKind::One, Selection::default(), 1, cores).of(id)
     }
 
-    /// `GET /sessions/{name}`, encoded as in any path.
+    /// `GET /sessions/{name}`, where `name` is percent-encoded.
     pub(super) fn session(name: &str, cores: usize) -> Result<Self, Response> {
         let name = path_segment(name)?;
         let which = Selection { text: Some(name), ..Selection::default() };
@@ -134,7 +131,7 @@ impl CoreList {
         Self::new(ListKind::Ended { is_named: true }, Selection::default(), 1, cores).of(id)
     }
 
-    /// The same of that one connection, which only its core is asked for.
+    /// Restricts the list to the connection `id`, so that only its core is queried.
     fn of(mut self, id: &str) -> Result<Self, Response> {
         let mut parts = id.split('-').map(|part| part.parse::<u32>().ok());
         let (Some(Some(core)), Some(Some(slot)), Some(Some(generation)), None) =
@@ -150,7 +147,6 @@ impl CoreList {
         Ok(self)
     }
 
-    /// Whom to ask first.
     pub(super) fn first(&self) -> Step {
         self.ask()
     }
@@ -160,7 +156,7 @@ impl CoreList {
             return Step::Done;
         }
         let limit = match self.kind {
-            // Whoever has most may come last.
+            // Rows arrive in slot order, so the highest may come last.
             ListKind::Top => ENTRIES_MAX,
             kind if kind.is_ranked() => self.limit,
             _ => self.limit.saturating_sub(self.entries.len()),
@@ -177,7 +173,7 @@ impl CoreList {
         Step::Ask(CoreId(self.core), self.number, about)
     }
 
-    /// Takes an answer, unless it is too late. Returns what is next.
+    /// Adds a core's reply, and returns the next step. Returns `None` for a reply to an earlier query.
     pub(super) fn take(&mut self, number: u64, answer: Report) -> Option<Step> {
         if number != self.number {
             return None;
@@ -198,7 +194,7 @@ impl CoreList {
         Some(if is_full { Step::Done } else { self.ask() })
     }
 
-    /// The core that was asked does not answer.
+    /// Skips the current core after a timeout.
     pub(super) fn go_on_without(&mut self) -> Step {
         self.unanswered.push(self.core);
         self.pass_on();
@@ -211,12 +207,11 @@ impl CoreList {
         self.from = 0;
     }
 
-    /// How many connections were ended, if that was asked for.
+    /// Returns the number of connections disconnected, or `None` if this is only a list.
     pub(super) fn ended(&self) -> Option<usize> {
         matches!(self.kind, ListKind::Ended { .. }).then_some(self.entries.len())
     }
 
-    /// The answer.
     pub(super) fn response(mut self) -> Response {
         let mut body = ObjectWriter::with_capacity(64 + self.bytes);
         match self.kind {
@@ -248,7 +243,6 @@ impl CoreList {
     }
 }
 
-/// The kind of connection of that name.
 pub(super) fn kind_of(word: &str) -> Result<ConnectionKind, Response> {
     ConnectionKind::members()
         .find(|kind| kind.word() == word)
@@ -279,7 +273,7 @@ pub(super) fn limit(target: Target<'_>) -> Result<usize, Response> {
     limit.ok_or_else(|| refused(format!("limit: must be an integer from 1 to {ENTRIES_MAX}")))
 }
 
-/// 400 with what may stand there.
+/// Builds a 400 response whose detail is `rule`.
 pub(super) fn refused(rule: impl Into<Cow<'static, str>>) -> Response {
     Refusal::new(HttpCode::BadRequest, rule).response(Vec::new())
 }
@@ -300,7 +294,7 @@ mod tests {
         CoreList::connections(Target::parse(query), 2).unwrap()
     }
 
-    /// Whom the step asks: core, slot and how many; none if the list is complete.
+    /// Returns a query's core, first slot and limit, or `None` if the list is complete.
     fn asked(step: Step) -> Option<(u16, u32, usize)> {
         match step {
             Step::Ask(core, _, About::Connections { from, limit, .. }) => Some((core.0, from, limit)),

@@ -45,25 +45,24 @@ use listing::{CoreList, Step};
 use tail::Tail;
 use watched::WatchedRelay;
 
-/// How long a core may take to answer before the others are asked without it.
+/// The timeout for a core's reply, after which the core is skipped.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
-/// A body that asks for something.
 const BODY_BYTES_MAX: usize = 4 << 10;
-/// Between two heartbeats of a stream.
+/// The heartbeat interval of SSE streams.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// Viewers of events at once, each with a thread.
+/// The limit on concurrent `/tail` streams, each of which needs a thread.
 const TAILS_MAX: usize = 8;
-/// Who has not read for so long is let go.
+/// A stream with queued output is disconnected after this long without activity.
 const QUIET_MAX: Duration = Duration::from_secs(30);
 
-/// What other threads tell the admin listener.
+/// A message from another thread to the admin listener.
 #[derive(Debug)]
 pub enum AdminMail {
-    /// A core answers the question of that number that a connection's request has led to.
+    /// A core's reply to the numbered query that was made for a connection.
     Report(ConnId, u64, Report),
-    /// What a connection's request has come to.
+    /// The response to a connection's request.
     Answer(ConnId, Response),
-    /// Messages of an event stream for a viewer; none: there will be no more.
+    /// SSE messages for a `/tail` stream, or `None` at its end.
     Tail(ConnId, Option<Vec<u8>>),
 }
 
@@ -80,31 +79,31 @@ impl Mail for AdminMail {
     }
 }
 
-/// The only one of this engine.
+/// The admin event loop's only backpressure group.
 const GROUP: Group = Group(0);
 
-/// See the module.
+/// The protocol that serves the admin API.
 #[derive(Debug)]
 pub struct AdminListener {
     watched: Arc<WatchedRelay>,
     listings: ByConn<CoreList>,
-    /// What is to be done when the body has come.
+    /// Actions whose body is being read.
     actions: ByConn<Action>,
     /// The account database, if the device relay is on.
     accounts: Option<AccountsHandle>,
     /// Account requests whose body is being read.
     account_calls: ByConn<AccountCall>,
     history: History,
-    /// Who is told every second how the process is.
+    /// The `/live` streams.
     viewers: Vec<(ConnId, StreamFraming)>,
     tails: ByConn<Tail>,
     next_second: Deadline,
-    /// When lines go through the filter again that is set; none while they do.
+    /// When the temporary log filter expires, if one is set.
     log_until: Option<Deadline>,
 }
 
 impl AdminListener {
-    /// Nobody has asked anything.
+    /// Creates the admin protocol for a relay.
     #[must_use]
     pub fn new(watched: Arc<WatchedRelay>) -> Self {
         let history = History::new(&watched);
@@ -136,7 +135,7 @@ impl AdminListener {
         call.submit(Vec::new(), conn, self.accounts.as_ref(), &self.watched).map(|()| Verdict::Later)
     }
 
-    /// Goes on with a list, or answers.
+    /// Sends a list's next query, or responds if the list is complete.
     fn go_on(&mut self, out: &mut dyn Outbox, conn: ConnId, step: Step) {
         match step {
             Step::Ask(core, number, about) => {
@@ -164,7 +163,7 @@ impl AdminListener {
         self.go_on(out, conn, step);
     }
 
-    /// Does what a request with a body asks for.
+    /// Performs an action whose body has arrived.
     fn act(&mut self, out: &mut dyn Outbox, conn: ConnId, action: Action, body: &[u8]) {
         match action.read(body, &self.watched) {
             Ok(action::ActionStep::Disconnect(listing)) => self.list(out, conn, listing),
@@ -177,7 +176,7 @@ impl AdminListener {
         }
     }
 
-    /// Has the settings read on a thread of its own, since that waits for files.
+    /// Reloads the settings on a separate thread, because reading files blocks.
     fn reload(&self, out: &mut dyn Outbox, conn: ConnId) {
         let (watched, tell) = (Arc::clone(&self.watched), self.watched.teller());
         let work = move || {
@@ -213,7 +212,7 @@ impl AdminListener {
         Ok(())
     }
 
-    /// Once a second: everybody who watches is told.
+    /// Runs once a second to expire the log filter, send statistics to `/live` and disconnect stalled streams.
     fn tick(&mut self, out: &mut dyn Outbox) {
         if self.log_until.is_some_and(|until| until.is_due(out.now())) {
             self.log_until = None;
@@ -227,7 +226,7 @@ impl AdminListener {
         for (conn, framing) in &self.viewers {
             let mut framed = Vec::new();
             framing.encode(&mut framed, &message);
-            // Who has no room for it misses it, as the page says.
+            // A client whose queue is full misses this sample, as documented.
             let _missed = out.push(*conn, &framed, 0);
         }
         let is_quiet = |conn: &ConnId| {
@@ -331,7 +330,7 @@ impl Protocol for AdminListener {
         }
     }
 
-    /// A core has not answered in time.
+    /// Skips a core whose reply has timed out.
     fn on_alarm(&mut self, out: &mut dyn Post<AdminMail>, conn: ConnId) {
         if let Some(step) = self.listings.get_mut(conn).map(CoreList::go_on_without) {
             self.go_on(out.outbox(), conn, step);
@@ -380,7 +379,7 @@ impl Protocol for AdminListener {
         self.viewers.retain(|(viewer, _)| *viewer != conn);
     }
 
-    /// Who waits for a core is not worth a drain's time.
+    /// Responds with partial lists, so that waiting for a core does not delay the shutdown.
     fn on_drain(&mut self, out: &mut dyn Post<AdminMail>) {
         let waiting: Vec<ConnId> = self.listings.iter().map(|(conn, _)| conn).collect();
         waiting.into_iter().for_each(|conn| self.go_on(out.outbox(), conn, Step::Done));

@@ -1,4 +1,4 @@
-//! `GET /state`: what the process is, what it may hold and holds, and how it is set.
+//! `GET /state`: the process's identity, resource usage, limits and settings.
 
 use crate::ops::metrics::{CoreMetrics, Histogram};
 use crate::protocol::moment::{date_time, milliseconds};
@@ -6,8 +6,7 @@ use crate::wire::json::{ObjectWriter, array};
 
 use super::watched::WatchedRelay;
 
-/// The whole document, of a process that has run for so many seconds, and whose cores were busy for so many hundredths
-/// of the last one.
+/// Builds the JSON body. `busy_percent` holds each core's utilization during the last second.
 pub(super) fn document(watched: &WatchedRelay, uptime_s: u64, busy_percent: &[u64]) -> Vec<u8> {
     let vitals = &watched.vitals;
     let mut members = ObjectWriter::with_capacity(4096);
@@ -39,7 +38,7 @@ pub(super) fn document(watched: &WatchedRelay, uptime_s: u64, busy_percent: &[u6
     members.finish()
 }
 
-/// What there is to tell of a core that was busy for so many hundredths of the last second.
+/// Starts the JSON object for one core.
 pub(super) fn core(metrics: &CoreMetrics, busy_percent: u64) -> ObjectWriter {
     let mut members = ObjectWriter::with_capacity(192);
     members.number("busy_percent", busy_percent);
@@ -50,7 +49,7 @@ pub(super) fn core(metrics: &CoreMetrics, busy_percent: u64) -> ObjectWriter {
     members
 }
 
-/// What is bounded for the whole process: how much there is, and how much there may be.
+/// Returns the usage and maximum of each process-wide limit, as a JSON array.
 pub(super) fn budget(watched: &WatchedRelay) -> Vec<u8> {
     array(watched.metrics.levels().map(|level| {
         let mut members = ObjectWriter::with_capacity(64);

@@ -1,11 +1,10 @@
-//! Events for a viewer of the admin listener: a thread subscribes to the relay like any client, always reads what
-//! comes, and hands on what the viewer can take.
+//! `GET /tail`: a thread subscribes to the relay as an ordinary client, and forwards events to an admin client
+//! (viewer).
 //!
-//! So a viewer is never a slow consumer: events that it is too slow for are dropped here, whatever their severity, and
-//! it is told how many. The relay needs no way to watch itself beside the one that everybody uses, and sees one more
-//! consumer while somebody looks.
+//! The thread always reads, so a viewer is never a slow consumer. Events that the viewer is too slow for are dropped
+//! here, whatever their severity, and it is told how many. The relay needs no separate tap, and sees one more consumer.
 //!
-//! Invariant: at most [`WAITING_BYTES_MAX`] wait between thread and viewer, and one message in the thread.
+//! Invariant: the thread holds one message, and forwards none while more than [`WAITING_BYTES_MAX`] await the listener.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -24,25 +23,26 @@ use crate::wire::http1::StreamFraming;
 use super::AdminMail;
 use super::watched::WatchedRelay;
 
-/// Bytes that may wait for a viewer.
+/// The limit for one message, for the bytes between the two threads, and for the viewer's write queue. Events above it
+/// are dropped.
 const WAITING_BYTES_MAX: usize = 256 << 10;
-/// How soon the thread finds out that its viewer has gone.
+/// The connect and read timeout, and so the longest time until the thread notices that its viewer has left.
 const LOOK: Duration = Duration::from_secs(1);
-/// Capture levels, the least telling first.
+/// The capture levels, from least to most sensitive.
 const LEVELS: [&str; 4] = ["none", "metadata", "redacted", "full"];
 
-/// What thread and viewer share.
+/// The state that the subscriber thread shares with the listener.
 #[derive(Debug, Default)]
 struct Between {
-    /// The viewer has gone.
+    /// Whether the viewer has disconnected.
     over: AtomicBool,
-    /// Bytes handed on that the viewer's queue has not been offered.
+    /// Bytes forwarded by the thread that the listener has not handled yet.
     waiting: AtomicUsize,
-    /// Events that it was too slow for and has not been told of.
+    /// The number of dropped events not yet reported to the viewer.
     dropped: AtomicU64,
 }
 
-/// A viewer's end of it.
+/// The listener's handle for one stream. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct Tail {
     framing: StreamFraming,
@@ -50,15 +50,15 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Subscribes as the request asks: `GET /tail?filter=&capture=&sample=`.
+    /// Starts the subscriber thread for `GET /tail?filter=&capture=&sample=`.
     pub(super) fn start(watched: &WatchedRelay, conn: ConnId, request: &Request<'_>) -> io::Result<Self> {
         let parameter = |name| request.target.first(name).and_then(Result::ok);
-        // Whatever is asked for, an operator is shown no more than the setting allows.
+        // The configured capture ceiling caps the requested level.
         let level = |word: &str| LEVELS.iter().position(|level| *level == word);
         let ceiling = level(watched.capture).unwrap_or(0);
         let asked = parameter("capture").and_then(|word| level(&word)).unwrap_or(ceiling);
         let sample = parameter("sample").and_then(|sample| sample.parse().ok()).unwrap_or(1).max(1);
-        // As it came: it is the relay that knows what it means.
+        // Forward the filter undecoded, for the relay to parse.
         let filter = request.target.query.split('&').find(|pair| pair.starts_with("filter="));
         let mut head = format!("GET /stream?capture={}", LEVELS[asked.min(ceiling)]);
         filter.into_iter().for_each(|filter| head.extend(["&", filter]));
@@ -75,14 +75,14 @@ impl Tail {
                 shared.waiting.fetch_add(messages.len(), Ordering::Relaxed);
                 tell(AdminMail::Tail(conn, Some(messages)));
             };
-            // However it ended, the viewer learns that there is no more.
+            // The viewer's stream ends the same way after an error as after a normal close.
             let _ended = connect(&engine, &address).and_then(|stream| follow(stream, &head, sample, &shared, hand_on));
             tell(AdminMail::Tail(conn, None));
         })?;
         Ok(Self { framing: StreamFraming::of(request.head.version), between })
     }
 
-    /// Queues messages for the viewer, behind a word on what it has missed.
+    /// Queues messages for the viewer, after a comment that counts any dropped events.
     pub(super) fn show(&self, out: &mut dyn Outbox, conn: ConnId, messages: &[u8]) {
         self.between.waiting.fetch_sub(messages.len(), Ordering::Relaxed);
         let dropped = self.between.dropped.swap(0, Ordering::Relaxed);
@@ -103,17 +103,17 @@ impl Drop for Tail {
     }
 }
 
-/// A connection to what listens there, on this machine.
+/// Connects to this relay's client listener.
 fn connect(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStream> {
     match address {
-        // The certificate need not be valid for a local address.
+        // Bypass TLS, because the certificate may be invalid for a local address.
         _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect()?).into()),
         ListenAddress::Inet(address) => TcpStream::connect_timeout(&reachable(*address), LOOK),
         ListenAddress::Unix(path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
     }
 }
 
-/// The address under which this machine reaches a port bound to it.
+/// Replaces a wildcard address with the loopback address.
 fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -165,18 +165,17 @@ fn follow(
     Ok(())
 }
 
-/// An answer to HTTP/1.0 on its way to whole messages. The head is one that is not handed on; that of a refusal is
-/// followed by none.
+/// Splits an HTTP/1.0 response into SSE messages. Skips the headers, so an error response yields nothing.
 #[derive(Debug, Default)]
 struct Messages {
     begun: Vec<u8>,
     is_behind_head: bool,
-    /// The message begun is larger than may wait: it goes.
+    /// Whether the current message exceeds [`WAITING_BYTES_MAX`] and is being discarded.
     is_large: bool,
 }
 
 impl Messages {
-    /// The messages that these bytes complete; in place of one that is too large, none.
+    /// Returns the messages that `bytes` complete, with `None` in place of each oversized one.
     fn take(&mut self, mut bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
         let mut complete = Vec::new();
         while !bytes.is_empty() {
@@ -191,7 +190,7 @@ impl Messages {
                 }
                 complete.push((!std::mem::take(&mut self.is_large)).then_some(message));
             } else if self.begun.len() > WAITING_BYTES_MAX {
-                // What may be the beginning of its end stays.
+                // Keep two bytes, which may begin the message's terminator.
                 let end = self.begun.split_off(self.begun.len() - 2);
                 self.begun = end;
                 self.is_large = true;

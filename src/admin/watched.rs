@@ -1,4 +1,4 @@
-//! The process that is watched: what there is to read of it, and how its cores are asked.
+//! The admin listener's access to the relay's state, cores and controls.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,53 +18,54 @@ use crate::ops::vitals::Vitals;
 
 use super::AdminMail;
 
-/// The mail of the admin listener's engine.
+/// The message type of the admin listener's event loop.
 pub type AllAdminMail = OneOf<AdminMail, NoMail, NoMail>;
 
-/// What may be done to the process as a whole, and how it is set.
+/// Process-wide controls and settings.
 pub trait Steerable: Send + Sync {
-    /// Ends it as a signal does, over another time than the one that is set if there is one.
+    /// Starts a graceful shutdown, as a signal does. `spread` overrides the configured time over which clients are
+    /// disconnected.
     fn drain(&self, spread: Option<Duration>);
-    /// Has it read its settings anew. Waits for files. Returns the names of those that differ.
+    /// Reloads the settings, blocking on file I/O. Returns the names of those that changed.
     ///
     /// # Errors
-    /// Nothing has changed, for that reason.
+    /// Returns why the reload was refused. No setting has changed.
     fn reload(&self) -> Result<Vec<&'static str>, ReloadError>;
-    /// Has the log go through that filter; with none, through the one that is set.
+    /// Sets the log filter. `None` restores the configured filter.
     fn log_through(&self, filter: Option<&str>);
-    /// The `Authorization` that clients need now.
+    /// Returns the `Authorization` header value that clients currently need, if any.
     fn authorization(&self) -> Option<String>;
-    /// Every setting, as JSON.
+    /// Returns each setting as JSON.
     fn settings(&self) -> Vec<Vec<u8>>;
-    /// What came of the last reloads, as JSON, the last one first.
+    /// Returns the outcomes of recent reloads as JSON, newest first.
     fn reloads(&self) -> Vec<Vec<u8>>;
 }
 
-/// See the module.
+/// Handles to the relay that the admin listener monitors.
 pub struct WatchedRelay {
-    /// The process's number.
+    /// The process id.
     pub pid: u32,
-    /// How many cores serve.
+    /// The number of cores.
     pub cores: usize,
-    /// What they count.
+    /// The cores' metrics.
     pub metrics: Metrics,
-    /// What the listener counts itself, added up with the cores'.
+    /// The admin listener's own metrics, which are summed with the cores'.
     pub own_metrics: Arc<CoreMetrics>,
-    /// How the process is.
+    /// Liveness and readiness.
     pub vitals: Arc<Vitals>,
-    /// When it began.
+    /// The process's start time.
     pub started: SystemTime,
-    /// Where clients are served.
+    /// The address of the client listener.
     pub address: ListenAddress,
-    /// The highest capture level that viewers are shown.
+    /// The highest capture level that `/tail` shows.
     pub capture: &'static str,
-    /// The engine that is watched.
+    /// The relay's engine.
     pub engine: EngineHandle,
-    /// What may be done to it.
+    /// The process-wide controls.
     pub steering: Arc<dyn Steerable>,
-    /// Takes the questions to each core.
+    /// Each core's query channel.
     pub questions: Vec<Sender<Inquiry>>,
-    /// Takes the answers.
+    /// Sends replies to the admin listener.
     pub poster: Poster<AllAdminMail>,
 }
 
@@ -75,8 +76,7 @@ impl fmt::Debug for WatchedRelay {
 }
 
 impl WatchedRelay {
-    /// Asks a core for something that a connection here waits for, under that number. One that is no more never
-    /// answers.
+    /// Sends a numbered query to a core on behalf of `conn`. A core that has exited never replies.
     pub(super) fn ask(&self, core: CoreId, about: About, conn: ConnId, number: u64) {
         let tell = self.teller();
         let reply = Box::new(move |answer| tell(AdminMail::Report(conn, number, answer)));
@@ -86,13 +86,13 @@ impl WatchedRelay {
         }
     }
 
-    /// What another thread tells the listener with.
+    /// Returns a function with which another thread can send messages to the admin listener.
     pub(super) fn teller(&self) -> impl Fn(AdminMail) + Send + 'static {
         let poster = self.poster.clone();
         move |mail| poster.send_fanout(CoreId(0), OneOf::First(mail))
     }
 
-    /// An operator has done something, or was not let.
+    /// Logs and counts an operator action, whether it was performed or refused.
     pub(super) fn note_action(&self, action: AdminAction, what: &str, outcome: AdminOutcome) {
         info!(action = action.word(), what, outcome = outcome.word(), "admin API request");
         self.own_metrics.admin_actions.increment(AdminLabels { action, outcome });

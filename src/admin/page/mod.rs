@@ -1,5 +1,5 @@
-//! The page of the admin listener: three files that hold no data and need no token. The page asks for the token, keeps
-//! it in `sessionStorage`, and reads everything else with it.
+//! The admin page: three static files that hold no data and need no token. The page prompts for the token, keeps it in
+//! `sessionStorage` and uses it for its API requests.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -9,12 +9,12 @@ use crate::wire::http1::RequestHead;
 
 use super::endpoints::PageFile;
 
-/// Nothing from elsewhere, nothing inline, in no frame.
+/// The Content Security Policy, which forbids other origins, inline code and framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
-/// What it shares with the watch page comes first.
+/// The style, starting with the rules that it shares with the watch page.
 const STYLE: &str = concat!(include_str!("../../gateway/page/look.css"), include_str!("page.css"));
-/// Likewise.
+/// The script, starting with the files that it shares with the watch page.
 const SCRIPT: &str = concat!(
     include_str!("../../gateway/page/script/text.js"),
     include_str!("../../gateway/page/script/event.js"),
@@ -24,13 +24,13 @@ const SCRIPT: &str = concat!(
     include_str!("page.js"),
 );
 const MARKUP: &str = include_str!("page.html");
-/// Another page has another one.
+/// The ETag of all three files, which changes when any of them does.
 static TAG: LazyLock<String> = LazyLock::new(|| {
     let sum = [MARKUP, STYLE, SCRIPT].map(|text| format!("{:08x}", crc32fast::hash(text.as_bytes())));
     format!("\"{}\"", sum.concat())
 });
 
-/// The answer with that file.
+/// Returns a file, or 304 if the browser's copy is current.
 pub(super) fn answer(file: PageFile, head: &RequestHead<'_>) -> Response {
     let (kind, text) = match file {
         PageFile::Html => ("text/html; charset=utf-8", MARKUP),
@@ -59,7 +59,7 @@ mod tests {
         let (html, css, js) = (MARKUP, STYLE, SCRIPT);
         assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {
-            // The line for a terminal has the relay's own.
+            // The command line that the page displays contains the relay's own URL.
             assert!(!text.replace("://${", "").contains("://"), "an address of somebody else");
         }
     }
