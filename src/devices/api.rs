@@ -1,7 +1,7 @@
-//! The requests over HTTP: what each asks for, who may ask it, and how it is answered (contract §1).
+//! The HTTP API: routes, permissions and responses (`docs/protocol-devices.md` §1).
 //!
-//! A request is checked in two steps, for who makes it is in the database: its head when it comes ([`DeviceEndpoint`]),
-//! the rest once the bearer is known ([`UncheckedRequest`]).
+//! Identifying the caller takes a database query, so a request is kept as an [`UncheckedRequest`] and validated once
+//! the caller is known.
 
 use std::borrow::Cow;
 
@@ -20,7 +20,7 @@ use crate::wire::json::{Kind, ObjectWriter};
 use super::frame::object::FlatObject;
 use super::mail::DeviceMail;
 
-/// What a request is for.
+/// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeviceEndpoint {
     /// `GET /devices/socket`
@@ -39,7 +39,7 @@ pub enum DeviceEndpoint {
     Logout,
 }
 
-/// Where WebSockets are.
+/// The path of the WebSocket endpoint.
 pub const SOCKET: &str = "/devices/socket";
 
 pub(super) const PATHS: &[Path<DeviceEndpoint>] = &[
@@ -71,7 +71,7 @@ pub(super) const PATHS: &[Path<DeviceEndpoint>] = &[
 ];
 
 impl DeviceEndpoint {
-    /// Whether it asks with a body.
+    /// Returns whether requests have a body.
     #[must_use]
     pub const fn has_body(self) -> bool {
         matches!(self, Self::Save | Self::Change | Self::PushToken)
@@ -87,7 +87,7 @@ impl DeviceEndpoint {
     }
 }
 
-/// What only accounts refuse.
+/// HTTP error codes specific to this API.
 #[derive(Debug, Clone, Copy)]
 enum AccountCode {
     Forbidden,
@@ -103,43 +103,43 @@ impl WireCode for AccountCode {
     }
 }
 
-/// A request whose bearer is being looked up.
+/// A request whose caller is being looked up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UncheckedRequest {
     endpoint: DeviceEndpoint,
-    /// The device that the path names; none: it names none, or what is none.
+    /// The device id in the path, if present and valid.
     device: Option<DeviceId>,
     body: Vec<u8>,
 }
 
-/// What an answer of the database is the answer to.
+/// The kind of request that a database result belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestKind {
-    /// What was asked for is in the answer.
+    /// Needs no special handling.
     Plain,
-    /// To forget that device.
+    /// Deletes this device.
     Forget(DeviceId),
-    /// To end the token that asked.
+    /// Revokes the caller's token.
     Logout,
 }
 
 impl UncheckedRequest {
-    /// A request without its body.
+    /// Creates a request with an empty body.
     #[must_use]
     pub fn new(endpoint: DeviceEndpoint, request: &Request<'_>) -> Self {
         Self { endpoint, device: request.segment.and_then(DeviceId::parse), body: Vec::new() }
     }
 
-    /// The same, with it.
+    /// Attaches the body.
     #[must_use]
     pub fn with_body(self, body: Vec<u8>) -> Self {
         Self { body, ..self }
     }
 
-    /// What is to be asked for who makes it.
+    /// Validates the request for `bearer`, and returns the database query to run.
     ///
     /// # Errors
-    /// The refusal: 403, 400 or 404.
+    /// A response with status 403, 400 or 404, checked in that order.
     pub fn check(&self, bearer: &Bearer) -> Result<AccountQuestion, Response> {
         if !self.endpoint.permits(bearer) {
             let detail =
@@ -204,7 +204,7 @@ fn name_in(body: &FlatObject<'_>) -> Option<String> {
     body.string("name").filter(|name| is_keepable(name, DEVICE_NAME_BYTES_MAX)).map(Cow::into_owned)
 }
 
-/// What the answer to a question will be the answer to.
+/// Returns the kind of request that runs `question`.
 #[must_use]
 pub const fn kind_of(question: &AccountQuestion) -> RequestKind {
     match question.plain() {
@@ -214,7 +214,7 @@ pub const fn kind_of(question: &AccountQuestion) -> RequestKind {
     }
 }
 
-/// 401 for who bears no token or key, or one that opens nothing.
+/// Returns the 401 response for a missing or invalid token or key.
 #[must_use]
 pub fn unauthorized() -> Response {
     let mut response = refusal::refused_response(Refused::Unauthorized);
@@ -226,14 +226,14 @@ fn no_device() -> Response {
     Refusal::new(HttpCode::NotFound, "this account has no such device; see GET /api/devices").response(Vec::new())
 }
 
-/// 503: the database cannot be asked.
+/// Returns the 503 response for an unavailable database.
 #[must_use]
 pub fn busy() -> Response {
     Refusal::new(HttpCode::Busy, "the account database is unavailable or busy; retry later")
         .response(refusal::come_back_later())
 }
 
-/// The answer to a request, from that of the database.
+/// Converts a database result to an HTTP response.
 #[must_use]
 pub fn respond(kind: RequestKind, answer: &AccountAnswer) -> Response {
     match (kind, answer) {
@@ -251,8 +251,8 @@ pub fn respond(kind: RequestKind, answer: &AccountAnswer) -> Response {
     }
 }
 
-/// What the accounts' thread tells a core. A list of devices is written on that thread: it may be so long that it would
-/// hold up everybody on a core.
+/// Converts the accounts thread's output to an inter-core message. Device lists are serialized here, on that thread,
+/// because a long one would block a core.
 #[must_use]
 pub fn mail_of(told: AccountsTold) -> DeviceMail {
     match told {

@@ -1,4 +1,4 @@
-//! What an owner has at hand when something has happened: the time, the bounds, and where what follows from it goes.
+//! The context in which an account's owner handles input.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::mail::{Address, DeviceMail, OutgoingMail, SocketCommand};
 use super::questions::{PendingQuestion, Questions};
 use super::shared::DevicesShared;
 
-/// See the module.
+/// The current time, shared state, and the queues for outgoing messages and database queries.
 #[derive(Debug)]
 pub struct OwnerContext<'a> {
     at: Moment,
@@ -23,7 +23,7 @@ pub struct OwnerContext<'a> {
 }
 
 impl<'a> OwnerContext<'a> {
-    /// At that time, with these.
+    /// Creates a context for the time `at`.
     pub fn new(
         at: Moment,
         shared: &'a DevicesShared,
@@ -33,36 +33,36 @@ impl<'a> OwnerContext<'a> {
         Self { at, shared, questions, sent }
     }
 
-    /// The time that is measured.
+    /// Returns the monotonic time.
     #[must_use]
     pub const fn now(&self) -> Now {
         self.at.now
     }
 
-    /// The time that clients are told, milliseconds since 1970.
+    /// Returns the wall-clock time in milliseconds since 1970.
     #[must_use]
     pub fn epoch_ms(&self) -> u64 {
         milliseconds(self.at.time)
     }
 
-    /// What all cores share.
+    /// Returns the state that all cores share.
     #[must_use]
     pub const fn shared(&self) -> &'a DevicesShared {
         self.shared
     }
 
-    /// Every bound.
+    /// Returns the configured limits.
     #[must_use]
     pub const fn limits(&self) -> &'a DeviceLimits {
         &self.shared.limits
     }
 
-    /// Tells one connection something.
+    /// Sends a command to one connection.
     pub fn tell(&mut self, to: Address, command: SocketCommand) {
         self.sent.push_back((to.core, DeviceMail::Tell(to.conn, command)));
     }
 
-    /// Tells the connections of an account on these cores something, but for one.
+    /// Broadcasts a frame to the account's connections on `cores`, skipping `except`.
     pub fn tell_all(
         &mut self,
         user: UserId,
@@ -73,12 +73,12 @@ impl<'a> OwnerContext<'a> {
         self.sent.extend(cores.map(|core| (core, DeviceMail::TellAll(user, except, Arc::clone(text)))));
     }
 
-    /// Sends mail of another kind.
+    /// Sends a message to a core.
     pub fn send(&mut self, to: CoreId, mail: DeviceMail) {
         self.sent.push_back((to, mail));
     }
 
-    /// Asks the database something.
+    /// Queues a database query.
     pub fn ask(&mut self, pending: PendingQuestion, question: AccountQuestion) {
         self.questions.ask(self.at.now, pending, question);
     }

@@ -1,46 +1,45 @@
-//! The words and numbers by which the device relay refuses: one table each for registrations, frames, calls and closes
-//! (contract §2, §4, §5).
+//! Error codes for registrations, frames and calls, and WebSocket close codes (`docs/protocol-devices.md`).
 
 use crate::ops::metrics::Ending;
 use crate::store::accounts::question::{AccountFault, PolicyFault};
 
-/// Why a registration is refused, in the order of the checks.
+/// Why a registration is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegistrationFault {
-    /// Something else came first, or nothing in time.
+    /// The first frame was late or not a `register` frame.
     Required,
-    /// The process drains.
+    /// The relay is shutting down.
     Draining,
-    /// Neither desktop nor phone.
+    /// The client type is missing or unknown.
     ClientType,
-    /// An API key that may not read.
+    /// The API key lacks the `read` scope.
     Forbidden,
-    /// There is no policy to be had.
+    /// The version policy cannot be loaded.
     Policy(PolicyFault),
-    /// No version, or one below the oldest that is served.
+    /// The protocol version is missing or too old.
     UpdateRequired,
-    /// The version is none.
+    /// The protocol version is malformed.
     Version,
-    /// The device's id is none.
+    /// The device id is missing or invalid.
     DeviceId,
-    /// The device cannot be looked up.
+    /// The database lookup failed.
     Database(AccountFault),
-    /// There is no such device.
+    /// The device does not exist.
     NotFound,
-    /// It is another account's.
+    /// The device belongs to another account.
     Ownership,
-    /// It was forgotten.
+    /// The device was deleted.
     Forgotten,
-    /// It is of the other kind.
+    /// The device was added with the other type.
     DeviceType,
-    /// It may not use the relay.
+    /// The device is disabled.
     Disabled,
-    /// The resume token is not good, or no longer.
+    /// The resume token is unknown or expired.
     Resume,
 }
 
 impl RegistrationFault {
-    /// Its code, and what it tells people.
+    /// Returns the error code and message.
     #[must_use]
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
@@ -85,7 +84,7 @@ impl RegistrationFault {
         }
     }
 
-    /// What its connection is closed with.
+    /// Returns the WebSocket close code.
     #[must_use]
     pub const fn close_code(self) -> u16 {
         match self {
@@ -96,21 +95,21 @@ impl RegistrationFault {
     }
 }
 
-/// Why a frame is not acted on. The connection lives.
+/// Why a frame is rejected. The connection stays open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameFault {
-    /// It is not one object, or one of its parts is none.
+    /// The frame is malformed.
     Frame,
-    /// Who sent it may not.
+    /// The sender may not send this frame.
     Forbidden,
-    /// Only the relay writes such events.
+    /// Only the relay may send this event type.
     Reserved,
-    /// What it carries is not what its type asks for.
+    /// The event's payload is invalid.
     Payload,
 }
 
 impl FrameFault {
-    /// Its code, and what it tells people.
+    /// Returns the error code and message.
     #[must_use]
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
@@ -122,23 +121,23 @@ impl FrameFault {
     }
 }
 
-/// Why a call gets an answer of the relay's own.
+/// Why the relay itself fails a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallFault {
-    /// Another call of that id waits for the same desktop.
+    /// The desktop already has an open call with this id.
     Repeated,
-    /// The desktop is not there.
+    /// The desktop is offline.
     Offline,
-    /// Its connection has ended not long ago.
+    /// The desktop is disconnecting or within its grace period.
     Reconnecting,
-    /// It ended while the call was with it: it may have been carried out.
+    /// The desktop disconnected during the call, which may have been executed.
     Interrupted,
-    /// Too many frames.
+    /// The phone exceeded the rate limit.
     Limited,
 }
 
 impl CallFault {
-    /// Its number, what it tells people, and whether the same call may be made again as it is.
+    /// Returns the error code, the message, and whether the call is safe to retry.
     #[must_use]
     pub const fn row(self) -> (i32, &'static str, bool) {
         match self {
@@ -154,26 +153,26 @@ impl CallFault {
 /// Why the relay closes the connection of a registered device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeviceClose {
-    /// The desktop said that it does not want to be seen.
+    /// The desktop made itself invisible.
     Hidden,
     /// The device has registered on another connection.
     Replaced,
     /// A desktop sent two different snapshots as one revision.
     Conflict,
-    /// The device was forgotten.
+    /// The device was deleted.
     Forgotten,
-    /// Its token or key has ended.
+    /// The token or key was revoked or has expired.
     Revoked,
-    /// It may not use the relay any more.
+    /// The device was disabled.
     Disabled,
-    /// The process drains.
+    /// The relay is shutting down.
     Draining,
-    /// It does not take what is queued for it.
+    /// The write queue is full.
     Slow,
 }
 
 impl DeviceClose {
-    /// Close code and reason.
+    /// Returns the close code and reason.
     #[must_use]
     pub const fn row(self) -> (u16, &'static str) {
         match self {
@@ -188,7 +187,7 @@ impl DeviceClose {
         }
     }
 
-    /// How the ending is counted if what is queued is dropped; none: what is queued is sent first.
+    /// Returns the outcome to record if queued output is dropped, or `None` if that output is sent first.
     #[must_use]
     pub const fn cuts(self) -> Option<Ending> {
         match self {

@@ -1,4 +1,4 @@
-//! What a device says of itself when it comes: fields of its request, then its first frame (contract §2).
+//! Parses a device's upgrade request and `register` frame (`docs/protocol-devices.md` §2).
 
 use crate::protocol::Request;
 use crate::store::accounts::ids::DeviceId;
@@ -9,17 +9,17 @@ use super::error::RegistrationFault;
 use super::frame::object::FlatObject;
 use super::mail::{Address, Registration};
 
-/// What a request says of the device that makes it.
+/// The device's settings in its upgrade request.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientHeaders {
-    /// What it is; none: neither desktop nor phone.
+    /// The client type, if present and valid.
     pub kind: Option<DeviceKind>,
-    /// The desktop that a phone wants to speak with, unless its first frame names one.
+    /// A phone's target desktop. The `register` frame overrides it.
     pub target: Option<DeviceId>,
 }
 
 impl ClientHeaders {
-    /// Of a request.
+    /// Reads the settings from a request.
     #[must_use]
     pub fn of(request: &Request<'_>) -> Self {
         let text = |name| request.head.field(name).and_then(|value| std::str::from_utf8(value).ok());
@@ -31,11 +31,11 @@ impl ClientHeaders {
         }
     }
 
-    /// What the first frame of a connection comes to, as far as that can be told without the database. A member of
-    /// another kind than it should be counts as text that means nothing.
+    /// Parses the first frame and runs the checks that need no database. A version, id or token that is not a string
+    /// counts as an empty string.
     ///
     /// # Errors
-    /// It registers nobody.
+    /// The frame is not a `register` frame, the client type is unknown, or the `read` scope is missing.
     pub fn registration(
         self,
         at: Address,

@@ -1,8 +1,7 @@
-//! What devices send over their WebSockets: a first frame that registers, then frames that are charged, read and handed
-//! to the account's owner (contract §2, §6).
+//! Handles WebSocket input: registers a device, then rate-limits and parses its frames and passes them to the account's
+//! owner (`docs/protocol-devices.md` §2, §6).
 //!
-//! A connection is read no further while its registration is decided, while a large frame of it is read, and while
-//! there is no room for what it said.
+//! Reading from a connection pauses during registration, while a large frame is parsed, and under backpressure.
 
 use crate::engine::service::{Admits, ConnId, Flow, Message, Payload, Post};
 use crate::limits::{ALLOWANCE_BYTES, DEVICE_BODY_BYTES_MAX};
@@ -15,11 +14,10 @@ use super::frame::{Content, FrameRejection, InvalidField, ParsedFrame, Sender, T
 use super::mail::{Address, DeviceMail, Registration};
 use super::message;
 
-/// Slices of large frames that are read in one turn.
+/// Maximum slices of large frames per event loop iteration.
 const LARGE_SLICES_PER_TURN: usize = 4;
 
 impl Devices {
-    /// Acts on a message, or begins to.
     pub(super) fn hear(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, message: Message<'_>) -> Flow {
         if let Some((headers, bearer)) = self.sockets.newcomer(conn) {
             let at = Address { core: self.core, conn };
@@ -84,7 +82,7 @@ impl Devices {
                 self.hand_over(out, conn, (Content::Heartbeat, Vec::new()))
             }
             Ok((content @ Content::Interest(..), _)) => self.hand_over(out, conn, (content, Vec::new())),
-            // A note keeps its frame until the database has answered, so it has to be small.
+            // The frame stays in memory until the database responds, so it must be small.
             Ok((Content::Note(..), _)) if text.len() > DEVICE_BODY_BYTES_MAX => {
                 self.sockets.answer(
                     out.outbox(),
@@ -100,8 +98,7 @@ impl Devices {
         }
     }
 
-    /// Hands what a device said to its account's owner, or keeps it until there is room. What is small finds room for
-    /// longer.
+    /// Passes a frame to the account's owner, or holds it under backpressure. Small frames pass for longer.
     fn hand_over(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, frame: ParsedFrame) -> Flow {
         let Some(Sender { user, device, .. }) = self.sockets.sender(conn) else { return Flow::Continue };
         let owner = self.shared.owners.owner_of(user.0.as_bytes());
@@ -118,7 +115,7 @@ impl Devices {
         Flow::Continue
     }
 
-    /// Tries again what found no room, in its order. The engine gives this core a turn when there may be more room.
+    /// Retries the held frames in order. The engine wakes this core when backpressure may have eased.
     pub(super) fn hand_over_held(&mut self, out: &mut dyn Post<DeviceMail>) {
         for _ in 0..self.held.len() {
             let Some(conn) = self.held.pop_front() else { break };
@@ -129,12 +126,12 @@ impl Devices {
         }
     }
 
-    /// Reads on in the large frames, a slice of each in turn.
+    /// Continues parsing the large frames, round-robin.
     pub(super) fn read_large(&mut self, out: &mut dyn Post<DeviceMail>) {
         for _ in 0..LARGE_SLICES_PER_TURN {
             let Some(mut frame) = self.large.pop_front() else { break };
             let conn = frame.conn();
-            // Where its connection has ended, the rest is of no interest.
+            // Drop the frame if its connection has closed.
             let Some(sender) = self.sockets.sender(conn) else { continue };
             let Some(read) = frame.parse_slice(&sender, LARGE_BYTES).transpose() else {
                 self.large.push_back(frame);

@@ -1,14 +1,12 @@
-//! What the parts of the device relay on different cores send one another.
+//! The device relay's inter-core messages.
 //!
-//! An account has one owner core (`protocol/owners.rs`), which knows its devices, calls and leases. A device's
-//! connection may be on any core.
+//! Each account has one owner core (`protocol/owners.rs`), but its devices may connect to any core.
 //!
-//! - *core → owner* (ingest lane): registrations, what devices say, their leaving, requests over HTTP.
-//! - *owner → core* (fan-out lane): what connections get, in the order in which it happened to the account. An ended
-//!   lease so comes ahead of what it forbids.
+//! - *core → owner* (ingest lane): registrations, frames, disconnects and HTTP requests.
+//! - *owner → core* (fan-out lane): output for connections, in the order in which the owner produced it.
 //!
-//! Invariants: every message names a connection with its generation, so that nothing late of an old one touches a new
-//! one. A text is moved or shared between cores, never copied.
+//! Connection ids include a generation, so a late message cannot affect a newer connection. Frame text is moved or
+//! shared between cores, never copied.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,34 +23,34 @@ use super::error::{DeviceClose, RegistrationFault};
 use super::frame::Content;
 use super::timeline::TimelineUpdate;
 
-/// Mail on its way, in order.
+/// Messages to send, with their destinations.
 pub type OutgoingMail = VecDeque<(CoreId, DeviceMail)>;
 
-/// A connection, from any core.
+/// Identifies a connection across cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
-    /// Its core.
+    /// The core.
     pub core: CoreId,
-    /// Its name there.
+    /// The id on that core.
     pub conn: ConnId,
 }
 
-/// A device that wants to register, and passed what can be told without looking anything up.
+/// A registration that still needs the database checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registration {
-    /// Its connection.
+    /// The connection.
     pub at: Address,
-    /// Who is behind it.
+    /// The authenticated caller.
     pub bearer: Bearer,
-    /// What it says it is.
+    /// The declared client type.
     pub kind: DeviceKind,
-    /// Its id; nil: what it gave is none.
+    /// The device id. Nil if missing or invalid.
     pub device: DeviceId,
-    /// The version that it speaks, as it wrote it.
+    /// The protocol version, unparsed.
     pub version: Option<String>,
-    /// The desktop that a phone wants to speak with.
+    /// A phone's target desktop.
     pub target: Option<DeviceId>,
-    /// By which it goes on with a session.
+    /// The token of the session to resume.
     pub resume_token: Option<String>,
 }
 
@@ -70,36 +68,36 @@ pub(super) fn listener_id(device: DeviceId, credential: CredentialId) -> DeviceI
     DeviceId(SecretHash::of([device.0.into_bytes(), credential.0.into_bytes()].as_flattened()).prefix())
 }
 
-/// A request over HTTP that its bearer may make.
+/// A validated, authorized HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountRequest {
-    /// Its connection.
+    /// The connection.
     pub at: Address,
-    /// Whose account it is about.
+    /// The account.
     pub user: UserId,
-    /// What is to be asked or done.
+    /// The query to run.
     pub question: AccountQuestion,
 }
 
-/// What a connection is told.
+/// An owner's command to a connection.
 #[derive(Debug)]
 pub enum SocketCommand {
-    /// The device is registered. These are its first frames, in order.
+    /// Completes the registration and sends these frames.
     Registered(Vec<Vec<u8>>),
-    /// It is not.
+    /// Refuses the registration.
     Refused(RegistrationFault),
-    /// A frame for it alone.
+    /// Sends a frame.
     Text(Vec<u8>),
-    /// A phone's lease: for that session, until then; none: it has ended, and what waits goes with it.
+    /// Sets a phone's leased session and expiry. `None` ends the lease and drops the queued updates.
     Lease(Option<(Box<str>, Deadline)>),
-    /// Something new of the session that a phone shows.
+    /// Queues a session update for a phone.
     Update(Arc<TimelineUpdate>),
-    /// It is closed.
+    /// Closes the connection.
     Close(DeviceClose),
 }
 
 impl SocketCommand {
-    /// Bytes that it brings to a queue.
+    /// Returns the bytes that count against queue limits.
     #[must_use]
     pub fn weight(&self) -> usize {
         match self {
@@ -110,50 +108,50 @@ impl SocketCommand {
     }
 }
 
-/// See the module.
+/// An inter-core message of the device relay.
 #[derive(Debug)]
 pub enum DeviceMail {
     /// Core → owner: a device wants to register.
     Register(Box<Registration>),
-    /// Core → owner: what a registered device says, and the text that goes on.
+    /// Core → owner: a registered device's frame.
     Frame {
-        /// Its connection.
+        /// The connection.
         conn: ConnId,
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The sender.
         device: DeviceId,
-        /// What.
+        /// The frame's meaning.
         content: Content,
-        /// As it goes on; empty where nothing does.
+        /// The text to forward, if any.
         text: Vec<u8>,
     },
-    /// Core → owner: the connection of a device, registered or about to be, is ending.
+    /// Core → owner: a registered or registering device is disconnecting.
     Leave {
-        /// Its connection.
+        /// The connection.
         conn: ConnId,
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The device.
         device: DeviceId,
     },
-    /// Core → owner: a request over HTTP.
+    /// Core → owner: an HTTP request.
     Request(Box<AccountRequest>),
-    /// Owner → core: what one connection is told.
+    /// Owner → core: a command for one connection.
     Tell(ConnId, SocketCommand),
-    /// Owner → core: a frame for all registered connections of an account there, but for one.
+    /// Owner → core: a frame for the account's registered connections, except the given one.
     TellAll(UserId, Option<Address>, Arc<Vec<u8>>),
-    /// Owner → core: the answer to a request.
+    /// Owner → core: an HTTP response.
     Respond(ConnId, Box<Response>),
-    /// Accounts' thread → core.
+    /// Accounts thread → core: a result or a revocation.
     Accounts(Box<AccountsTold>),
-    /// The same: the answer to a request for all devices, by the question's token.
+    /// Accounts thread → core: a query's token and the serialized device list.
     Listed(u64, Box<Response>),
 }
 
 impl Mail for DeviceMail {
     fn weight(&self) -> usize {
-        // What is small is bounded by the connections that cause it.
+        // The other messages are limited by the number of connections.
         match self {
             Self::Frame { text, .. } => text.len(),
             Self::Tell(_, command) => command.weight(),

@@ -1,4 +1,4 @@
-//! The frames that the relay itself writes (contract §2 to §5), members in the order of the contract.
+//! Encodes the frames that the relay itself sends (`docs/protocol-devices.md`).
 
 use uuid::Uuid;
 
@@ -9,26 +9,26 @@ use crate::wire::json::ObjectWriter;
 use super::error::{CallFault, RegistrationFault};
 use super::frame::{CallId, FrameError, FrameRejection};
 
-/// The answer to a heartbeat.
+/// The reply to a heartbeat.
 pub const PONG: &[u8] = b"{\"type\":\"pong\"}";
 
-/// What a device is told that has registered.
+/// The reply to a successful registration.
 #[derive(Debug, Clone, Copy)]
 pub struct Registered<'a> {
-    /// Its resume session.
+    /// The resume session's id.
     pub session: Uuid,
-    /// The token to go on with it; none: it has just been used.
+    /// The new resume token, or `None` if the device resumed.
     pub resume_token: Option<&'a str>,
-    /// When the session ends unless it is used, milliseconds since 1970.
+    /// When the session expires if unused, in milliseconds since 1970.
     pub expires_at_ms: u64,
-    /// The process.
+    /// The relay process's id.
     pub instance: Uuid,
-    /// How often the device has registered with it.
+    /// How often the device has registered with this process.
     pub generation: u64,
 }
 
 impl Registered<'_> {
-    /// `registered`, or `resumed`.
+    /// Encodes a `registered` or `resumed` frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut frame = ObjectWriter::with_capacity(256);
@@ -53,13 +53,13 @@ fn error((code, message): (&str, &str), id: Option<&CallId>) -> Vec<u8> {
     frame.finish()
 }
 
-/// Why a device is not registered.
+/// Encodes the error for a refused registration.
 #[must_use]
 pub fn registration_error(fault: RegistrationFault) -> Vec<u8> {
     error(fault.words(), None)
 }
 
-/// Why a frame is not acted on.
+/// Encodes the error for a rejected frame.
 #[must_use]
 pub fn frame_error(refused: &FrameError) -> Vec<u8> {
     error(refused.fault.words(), refused.id.as_ref())
@@ -76,7 +76,7 @@ pub(super) fn frame_rejection(rejection: &FrameRejection) -> Vec<u8> {
     frame.finish()
 }
 
-/// The relay's own answer to a call.
+/// Encodes the reply to a call that the relay fails.
 #[must_use]
 pub fn call_error(id: &CallId, fault: CallFault) -> Vec<u8> {
     let (code, message, retryable) = fault.row();
@@ -101,7 +101,7 @@ fn event(kind: &str, payload: ObjectWriter) -> Vec<u8> {
     frame.finish()
 }
 
-/// `device-status`: what a desktop is to the account's other devices.
+/// Encodes `device-status`, which reports a desktop's presence.
 #[must_use]
 pub fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Vec<u8> {
     let (status, reason) = match presence {
@@ -116,7 +116,7 @@ pub fn device_status(device: DeviceId, presence: Presence, instance: Uuid) -> Ve
     event("device-status", payload)
 }
 
-/// `device-unlinked`: a device was forgotten.
+/// Encodes `device-unlinked`, which reports a deleted device.
 #[must_use]
 pub fn device_unlinked(device: DeviceId) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(64);
@@ -124,25 +124,25 @@ pub fn device_unlinked(device: DeviceId) -> Vec<u8> {
     event("device-unlinked", payload)
 }
 
-/// What a desktop is told of the phones that show one of its sessions.
+/// The lease state of a session, as sent to its desktop.
 #[derive(Debug, Clone, Copy)]
 pub struct InterestState<'a> {
     /// The base session.
     pub session: &'a str,
-    /// Whether any phone does.
+    /// Whether any phone has a lease.
     pub is_active: bool,
-    /// When the last of their leases ends, milliseconds since 1970.
+    /// When the last lease expires, in milliseconds since 1970.
     pub expires_at_ms: u64,
-    /// What updates of the session have to bear.
+    /// The id that updates must include.
     pub authorization: &'a str,
-    /// A newer state has a higher one.
+    /// Increases with each state.
     pub revision: u64,
-    /// The process.
+    /// The relay process's id.
     pub instance: Uuid,
 }
 
 impl InterestState<'_> {
-    /// `chat:timeline-interest-updated`
+    /// Encodes `chat:timeline-interest-updated`.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut payload = ObjectWriter::with_capacity(256 + self.session.len());

@@ -70,7 +70,7 @@ use questions::{PendingQuestion, Questions};
 use shared::DevicesShared;
 use sockets::Sockets;
 
-/// What a turn may look at: frames that are pushed, members that are told.
+/// Limits the deliveries to connections per event loop iteration.
 const PACE: Pace = Pace { looks_per_turn: 8192, large_bytes: 1 << 20 };
 
 /// The database query that identifies a caller.
@@ -90,24 +90,24 @@ pub struct Devices {
     questions: Questions,
     /// Requests whose body is being read, with the query that identifies their caller.
     bodies: ByConn<(DeviceLogin, UncheckedRequest)>,
-    /// Requests that wait for their answer.
+    /// Requests that await a response.
     requests: BTreeSet<ConnId>,
-    /// Frames that take several turns to be read.
+    /// Frames that are parsed over several event loop iterations.
     large: VecDeque<LargeFrame>,
-    /// Connections that said something there was no room for.
+    /// Connections with a frame that is held back by backpressure.
     held: VecDeque<ConnId>,
-    /// What connections of this core are to be told.
+    /// Output for this core's connections, in order.
     inflow: Inflow<DeviceMail>,
     sent: OutgoingMail,
-    /// Where the members of a frame are kept while it is read.
+    /// Scratch space for parsing frames.
     members: Vec<MemberSpan>,
-    /// While the process ends: when what is still waited for is given up.
+    /// When shutdown stops waiting for database queries.
     drain_deadline: Option<Deadline>,
     is_draining: bool,
 }
 
 impl Devices {
-    /// The device relay of `core`.
+    /// Creates the device relay of `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<DevicesShared>, accounts: AccountsHandle) -> Self {
         let limits = &shared.limits;
@@ -129,14 +129,12 @@ impl Devices {
         }
     }
 
-    /// Nothing is left of all that was here.
     #[cfg(test)]
     fn check_empty(&self) {
         assert!(self.is_quiescent() && self.sockets.is_empty(), "{:?}", self.sockets);
         self.owner.check_empty();
     }
 
-    /// The owner, with what it has at hand.
     fn owner(&mut self, out: &dyn Outbox) -> (&mut AccountOwner, OwnerContext<'_>) {
         let at = Moment { now: out.now(), time: out.time_of_day() };
         (&mut self.owner, OwnerContext::new(at, &self.shared, &mut self.questions, &mut self.sent))
@@ -146,9 +144,8 @@ impl Devices {
         self.shared.metrics.core(usize::from(self.core.0))
     }
 
-    // ── the way of mail ──
 
-    /// Sends what is to be sent, and acts on what stays here, until nothing is left that this turn may do.
+    /// Sends outgoing messages and handles those for this core, until none are left or the work budget is spent.
     fn settle(&mut self, out: &mut dyn Post<DeviceMail>) {
         loop {
             while let Some((to, mail)) = self.sent.pop_front() {
@@ -166,7 +163,7 @@ impl Devices {
         out.outbox().tell_undone(DEVICES.group, undone);
     }
 
-    /// Takes mail for either role. What is for connections waits for its turn behind what came before it.
+    /// Handles an inter-core message. Output for connections is queued in `inflow`.
     fn take(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
         let address = |conn| Address { core: from, conn };
         match mail {
@@ -208,8 +205,7 @@ impl Devices {
         }
     }
 
-    /// Tells connections of this core what is for them, as far as this turn may go. Returns whether mail has come of
-    /// it.
+    /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
     fn tell_next(&mut self, out: &mut dyn Outbox) -> bool {
         while let Some((_, mail, slice)) = self.inflow.take() {
             slice.spend(1);
@@ -241,7 +237,6 @@ impl Devices {
         }
     }
 
-    // ── what the database answers ──
 
     fn on_answer(&mut self, out: &mut dyn Outbox, pending: PendingQuestion, answer: AccountAnswer) {
         match pending {
@@ -301,7 +296,6 @@ impl Devices {
         self.sockets.open(out, conn, bearer);
     }
 
-    // ── requests ──
 
     fn ask(&mut self, out: &dyn Outbox, conn: ConnId, login: DeviceLogin, pending: PendingQuestion) {
         self.requests.insert(conn);
@@ -318,7 +312,7 @@ impl Devices {
         let accept = accept_websocket(request)?;
         self.sockets.begin_upgrade(conn, ClientHeaders::of(request), accept);
         if self.is_draining {
-            // It will be told so, whoever it is.
+            // No lookup is needed: the registration will be refused with `relayDraining`.
             self.sockets.open(out, conn, Bearer::UNKNOWN);
             return Ok(Verdict::Later);
         }
@@ -327,7 +321,7 @@ impl Devices {
     }
 }
 
-/// Sends mail to another core by the lane that it takes.
+/// Sends a message to another core through the matching lane.
 fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
     match mail {
         DeviceMail::Frame { .. } => out.mail_ingest(to, mail),
@@ -387,7 +381,7 @@ impl Protocol for Devices {
         endpoint: DeviceEndpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        // Browsers' WebSocket cannot set fields.
+        // Browsers cannot set headers on a WebSocket.
         let query = (endpoint == DeviceEndpoint::Socket).then(|| request.target.first("access_token")).flatten();
         let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
         let Some(token) = presented(request.head.field("authorization"), query.as_deref()) else {
@@ -479,7 +473,7 @@ impl Protocol for Devices {
         if let Some((Sender { user, device, .. }, held)) = self.sockets.leave(conn) {
             let owner = self.shared.owners.owner_of(user.0.as_bytes());
             if let Some((content, text)) = held {
-                // The frame was read before the end, so it goes ahead of `Leave`, even where there is no room for it.
+                // The held frame must precede `Leave`, so it bypasses backpressure.
                 let mail = DeviceMail::Frame { conn, user, device, content, text };
                 if owner == self.core {
                     self.sent.push_back((owner, mail))
@@ -499,7 +493,7 @@ impl Protocol for Devices {
         self.drain_deadline = Some(out.out().now().after(self.shared.limits.drain_time));
         let (owner, mut context) = self.owner(out.out());
         owner.drain(&mut context);
-        // Upgrades in progress open at once, whoever asks: each is told that the relay drains.
+        // Complete pending upgrades without authentication, so that the devices can receive `relayDraining`.
         for conn in self.sockets.upgrading() {
             self.open(out.outbox(), conn, Bearer::UNKNOWN);
         }

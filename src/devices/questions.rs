@@ -1,7 +1,7 @@
-//! Questions of one core to the accounts' thread: what each was asked for, and how long it may take.
+//! Tracks one core's queries to the account database (*questions*) and their timeouts.
 //!
-//! Invariants: every question is answered once, here: by the thread, or as failed when its time is over or too many are
-//! under way. What comes later is dropped, but for changes: these have been made, so they are told all the same.
+//! A query fails if it times out or the queue is full. Late results are dropped, except for HTTP requests: their change
+//! may have been committed, so the owner must still act on it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,53 +18,53 @@ use super::api::{RequestKind, UncheckedRequest};
 use super::mail::Address;
 use super::owner::notes::NoteTicket;
 
-/// What a question was asked for.
+/// The purpose of a database query.
 #[derive(Debug)]
 pub enum PendingQuestion {
-    /// To know who wants a WebSocket.
+    /// Authenticates a WebSocket upgrade.
     Upgrade(ConnId),
-    /// To know who makes a request.
+    /// Authenticates an HTTP request.
     RequestBearer(ConnId, UncheckedRequest),
-    /// To validate the registration of that connection.
+    /// Validates this connection's registration.
     Registration(Address),
-    /// To do what a request asks for. No address once it was answered.
+    /// Executes an HTTP request. The address is `None` after a timeout.
     Request(UserId, Option<Address>, RequestKind),
-    /// To save what is new of a device.
+    /// Saves a device's state change.
     Note(UserId, NoteTicket),
-    /// To know where an account's phones get that push.
+    /// Finds the phones for a push.
     Push(PushContent),
-    /// To save all devices as offline when the process ends.
+    /// Saves all devices as offline at shutdown.
     AllOffline,
-    /// To find the phones for a push that counts against this account's share of the push queue.
+    /// Finds the phones for a push that counts against this account's share of the push queue.
     PushFor(UserId, PushContent),
 }
 
-/// See the module.
+/// A core's pending database queries.
 #[derive(Debug)]
 pub struct Questions {
     core: CoreId,
     handle: AccountsHandle,
     time: Duration,
-    /// By the token that the thread gives back, which rises; with when the question counts as failed.
+    /// Queries and their deadlines, by ascending token.
     under_way: BTreeMap<u64, (Option<Deadline>, PendingQuestion)>,
     next: u64,
-    /// Questions that could not be asked.
+    /// Queries that were refused or abandoned.
     failed: VecDeque<PendingQuestion>,
 }
 
 impl Questions {
-    /// No questions yet. Each may take so long.
+    /// Creates an empty set. Queries time out after `time`.
     #[must_use]
     pub fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
         Self { core, handle, time, under_way: BTreeMap::new(), next: 0, failed: VecDeque::new() }
     }
 
-    /// Asks. The answer comes later, whatever it is.
+    /// Sends a query. Even a refusal is reported later, not during this call.
     pub fn ask(&mut self, now: Now, pending: PendingQuestion, question: AccountQuestion) {
         self.ask_with(now, pending, question, JwtDetails::default());
     }
 
-    /// Asks a question that may be a sign-in with the JWT that `jwt` describes.
+    /// Sends a query that may be a sign-in with the JWT that `jwt` describes.
     pub(super) fn ask_with(&mut self, now: Now, pending: PendingQuestion, question: AccountQuestion, jwt: JwtDetails) {
         self.next += 1;
         if self.handle.ask_with(self.core, self.next, question, jwt) {
@@ -74,19 +74,19 @@ impl Questions {
         }
     }
 
-    /// What the question of that token was asked for.
+    /// Removes a pending query and returns its purpose.
     pub fn answered(&mut self, token: u64) -> Option<PendingQuestion> {
         self.under_way.remove(&token).map(|(_, pending)| pending)
     }
 
-    /// The next question that has failed by now: what it was asked for.
+    /// Returns the next query that has failed or timed out, with its error.
     pub fn next_failed(&mut self, now: Now) -> Option<(PendingQuestion, AccountAnswer)> {
         let failed = self.failed.pop_front().or_else(|| self.next_late(now))?;
         Some((failed, AccountAnswer::Failed(AccountFault::Unreachable)))
     }
 
     fn next_late(&mut self, now: Now) -> Option<PendingQuestion> {
-        // All have equally long, so the first with a deadline fails next. Changes that have failed have none any more.
+        // All queries have the same timeout, so the first deadline is the earliest. Timed-out requests have none.
         let is_late = |until: &Option<Deadline>| until.is_some_and(|until| until.is_due(now));
         let waiting = self.under_way.iter_mut().find(|(_, (until, _))| until.is_some())?;
         let (token, (until, pending)) = waiting;
@@ -101,25 +101,25 @@ impl Questions {
         self.answered(token)
     }
 
-    /// When the next one fails.
+    /// Returns when the next query times out.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
         self.under_way.values().find_map(|(until, _)| *until)
     }
 
-    /// Whether some have failed that were not told of.
+    /// Returns whether refused or abandoned queries are still to be reported.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         !self.failed.is_empty()
     }
 
-    /// Whether nothing is asked that anybody waits for.
+    /// Returns whether no queries are pending.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.under_way.is_empty() && self.failed.is_empty()
     }
 
-    /// Gives up all that is under way: it fails now.
+    /// Fails all pending queries.
     pub fn give_up(&mut self) {
         let under_way = std::mem::take(&mut self.under_way);
         self.failed.extend(under_way.into_values().map(|(_, pending)| pending));

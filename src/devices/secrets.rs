@@ -1,10 +1,10 @@
-//! Random bytes for what must not be guessed: from the system, or drawn from a seed where a run has to be repeated.
+//! Generates random tokens, ids and keys.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use uuid::{Builder, Uuid};
 
-/// See the module.
+/// The system's random source, or a seeded counter in simulations.
 #[derive(Debug, Default)]
 pub struct Secrets {
     #[cfg(test)]
@@ -12,13 +12,13 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// The same ones each time.
+    /// Creates a deterministic source.
     #[cfg(test)]
     pub fn seeded(seed: u64) -> Self {
         Self { seed: Some(seed.into()) }
     }
 
-    /// So many bytes.
+    /// Returns `BYTES` random bytes.
     #[must_use]
     pub fn draw<const BYTES: usize>(&self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
@@ -28,18 +28,18 @@ impl Secrets {
             bytes.iter_mut().zip(number.iter().cycle()).for_each(|(byte, part)| *byte = *part);
             return bytes;
         }
-        // Without, every secret could be guessed: then the process ends.
+        // Panic rather than issue guessable secrets.
         assert!(getrandom::fill(&mut bytes).is_ok(), "a system that has booted has random bytes");
         bytes
     }
 
-    /// A token that nobody guesses.
+    /// Returns 32 random bytes in base64url.
     #[must_use]
     pub fn token(&self) -> String {
         URL_SAFE_NO_PAD.encode(self.draw::<32>())
     }
 
-    /// A name that nobody else has.
+    /// Returns a random UUID.
     #[must_use]
     pub fn uuid(&self) -> Uuid {
         Builder::from_random_bytes(self.draw()).into_uuid()

@@ -1,4 +1,4 @@
-//! What the device relays of all cores share.
+//! State that all cores share.
 
 use std::hash::Hasher;
 
@@ -15,29 +15,29 @@ use super::frame::RouteTag;
 use super::secrets::Secrets;
 use super::timeline::WaitingBytes;
 
-/// See the module.
+/// The device relay's process-wide settings and counters.
 #[derive(Debug)]
 pub struct DevicesShared {
-    /// Every bound that can be set.
+    /// The configured limits.
     pub limits: DeviceLimits,
-    /// What all cores count.
+    /// The metrics of all cores.
     pub metrics: Metrics,
-    /// Who owns an account.
+    /// Maps accounts to owner cores.
     pub owners: Owners,
-    /// The process, as its devices are told.
+    /// The `relayInstanceId` of this process.
     pub instance: Uuid,
-    /// Where pushes go, if anywhere.
+    /// The push queue, if push is enabled.
     pub push: Option<PushHandle>,
-    /// From where secrets are drawn.
+    /// The random source.
     pub secrets: Secrets,
-    /// What waits for phones.
+    /// The total size of the updates queued for phones.
     pub waiting_bytes: WaitingBytes,
-    /// Of the tags by which calls name their phones.
+    /// Hash keys for route tags.
     tag_keys: (u64, u64),
 }
 
 impl DevicesShared {
-    /// What so many cores share.
+    /// Creates the state for `cores` cores.
     #[must_use]
     pub fn new(
         limits: DeviceLimits,
@@ -52,21 +52,21 @@ impl DevicesShared {
         Self { limits, metrics, owners, instance, push, secrets, waiting_bytes, tag_keys }
     }
 
-    /// Whether an update may wait for a phone for which so many bytes wait then. Who needs much may take half of what
-    /// there is, so that a few phones that do not read leave room to all others.
+    /// Returns whether a phone's queue may grow to `bytes`. Above `event_bytes` it may grow only while total usage is
+    /// within half the limit, so that stalled phones leave space for others.
     #[must_use]
     pub fn has_room(&self, bytes: usize) -> bool {
         let share = if bytes > self.limits.event_bytes { 2 } else { 1 };
         self.waiting_bytes.get() <= self.limits.waiting_bytes_max / share
     }
 
-    /// The tag of a phone: the same for as long as the process lives, and of no use to guess others.
+    /// Returns a phone's route tag, a keyed hash that is stable within this process.
     #[must_use]
     pub fn tag_of(&self, user: UserId, phone: DeviceId) -> RouteTag {
         let mut hasher = SipHasher13::new_with_keys(self.tag_keys.0, self.tag_keys.1);
         hasher.write(user.0.as_bytes());
         hasher.write(phone.0.as_bytes());
-        // 0 stands for what is no tag.
+        // 0 is reserved for invalid tags.
         RouteTag(hasher.finish().max(1))
     }
 }

@@ -1,10 +1,10 @@
-//! The WebSockets of one core, whichever core owns their accounts: from the upgrade to the end (contract §2, §5).
+//! The device WebSockets of one core (`docs/protocol-devices.md` §2, §5).
 //!
 //! ```text
-//! Upgrading ──its bearer is known──▶ Open ──first frame──▶ Registering ──`registered`──▶ Registered
+//! Upgrading ──caller looked up──▶ Open ──first frame──▶ Registering ──`registered`──▶ Registered
 //! ```
-//! Invariants: a connection is a member of its account exactly while it is registered; what its owner tells it reaches
-//! it in that order; who is not registered is told nothing of an account.
+//! Only registered connections are in `members` and receive an account's frames. The owner's commands are applied in
+//! order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,12 +29,11 @@ use super::message;
 use super::shared::DevicesShared;
 use super::timeline::{Timeline, TimelineUpdate};
 
-/// The mark of updates in write queues, by which it is seen whether the last one has left.
+/// Marks updates in write queues, to detect whether the last one is still unsent.
 const UPDATE_MARK: u64 = 1;
-/// Every connection of an account lies between these.
+/// The lowest and highest connection ids, for range queries.
 const CONNS: [ConnId; 2] = [ConnId { slot: 0, generation: 0 }, ConnId { slot: u32::MAX, generation: u32::MAX }];
 
-/// What every connection is bound to.
 fn rules(limits: &DeviceLimits) -> WebSocketRules {
     WebSocketRules {
         message_bytes_max: limits.frame_bytes_max,
@@ -42,21 +41,19 @@ fn rules(limits: &DeviceLimits) -> WebSocketRules {
         fragments_max: u32::try_from(limits.fragments_max).unwrap_or(u32::MAX),
         queue_bytes_max: limits.frame_bytes_max + FRAMING_BYTES,
         liveness: Liveness::Ticks { every: limits.ping_interval, silence_max: limits.silence_time },
-        // Nobody waits for a slow device: neither other accounts nor the end of the process.
+        // A slow device must delay neither other accounts nor shutdown.
         slows: false,
     }
 }
 
-/// How far a connection has come.
 #[derive(Debug)]
 enum DeviceStage {
-    /// Its bearer is being looked up. It speaks HTTP still; this is how it goes on.
+    /// The caller is being looked up. Holds the `Sec-WebSocket-Accept` value.
     Upgrading(ClientHeaders, [u8; 28]),
-    /// Its first frame is awaited.
+    /// Waits for the first frame.
     Open(ClientHeaders, Bearer),
-    /// Its owner decides.
+    /// Waits for the owner's decision.
     Registering(Sender),
-    /// It is heard.
     Registered(Box<RegisteredSocket>),
 }
 
@@ -64,30 +61,30 @@ enum DeviceStage {
 #[derive(Debug)]
 struct RegisteredSocket {
     sender: Sender,
-    /// For frames that are read.
+    /// The rate limit for frames.
     frames: TokenBucket,
-    /// For frames beyond these, which are looked at only to be answered.
+    /// Limits how many rate-limited frames are parsed to send an error reply.
     answers: TokenBucket,
-    /// What waits for a phone; none before it shows something.
+    /// A phone's update queue, created at its first lease.
     timeline: Option<Box<Timeline>>,
-    /// What it said and there was no room for: it is not read on before.
+    /// A frame held back by backpressure. Reading pauses meanwhile.
     held: Option<ParsedFrame>,
 }
 
-/// See the module.
+/// A core's device connections.
 #[derive(Debug)]
 pub struct Sockets {
     stages: ByConn<DeviceStage>,
     members: BTreeSet<(UserId, ConnId)>,
     rules: Arc<WebSocketRules>,
-    /// Of both buckets of each connection (contract §6).
+    /// The rate of both token buckets of each connection.
     rate: TokenRate,
     shared: Arc<DevicesShared>,
     metrics: Arc<CoreMetrics>,
 }
 
 impl Sockets {
-    /// None yet.
+    /// Creates an empty set.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<DevicesShared>) -> Self {
         let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
@@ -102,21 +99,20 @@ impl Sockets {
         }
     }
 
-    // ── coming ──
 
-    /// A request for a WebSocket waits for its bearer to be looked up.
+    /// Records an upgrade whose caller is being looked up.
     pub fn begin_upgrade(&mut self, conn: ConnId, headers: ClientHeaders, accept: [u8; 28]) {
         self.stages.insert(conn, DeviceStage::Upgrading(headers, accept));
     }
 
-    /// Those that still wait so.
+    /// Returns the pending upgrades.
     #[must_use]
     pub fn upgrading(&self) -> Vec<ConnId> {
         let upgrading = self.stages.iter().filter(|(_, stage)| matches!(stage, DeviceStage::Upgrading(..)));
         upgrading.map(|(conn, _)| conn).collect()
     }
 
-    /// Opens the WebSocket.
+    /// Completes an upgrade and starts the registration timeout.
     pub fn open(&mut self, out: &mut dyn Outbox, conn: ConnId, bearer: Bearer) {
         let Some(stage) = self.stages.get_mut(conn) else { return };
         let DeviceStage::Upgrading(headers, accept) = *stage else { return };
@@ -125,14 +121,14 @@ impl Sockets {
         out.arm(conn, out.now().after(self.shared.limits.register_time));
     }
 
-    /// Ends an upgrade whose bearer is unknown. Does nothing if the connection no longer waits for its bearer.
+    /// Removes a pending upgrade whose credential is invalid. Ignores connections in other stages.
     pub fn refuse_upgrade(&mut self, conn: ConnId) {
         if matches!(self.stages.get(conn), Some(DeviceStage::Upgrading(..))) {
             self.stages.remove(conn);
         }
     }
 
-    /// What is known of a connection whose first frame is awaited.
+    /// Returns the headers and caller of a connection that has not sent its first frame.
     #[must_use]
     pub fn newcomer(&self, conn: ConnId) -> Option<(ClientHeaders, Bearer)> {
         match self.stages.get(conn) {
@@ -141,28 +137,27 @@ impl Sockets {
         }
     }
 
-    /// Its owner has been asked to register the device.
+    /// Marks a connection as registering, and cancels its registration timeout.
     pub fn register(&mut self, out: &mut dyn Outbox, conn: ConnId, sender: Sender) {
         out.disarm(conn);
         self.stages.insert(conn, DeviceStage::Registering(sender));
     }
 
-    /// Whether an owner is about to decide on some.
+    /// Returns whether any registration is undecided.
     #[must_use]
     pub fn is_registering(&self) -> bool {
         self.stages.iter().any(|(_, stage)| matches!(stage, DeviceStage::Registering(..)))
     }
 
-    /// Tells why a device is not registered, and closes.
+    /// Sends a registration error and closes the connection.
     pub fn refuse(&self, out: &mut dyn Outbox, conn: ConnId, fault: RegistrationFault) {
         out.push_text(conn, &message::registration_error(fault), 0);
         out.close_websocket(conn, WebSocketClose { code: fault.close_code(), reason: fault.words().0 });
     }
 
-    // ── frames of registered devices ──
 
-    /// Charges a frame of a registered device. Returns who sent it. None: it is one too many, and is dropped; a call
-    /// among these may have been answered.
+    /// Applies the rate limit to a registered device's frame, and returns the sender. `None` means that the frame is
+    /// dropped; a dropped call may have received an error reply.
     pub fn charge(
         &mut self,
         out: &mut dyn Outbox,
@@ -184,7 +179,7 @@ impl Sockets {
         None
     }
 
-    /// Who speaks over a connection, if it is registered.
+    /// Returns the identity of a registered connection.
     #[must_use]
     pub fn sender(&self, conn: ConnId) -> Option<Sender> {
         match self.stages.get(conn) {
@@ -193,14 +188,14 @@ impl Sockets {
         }
     }
 
-    /// There is no room for what a device said: it waits here.
+    /// Holds a frame under backpressure.
     pub fn hold(&mut self, conn: ConnId, frame: ParsedFrame) {
         if let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) {
             socket.held = Some(frame);
         }
     }
 
-    /// What a device said that has been waiting.
+    /// Takes the held frame, if any.
     pub fn take_held(&mut self, conn: ConnId) -> Option<ParsedFrame> {
         match self.stages.get_mut(conn) {
             Some(DeviceStage::Registered(socket)) => socket.held.take(),
@@ -208,13 +203,12 @@ impl Sockets {
         }
     }
 
-    // ── being told ──
 
-    /// Tells a connection what its owner has for it.
+    /// Applies an owner's command to a connection.
     pub fn tell(&mut self, out: &mut dyn Outbox, conn: ConnId, command: SocketCommand) {
         match command {
             SocketCommand::Registered(texts) => {
-                // The connection may have ended meanwhile: its owner is told so by `Leave`.
+                // If the connection has closed meanwhile, the owner receives `Leave`.
                 let Some(&DeviceStage::Registering(sender)) = self.stages.get(conn) else { return };
                 let (frames, answers) = Default::default();
                 let socket = RegisteredSocket { sender, frames, answers, timeline: None, held: None };
@@ -253,7 +247,7 @@ impl Sockets {
         }
     }
 
-    /// Tells all connections of an account but one. Returns how many there are.
+    /// Broadcasts a frame to an account's connections, skipping `except`. Returns the number of recipients.
     pub fn tell_all(&self, out: &mut dyn Outbox, user: UserId, except: Option<ConnId>, text: &[u8]) -> usize {
         let [first, last] = CONNS.map(|conn| (user, conn));
         let members = self.members.range(first..=last).map(|(_, conn)| *conn);
@@ -275,7 +269,7 @@ impl Sockets {
         }
     }
 
-    /// Tells a connection something of this core's own.
+    /// Sends a reply that does not involve the owner.
     pub fn answer(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
         self.push(out, conn, text, 0);
     }
@@ -290,7 +284,7 @@ impl Sockets {
         }
     }
 
-    /// The time of a connection has come: to have registered, or for the next update of a phone.
+    /// Handles a connection's timer: the registration timeout, or a phone's next update.
     pub fn on_alarm(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         match self.stages.get_mut(conn) {
             Some(DeviceStage::Open(..)) => self.refuse(out, conn, RegistrationFault::Required),
@@ -307,7 +301,7 @@ impl Sockets {
         out.unsent(conn, &mut |piece| has_left &= piece.mark != UPDATE_MARK);
         let room = match out.queued_bytes(conn) {
             0 => usize::MAX,
-            // What is left of the queue's bound is for the head of the frame.
+            // The queue's limit is higher by `FRAMING_BYTES`, which covers the WebSocket header.
             queued if has_left => self.shared.limits.frame_bytes_max.saturating_sub(queued),
             _ => 0,
         };
@@ -321,9 +315,8 @@ impl Sockets {
         }
     }
 
-    // ── going ──
 
-    /// A connection is ending. Returns the device that its owner has to miss, and what it still had to say.
+    /// Removes a closing connection. Returns its sender and held frame, if the owner must be notified.
     pub fn leave(&mut self, conn: ConnId) -> Option<(Sender, Option<ParsedFrame>)> {
         match self.stages.remove(conn)? {
             DeviceStage::Registering(sender) => Some((sender, None)),
@@ -336,12 +329,12 @@ impl Sockets {
         }
     }
 
-    /// Closes all connections because the process ends.
+    /// Closes all connections at shutdown.
     pub fn say_goodbye(&self, out: &mut dyn Outbox) {
         self.stages.iter().for_each(|(conn, _)| self.close(out, conn, DeviceClose::Draining));
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no connections.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.stages.is_empty() && self.members.is_empty()

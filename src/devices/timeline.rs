@@ -1,13 +1,10 @@
-//! What waits for one phone of the sessions that it shows: the newest state of each thread, sent at a pace that the
-//! phone can keep (contract §5, per-phone buffer).
-//!
-//! Knows no connection: it is told the time and whether the last update has left, and answers what leaves next.
+//! A phone's queue of session updates, which keeps the newest update per thread and paces sending
+//! (`docs/protocol-devices.md` §5). Performs no I/O.
 //!
 //! Invariants:
-//! - One update waits per thread. Its successor takes its place and its time.
-//! - Updates that are not large are at most as many, and as large together, as the limits say. One large one waits
-//!   beside them.
-//! - Nothing waits without a lease; with the lease goes all that waits.
+//! - A newer update of a thread takes over the queued one's position.
+//! - Small updates stay within `updates_max` and `updates_bytes_max`. At most one large update is queued in addition.
+//! - Ending or changing the lease empties the queue.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,20 +16,19 @@ use crate::limits::{DeviceLimits, TIMER_TICK_MS};
 
 use super::frame::event::UpdateHead;
 
-/// Bytes of the updates that are on their way to phones or wait for them, on all cores: of each once, however many
-/// phones it is for.
+/// A shared counter of the bytes of updates in flight or queued. An update counts once, however many phones it is for.
 #[derive(Debug, Clone, Default)]
 pub struct WaitingBytes(Arc<AtomicUsize>);
 
 impl WaitingBytes {
-    /// How many there are now.
+    /// Returns the current count.
     #[must_use]
     pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// An update as phones get it.
+/// A session update to send to phones.
 #[derive(Debug)]
 pub struct TimelineUpdate {
     counted: WaitingBytes,
@@ -46,7 +42,7 @@ pub struct TimelineUpdate {
 }
 
 impl TimelineUpdate {
-    /// An update with the text that goes on.
+    /// Creates an update, which counts in `counted` until it is dropped.
     #[must_use]
     pub fn new(head: UpdateHead, text: Vec<u8>, counted: WaitingBytes) -> Self {
         let UpdateHead { session, thread, order, snapshot, .. } = head;
@@ -84,25 +80,25 @@ impl Drop for TimelineUpdate {
     }
 }
 
-/// Two updates of one revision differ: the desktop and its phones do not mean the same any more.
+/// The error for two updates with the same revision but different snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Conflict;
 
-/// See the module.
+/// A phone's update queue.
 #[derive(Debug, Default)]
 pub struct Timeline {
-    /// The session that the phone shows, and until when that is known.
+    /// The leased session and the lease's expiry.
     lease: Option<(Box<str>, Deadline)>,
-    /// The first came first.
+    /// In sending order.
     waiting: Vec<Arc<TimelineUpdate>>,
-    /// When the next one leaves, while any waits.
+    /// When to send the next update, if any is queued.
     due: Option<Deadline>,
-    /// The pause behind the last one.
+    /// The end of the pause after the last update sent.
     pause_until: Option<Deadline>,
 }
 
 impl Timeline {
-    /// The phone shows that session until then, or none.
+    /// Sets or ends the lease. A change of session empties the queue.
     pub fn set_lease(&mut self, lease: Option<(Box<str>, Deadline)>) {
         if self.lease.as_ref().map(|(session, _)| session) != lease.as_ref().map(|(session, _)| session) {
             self.clear();
@@ -115,7 +111,7 @@ impl Timeline {
         self.due = None;
     }
 
-    /// Bytes that would wait with one more update; 0 if it takes the place of another.
+    /// Returns the queue's size in bytes with `update` added, or 0 if `update` replaces another.
     #[must_use]
     pub fn bytes_with(&self, update: &TimelineUpdate) -> usize {
         let others = self.waiting.iter().map(|waiting| waiting.text.len()).sum::<usize>();
@@ -123,7 +119,7 @@ impl Timeline {
         if replaces { 0 } else { others + update.text.len() }
     }
 
-    /// When [`Timeline::next`] is to be asked.
+    /// Returns when to call [`Timeline::next`].
     #[must_use]
     pub const fn due(&self) -> Option<Deadline> {
         self.due
@@ -172,7 +168,7 @@ impl Timeline {
         Ok(queued - self.waiting.len())
     }
 
-    /// The oldest leave until the others fit.
+    /// Drops the oldest small updates until the rest are within the limits.
     fn evict(&mut self, limits: &DeviceLimits) {
         let is_small = |update: &Arc<TimelineUpdate>| update.text.len() <= limits.event_bytes;
         let mut small = self.waiting.iter().filter(|update| is_small(update)).count();
@@ -185,8 +181,8 @@ impl Timeline {
         }
     }
 
-    /// What leaves now, if it is time and there is room for so many bytes: none before the one before has left. What
-    /// has to wait on may be replaced meanwhile.
+    /// Removes the next update if it is due and has at most `room` bytes. A larger one stays queued and can still be
+    /// replaced. Empties the queue if the lease has expired.
     pub fn next(&mut self, now: Now, room: usize, limits: &DeviceLimits) -> Option<Arc<TimelineUpdate>> {
         self.due.filter(|due| due.is_due(now))?;
         if self.lease.as_ref().is_none_or(|(_, until)| until.is_due(now)) {
@@ -199,7 +195,7 @@ impl Timeline {
         }
         let update = self.waiting.remove(0);
         let started = u32::try_from(update.text.len().div_ceil(limits.event_bytes.max(1))).unwrap_or(u32::MAX);
-        // A timer fires up to a tick late. Counted from when it was due, these delays do not add up.
+        // A timer fires up to a tick late. Measuring from the due time keeps these delays from accumulating.
         let sent_at = self.due.filter(|due| now.0 - due.0 <= TIMER_TICK_MS).map_or(now, |due| Now(due.0));
         let pause_until = sent_at.after(limits.flush_interval.saturating_mul(started).max(Duration::from_millis(1)));
         self.pause_until = Some(pause_until);
@@ -219,7 +215,7 @@ mod tests {
         limits: DeviceLimits,
     }
 
-    /// What an update is: thread, revision, its snapshot, and how many bytes it has in all.
+    /// Thread, revision, snapshot and total size.
     type Parts<'a> = (&'a str, u64, &'a str, usize);
 
     impl Phone {
@@ -246,7 +242,7 @@ mod tests {
             )
         }
 
-        /// What leaves at its time, with that time.
+        /// Sends the next update when it is due. Returns the time, thread and revision.
         fn next(&mut self) -> Option<(u64, String, u64)> {
             let at = self.timeline.due()?.0;
             let update = self.timeline.next(Now(at), usize::MAX, &self.limits)?;
@@ -290,7 +286,7 @@ mod tests {
         phone.push(("b", 1, "x", 0), 0).unwrap();
         assert_eq!(phone.push(("a", 1, "y", 0), 0), Err(Conflict));
         assert_eq!(phone.timeline.due(), None);
-        // What has left is compared with nothing.
+        // An update that was already sent cannot conflict.
         phone.push(("a", 1, "x", 0), 0).unwrap();
         assert_eq!(phone.all().len(), 1);
         assert_eq!(phone.push(("a", 1, "y", 0), 0), Ok(()));
@@ -315,7 +311,7 @@ mod tests {
         for (thread, bytes) in [("1", 1 << 19), ("2", large), ("3", 1 << 19), ("4", large)] {
             phone.push((thread, 1, "", bytes), 0).unwrap();
         }
-        // What was large is not any more: it waits with the others, in its place.
+        // A thread keeps its position when its update changes between large and small.
         phone.push(("4", 2, "", 0), 0).unwrap();
         phone.push(("4", 3, "", large), 0).unwrap();
         let left: Vec<_> = std::iter::from_fn(|| phone.next()).collect();

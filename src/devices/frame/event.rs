@@ -1,4 +1,4 @@
-//! Events that mean something to the relay, and their payloads (contract §5, with the handbook's table of event types).
+//! Parses the events that the relay acts on (`docs/protocol-devices.md` §5).
 
 use std::ops::Range;
 
@@ -10,61 +10,61 @@ use crate::wire::json::{Kind, Value};
 use super::object::{FlatObject, characters};
 use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sender, TextEdit};
 
-/// Bytes of a session's name.
+/// Maximum length of a session name.
 const SESSION_BYTES_MAX: usize = 1024;
-/// What the name of a session may end in that is shown with the session itself.
+/// A session name with this suffix shares the leases of the base session.
 const ALIAS: &str = ":skills-agent";
-/// Bytes of an alert's headline, and of its text.
+/// An alert's title and body are truncated to these lengths.
 const ALERT_BYTES_MAX: [usize; 2] = [256, 2 << 10];
 /// The requirement that [`characters`] checks.
 const STRING_RULE: &str = "must be a string of at most 256 KiB";
 
-/// What the relay does with an event.
+/// An event type that the relay acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventType {
-    /// `chat:timeline-updated`: it goes to the phones that show the session.
+    /// `chat:timeline-updated`: sent to the phones with a lease.
     Update,
-    /// `chat:timeline-interest`: it is remembered.
+    /// `chat:timeline-interest`: takes, renews or ends a lease.
     Interest,
-    /// `device-visibility-updated`: it is saved, and told to all.
+    /// `device-visibility-updated`: saved and broadcast.
     Visibility,
-    /// `project-directory-updated`: likewise.
+    /// `project-directory-updated`: saved and broadcast.
     ProjectDirectory,
-    /// `agent-notification-requested` of a desktop: it wakes phones, and is told to all.
+    /// A desktop's `agent-notification-requested`: pushed and broadcast.
     Notification,
 }
 
-/// What a phone that is not connected is shown.
+/// The content of a visible push notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlertText {
-    /// In which session.
+    /// The session id.
     pub session: String,
-    /// The headline.
+    /// The title.
     pub title: String,
-    /// The text.
+    /// The body.
     pub body: String,
 }
 
-/// What an update says of itself.
+/// The metadata of a session update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateHead {
     /// The base session.
     pub session: Box<str>,
-    /// The thread in it.
+    /// The thread within the session.
     pub thread: Option<Box<str>>,
-    /// What the desktop was told when the session came to be shown.
+    /// The update's `authorizationGeneration`.
     pub authorization: Box<str>,
-    /// Settlement epoch and revision: of two updates of one thread the one with more is newer.
+    /// Settlement epoch and revision. Within a thread, greater is newer.
     pub order: (u64, u64),
-    /// Where the snapshot stands in the text that goes on.
+    /// The snapshot's range in the forwarded text.
     pub snapshot: Range<usize>,
 }
 
 impl EventType {
-    /// The type of that name; none: any other, which goes to all as it is.
+    /// Looks up an event type. Returns `None` for a type that is only broadcast.
     ///
     /// # Errors
-    /// That sender may not send it.
+    /// `sender` may not send this type.
     pub fn of(kind: &str, sender: &Sender) -> Result<Option<Self>, FrameFault> {
         let is_desktop = sender.kind == DeviceKind::Desktop;
         match kind {
@@ -80,10 +80,10 @@ impl EventType {
         }
     }
 
-    /// Reads the payload of an event of this type, which begins at `start` of its frame.
+    /// Parses the payload, which begins at offset `start` of its frame.
     ///
     /// # Errors
-    /// It is not what the type asks for.
+    /// The payload is invalid.
     pub fn read(self, payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameError> {
         self.parse(payload, start).map_err(|rejection| rejection.error)
     }

@@ -1,5 +1,4 @@
-//! Frames so large that reading one at once would hold up everybody else: their text is scanned a slice a turn, and so
-//! is the payload that the relay has to read.
+//! Parses large frames in slices, so that they do not block the core.
 
 use std::ops::Range;
 
@@ -10,42 +9,42 @@ use super::event::EventType;
 use super::object::{FlatObject, MEMBERS_MAX};
 use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Read, Sender, TextEdit};
 
-/// A frame with more is read in slices.
+/// A frame above this size is parsed in slices.
 pub const LARGE_BYTES: usize = 256 << 10;
 
-/// See the module.
+/// A large frame and the state of its parser.
 #[derive(Debug)]
 pub struct LargeFrame {
     conn: ConnId,
     text: Vec<u8>,
     scan: SlicedScan,
-    /// Once the frame is read, the payload of its event.
+    /// The event's type and payload range, once the top level is parsed.
     payload: Option<(EventType, Range<usize>)>,
 }
 
 impl LargeFrame {
-    /// A text that has not been looked at.
+    /// Wraps an unparsed frame.
     #[must_use]
     pub fn new(conn: ConnId, text: Vec<u8>) -> Self {
         Self { conn, text, scan: SlicedScan::default(), payload: None }
     }
 
-    /// Who sent it.
+    /// Returns the sender's connection.
     #[must_use]
     pub const fn conn(&self) -> ConnId {
         self.conn
     }
 
-    /// The text as it came.
+    /// Returns the unchanged text.
     #[must_use]
     pub fn into_text(self) -> Vec<u8> {
         self.text
     }
 
-    /// Reads at most `budget` bytes more. Returns what the frame says, or none if there is more to read.
+    /// Parses up to `budget` more bytes. Returns `None` until the frame is complete.
     ///
     /// # Errors
-    /// See [`Read::frame`].
+    /// The frame is invalid, or `sender` may not send it.
     pub fn walk(&mut self, sender: &Sender, budget: usize) -> Result<Option<(Content, TextEdit)>, FrameError> {
         self.parse_slice(sender, budget).map_err(|rejection| rejection.error)
     }
@@ -60,7 +59,7 @@ impl LargeFrame {
             let range = self.payload.as_ref().map_or(0..self.text.len(), |(_, payload)| payload.clone());
             let text = self.text.get(range.clone()).unwrap_or_default();
             let is_through = self.scan.walk(text, &mut budget).map_err(|_| self.error())?;
-            // Members are remembered: a frame of nothing else would take many times its size.
+            // Stop early: the spans of many tiny members would take several times the frame's size.
             if self.scan.members() > MEMBERS_MAX {
                 return Err(self.error());
             }

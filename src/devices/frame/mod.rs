@@ -1,9 +1,6 @@
-//! What registered devices send: bytes → what is said, and the text that goes on (contract §4, §5). Sans-IO.
+//! Parses the frames of registered devices, without I/O (`docs/protocol-devices.md` §4, §5).
 //!
-//! - `object.rs`: an object and its members; `event.rs`: the events that the relay reads; `large.rs`: frames that take
-//!   several turns to be read.
-//!
-//! Invariant: a text is never built anew. It goes on as it came, but for the member that is taken out or put in.
+//! Frames are never reserialized. They are forwarded as received, except for single members that are removed or added.
 
 pub mod event;
 pub mod large;
@@ -21,16 +18,15 @@ use event::EventType;
 use large::LARGE_BYTES;
 use object::{FlatObject, characters};
 
-/// Bytes of a call's id, if it is a string.
+/// Maximum length of a string call id.
 const ID_BYTES_MAX: usize = 128;
 
-/// The id of a call, as JSON text. A string's is written in one way, however its characters were escaped: both sides
-/// may use different writers.
+/// A call id, as JSON text. String escapes are normalized, because phone and desktop may escape differently.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(Box<[u8]>);
 
 impl CallId {
-    /// The id that a value is: a string of 1 to 128 bytes, or an integer of 64 bits.
+    /// Parses an id: a string of 1 to 128 bytes, or a signed 64-bit integer.
     #[must_use]
     pub fn of(value: Value<'_>) -> Option<Self> {
         match value.kind {
@@ -43,63 +39,63 @@ impl CallId {
         }
     }
 
-    /// No other comes before it.
+    /// Returns a value that sorts before all ids.
     pub(super) fn first() -> Self {
         Self(Box::default())
     }
 
-    /// As it is written.
+    /// Returns the id as JSON.
     #[must_use]
     pub fn json(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// What a frame says, apart from the text that goes on.
+/// The meaning of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// Nothing that concerns the relay.
+    /// A frame that is ignored.
     Nothing,
-    /// The device is there.
+    /// A heartbeat.
     Heartbeat,
     /// A phone calls its desktop.
     Call(CallId),
-    /// A desktop answers.
+    /// A desktop replies to a call.
     Reply {
-        /// What.
+        /// The call's id.
         id: CallId,
-        /// Nothing more follows.
+        /// No more replies follow.
         is_final: bool,
-        /// Whom, as the call had it; none: it does not say.
+        /// The tag copied from the call, if any.
         route: Option<RouteTag>,
     },
-    /// An event for all devices of the account.
+    /// An event for the account's other devices.
     Event,
-    /// The same, and phones are woken for it.
+    /// An event that also triggers a push notification.
     Alert(Box<event::AlertText>),
-    /// The same, and something of a device is to be saved; by default of who says it.
+    /// An event that changes the stored state of a device, by default the sender.
     Note(Option<DeviceId>, DeviceNote),
-    /// A phone shows that session, or does no longer.
+    /// A phone takes (`true`) or ends (`false`) a lease on a session.
     Interest(Box<str>, bool),
-    /// A desktop has something new of a session.
+    /// A desktop's session update.
     Update(Box<event::UpdateHead>),
 }
 
-/// What a device says, and the text of it that goes on; empty where nothing does.
+/// A frame's meaning and the text to forward, which may be empty.
 pub type ParsedFrame = (Content, Vec<u8>);
 
-/// By what a call names the phone that made it: a number that no one outside can choose.
+/// Identifies the calling phone in a call's `route` member. Clients cannot choose the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteTag(pub u64);
 
 impl RouteTag {
-    /// The tag that a value is; one that nobody has, if it is none.
+    /// Parses a tag. An invalid value gives 0, which matches no phone.
     fn of(value: Value<'_>) -> Self {
         let text = value.raw_string().filter(|text| text.len() == 16);
         Self(text.and_then(|text| u64::from_str_radix(text, 16).ok()).unwrap_or_default())
     }
 
-    /// The member that a call gets.
+    /// Returns the `route` member to append to a call.
     fn member(self) -> Vec<u8> {
         let digit = |place: u32| b"0123456789abcdef"[(self.0 >> (4 * place)) as usize % 16];
         let mut member = Vec::with_capacity(27);
@@ -110,17 +106,17 @@ impl RouteTag {
     }
 }
 
-/// What is to be changed in a text before it goes on.
+/// The changes to make to a frame before forwarding it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TextEdit {
-    /// A member that is taken out.
+    /// The range of a member to remove.
     remove: Option<Range<usize>>,
-    /// What is put in at the end of the object, whose closing brace stands there.
+    /// The offset of the closing brace, and a member to insert there.
     append: Option<(usize, Vec<u8>)>,
 }
 
 impl TextEdit {
-    /// The text, changed.
+    /// Returns the edited text.
     #[must_use]
     pub fn apply(self, text: Payload<'_>) -> Vec<u8> {
         let mut text = match text {
@@ -144,12 +140,12 @@ impl TextEdit {
     }
 }
 
-/// Why a frame is not acted on, and which call it was.
+/// Why a frame is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrameError {
-    /// Why.
+    /// The reason.
     pub fault: FrameFault,
-    /// Which, if it was one.
+    /// The call id to include in the error, if any.
     pub id: Option<CallId>,
 }
 
@@ -203,27 +199,27 @@ impl From<InvalidField> for FrameRejection {
     }
 }
 
-/// Who sends frames.
+/// The identity and permissions of a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Sender {
-    /// Whose device.
+    /// The account.
     pub user: UserId,
-    /// Which.
+    /// The device.
     pub device: DeviceId,
     /// A desktop or a phone.
     pub kind: DeviceKind,
-    /// It may call, answer, and send events.
+    /// Whether it may send calls, replies and events.
     pub may_send: bool,
-    /// It has named a desktop.
+    /// Whether it registered with a target desktop.
     pub has_target: bool,
-    /// By which its calls name it.
+    /// The tag added to its calls.
     pub tag: RouteTag,
 }
 
-/// Reads a frame. `members` is where its members are kept meanwhile.
+/// Parses a frame, using `members` as scratch space.
 ///
 /// # Errors
-/// It is none, or not one of who sends it.
+/// The frame is invalid, or `sender` may not send it.
 pub fn read_frame(
     text: &[u8],
     members: &mut Vec<MemberSpan>,
@@ -247,20 +243,15 @@ pub(super) fn parse_frame(
     }
 }
 
-/// A frame read as far as its outermost members tell.
+/// The result of parsing a frame's top-level members.
 #[derive(Debug)]
 enum Read {
-    /// What it says.
     Whole(Content, TextEdit),
-    /// An event, whose payload has to be read, too. It stands there.
+    /// An event whose payload, at this range, must also be parsed.
     Payload(EventType, Range<usize>),
 }
 
 impl Read {
-    /// Reads a frame.
-    ///
-    /// # Errors
-    /// It is none, or not one of who sends it.
     fn frame(object: &FlatObject<'_>, sender: &Sender) -> Result<Self, FrameRejection> {
         let whole = |content| Ok(Self::Whole(content, TextEdit::default()));
         match object.string("type").as_deref() {
@@ -330,8 +321,8 @@ pub(super) fn name_device(text: &[u8], device: DeviceId) -> Option<Vec<u8>> {
     )
 }
 
-/// The call that a frame over the rate limit makes, if it can be answered: with an id and a valid `traceparent`, and
-/// not so large that it would take more than a turn to read.
+/// Returns the id of a rate-limited call that should get an error reply: one with a valid `traceparent` and at most
+/// [`LARGE_BYTES`] bytes.
 #[must_use]
 pub fn limited_call(text: &[u8], members: &mut Vec<MemberSpan>) -> Option<CallId> {
     let text = Some(text).filter(|text| text.len() <= LARGE_BYTES)?;
@@ -341,8 +332,7 @@ pub fn limited_call(text: &[u8], members: &mut Vec<MemberSpan>) -> Option<CallId
     (is_call && is_traced).then(|| object.get("id").and_then(CallId::of)).flatten()
 }
 
-/// As W3C Trace Context has it: version, trace, parent and flags in lower-case hexadecimal digits, none of them
-/// invalid.
+/// Validates a W3C Trace Context `traceparent`.
 fn is_traceparent(text: &str) -> bool {
     let is_hex = |part: &str, digits: usize| {
         part.len() == digits && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
@@ -353,7 +343,7 @@ fn is_traceparent(text: &str) -> bool {
     let (Some(version), Some(trace), Some(parent), Some(_)) = (next(2), next(32), next(16), next(2)) else {
         return false;
     };
-    // Later versions may have more behind the flags.
+    // Later versions may have more fields after the flags.
     version != "ff" && !is_zero(trace) && !is_zero(parent) && (version != "00" || parts.next().is_none())
 }
 

@@ -1,6 +1,4 @@
-//! Objects as frames are made of: a few members, each of which comes once.
-//!
-//! Invariant: a name finds its member however it is escaped, and there is one to find.
+//! Looks up the top-level members of a JSON object by their unescaped names.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -8,20 +6,20 @@ use std::ops::Range;
 
 use crate::wire::json::{Document, Kind, MemberSpan, Value, scan_members, unescape};
 
-/// Members that an object may have. Frames have six, and each is compared with all others.
+/// Maximum members per object. The check for duplicates is quadratic.
 pub const MEMBERS_MAX: usize = 64;
-/// Bytes of a member's name as it is written. None that is asked for is longer, however it is escaped.
+/// Maximum escaped length of a member name. Every known name fits, however it is escaped.
 const NAME_BYTES_MAX: usize = 256;
-/// Bytes of a string that is read, as it is written; what is longer is no word, id or name of anything.
+/// Maximum escaped length of a string that is decoded. Decoding is not split into slices.
 const TEXT_BYTES_MAX: usize = 256 << 10;
 
-/// The characters of a value, if it is a string that may be read: one with escapes is copied at once.
+/// Decodes a string. Returns `None` for other values, and for strings above 256 KiB.
 #[must_use]
 pub fn characters(value: Value<'_>) -> Option<Cow<'_, str>> {
     if value.text.len() > TEXT_BYTES_MAX { None } else { value.string() }
 }
 
-/// See the module.
+/// A JSON object with at most [`MEMBERS_MAX`] members, which have distinct names.
 #[derive(Debug, Clone, Copy)]
 pub struct FlatObject<'a> {
     root: Value<'a>,
@@ -29,7 +27,7 @@ pub struct FlatObject<'a> {
 }
 
 impl<'a> FlatObject<'a> {
-    /// Reads a text. `members` is where it keeps them; what was there goes.
+    /// Parses an object, overwriting `members` with its members' positions.
     #[must_use]
     pub fn read(text: &'a [u8], members: &'a mut Vec<MemberSpan>) -> Option<Self> {
         members.clear();
@@ -42,7 +40,7 @@ impl<'a> FlatObject<'a> {
         Self::of(document, members)
     }
 
-    /// What a scan has found.
+    /// Validates the result of a scan.
     #[must_use]
     pub fn of(document: Document<'a>, members: &'a [MemberSpan]) -> Option<Self> {
         let object = Self { root: document.root, members };
@@ -53,7 +51,7 @@ impl<'a> FlatObject<'a> {
 
     fn repeats(&self) -> bool {
         if self.members.iter().any(|member| member.name_escaped) {
-            // Each is unescaped once, and not for each of the others.
+            // The set unescapes each name only once.
             let mut names = BTreeSet::new();
             return !self.members.iter().all(|member| names.insert(self.name(member)));
         }
@@ -65,14 +63,14 @@ impl<'a> FlatObject<'a> {
     }
 
     fn is_called(&self, member: &MemberSpan, name: &str) -> bool {
-        // Most differ in their lengths.
+        // Most names differ in length.
         let may_be = member.name_escaped || (member.name_end - member.name_start) as usize == name.len();
         may_be && self.name(member) == name
     }
 
     fn name(&self, member: &MemberSpan) -> Cow<'a, str> {
         let name = self.text(member.name_start, member.name_end);
-        // A lone surrogate is no name that anybody asks for.
+        // A name with a lone surrogate stays escaped, and matches no known name.
         if member.name_escaped { unescape(name).unwrap_or(Cow::Borrowed(name)) } else { Cow::Borrowed(name) }
     }
 
@@ -85,7 +83,7 @@ impl<'a> FlatObject<'a> {
         self.members.iter().position(|member| self.is_called(member, name))
     }
 
-    /// The member of that name.
+    /// Returns a member's value.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Value<'a>> {
         let member = self.members.get(self.place(name)?)?;
@@ -98,13 +96,13 @@ impl<'a> FlatObject<'a> {
         self.get(name).filter(|value| value.kind != Kind::Null)
     }
 
-    /// The characters of the member of that name, if it is a string.
+    /// Returns a string member, decoded.
     #[must_use]
     pub fn string(&self, name: &str) -> Option<Cow<'a, str>> {
         characters(self.get(name)?)
     }
 
-    /// What has to be taken out of the text so that the member of that name is gone.
+    /// Returns the range to delete to remove a member and its comma.
     #[must_use]
     pub fn range_of(&self, name: &str) -> Option<Range<usize>> {
         let place = self.place(name)?;
@@ -117,7 +115,7 @@ impl<'a> FlatObject<'a> {
         Some(before.map_or(start, |before| before.value_end as usize)..member.value_end as usize)
     }
 
-    /// Where its closing brace stands.
+    /// Returns the offset of the closing brace.
     #[must_use]
     pub fn end(&self) -> usize {
         self.root.range().end - 1

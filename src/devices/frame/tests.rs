@@ -1,4 +1,4 @@
-//! Frames as the contract has them, whole and in slices.
+//! Tests of frame parsing, whole and in slices.
 
 use super::*;
 
@@ -12,11 +12,11 @@ const PHONE: Sender = Sender {
 };
 const DESKTOP: Sender = Sender { kind: DeviceKind::Desktop, ..PHONE };
 
-/// What a frame says, and what goes on of it.
+/// Returns a frame's meaning and forwarded text.
 fn heard(text: &str, sender: &Sender) -> Result<(Content, String), FrameFault> {
     let (content, edit) = read_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|error| error.fault)?;
     let whole = edit.apply(Payload::Joined(text.into()));
-    // In slices it is the same.
+    // Parsing in slices must give the same result.
     for slice in [1, 7, 1 << 20] {
         let mut large = large::LargeFrame::new(crate::engine::service::ConnId { slot: 0, generation: 0 }, text.into());
         let sliced = loop {

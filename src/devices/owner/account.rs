@@ -1,4 +1,4 @@
-//! What an owner knows of one account: its devices, their connections, and what they have with one another.
+//! The in-memory state of one account.
 
 use std::collections::BTreeMap;
 
@@ -16,86 +16,85 @@ use super::calls::Calls;
 use super::lease_table::LeaseTable;
 use super::notes::Notes;
 
-/// See the module.
+/// An account's devices, connections, calls and leases.
 #[derive(Debug)]
 pub struct Account {
-    /// Whose.
+    /// The account's id.
     pub user: UserId,
-    /// Those that have registered with this process. They stay until they are forgotten, for their registrations are
-    /// counted.
+    /// The devices that have registered with this process. Each stays until it is deleted, to keep its `generation`.
     pub devices: BTreeMap<DeviceId, KnownDevice>,
     /// Calls that wait for a reply.
     pub calls: Calls,
-    /// What phones show.
+    /// The phones' leases.
     pub leases: LeaseTable,
-    /// The number of the last interest state that a desktop was told. It only rises.
+    /// The revision of the last lease state encoded for a desktop.
     pub revision: u64,
-    /// What is to be saved.
+    /// Unsaved state changes.
     pub notes: Notes,
-    /// Where its connections are.
+    /// The cores with connections of this account.
     pub cores: RouteCores,
 }
 
 /// A device that has registered with this process.
 #[derive(Debug)]
 pub struct KnownDevice {
-    /// What it is.
+    /// Desktop or phone.
     pub kind: DeviceKind,
     /// How often it has registered.
     pub generation: u64,
-    /// When it last did.
+    /// When it last registered.
     pub registered_at: Now,
-    /// Whether it is there.
+    /// Its connection status.
     pub presence: Presence,
-    /// Until when a desktop may come back that is reconnecting.
+    /// When a reconnecting desktop's grace period ends.
     pub back_by: Deadline,
     /// Its connection.
     pub route: Option<DeviceRoute>,
-    /// By which it may register again as the same.
+    /// Its resume session.
     pub resume: Option<ResumeSession>,
-    /// A registration that comes too soon.
+    /// A registration delayed because it came too soon after the last.
     pub waiting: Option<Box<Registration>>,
 }
 
 /// The connection of a registered device.
 #[derive(Debug)]
 pub struct DeviceRoute {
-    /// Where it is.
+    /// The connection's address.
     pub at: Address,
-    /// With which it has registered.
+    /// The credential used to register.
     pub credential: CredentialId,
-    /// The desktop that a phone speaks with.
+    /// A phone's target desktop.
     pub target: Option<DeviceId>,
-    /// The session of that desktop that it shows.
+    /// The session of a phone's last lease, which may have expired.
     pub shows: Option<Box<str>>,
-    /// Why it has been told to go, if it has: it gets no more calls. Nobody waits for a device that was forgotten.
+    /// The close reason, once a close was requested. A closing desktop gets no more calls.
     pub closing: Option<DeviceClose>,
 }
 
-/// What lets a device register as the same as before.
+/// A session that a device can resume after reconnecting.
 #[derive(Debug)]
 pub struct ResumeSession {
-    /// The `sessionId` that the device is told.
+    /// The `sessionId` sent to the device.
     pub id: Uuid,
     /// Hash of the resume token.
     pub token: SecretHash,
-    /// The token or key that it was last used with: when that ends, so does this.
+    /// The credential last used. Revoking it ends the session.
     pub credential: CredentialId,
-    /// When it ends, unless it is used.
+    /// When the session expires if unused.
     pub until: Deadline,
 }
 
-/// On which cores an account has connections, and how many.
+/// Counts an account's connections per core.
 #[derive(Debug, Default)]
 pub struct RouteCores(BTreeMap<CoreId, usize>);
 
 impl RouteCores {
-    /// One more.
+    /// Counts a new connection.
     pub fn add(&mut self, core: CoreId) {
         *self.0.entry(core).or_default() += 1;
     }
 
-    /// One less.
+    /// Counts a closed connection.
     pub fn remove(&mut self, core: CoreId) {
         if let Some(routes) = self.0.get_mut(&core) {
             *routes -= 1;
@@ -105,7 +104,7 @@ impl RouteCores {
         }
     }
 
-    /// All of them.
+    /// Returns the cores that have connections.
     pub fn iter(&self) -> impl Iterator<Item = CoreId> {
         self.0.keys().copied()
     }
@@ -118,7 +117,7 @@ impl RouteCores {
 }
 
 impl Account {
-    /// An account nobody of which has registered yet.
+    /// Creates an account without devices.
     #[must_use]
     pub fn new(user: UserId) -> Self {
         Self {
@@ -132,19 +131,19 @@ impl Account {
         }
     }
 
-    /// The connection of a device, if it has one.
+    /// Returns a device's connection.
     #[must_use]
     pub fn route(&self, device: DeviceId) -> Option<&DeviceRoute> {
         self.devices.get(&device)?.route.as_ref()
     }
 
-    /// What is known of a desktop; nothing of what is none.
+    /// Returns a known device if it is a desktop.
     #[must_use]
     pub fn desktop(&self, device: DeviceId) -> Option<&KnownDevice> {
         self.devices.get(&device).filter(|known| known.kind == DeviceKind::Desktop)
     }
 
-    /// Nothing is left but what is counted.
+    /// Asserts that only the records of disconnected devices remain.
     #[cfg(test)]
     pub fn check_empty(&self) {
         assert!(self.calls.is_empty() && self.leases.is_empty() && self.cores.is_empty(), "{self:?}");

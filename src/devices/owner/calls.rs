@@ -1,9 +1,9 @@
-//! The calls of one account that wait for a reply: which phone made each, and which connection of its desktop has it
-//! (contract §4).
+//! Tracks an account's open calls (`docs/protocol-devices.md` §4).
 //!
-//! Invariants: a desktop has one call of an id at a time; the two maps name the same calls; a phone has as many as the
-//! limit says, the oldest leaves, and if all phones have [`PHONES_FULL`] times as many, each new one takes the place of
-//! its phone's oldest. One whose time is over counts as none, and is swept away.
+//! - A desktop has at most one open call per id. Both maps hold the same calls.
+//! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`PHONES_FULL`] times that many,
+//!   each new call evicts its phone's oldest other call.
+//! - A call that has timed out counts as absent until a sweep removes it.
 
 use std::collections::BTreeMap;
 
@@ -14,33 +14,34 @@ use crate::store::accounts::ids::DeviceId;
 use super::super::frame::CallId;
 use super::super::mail::Address;
 
-/// So many phones may have as many open calls as one may. All end at once with their desktop's connection.
+/// Limits an account's calls to this multiple of `calls_max`, because a desktop's disconnect fails its calls all at
+/// once.
 const PHONES_FULL: usize = 16;
 
-/// A desktop, and what a phone called its call.
+/// The desktop and the call's id.
 type CallKey = (DeviceId, CallId);
 
 #[derive(Debug)]
 struct OpenCall {
     phone: DeviceId,
-    /// Among all calls of the account.
+    /// A serial number within the account.
     number: u64,
     /// The connection that it was sent to.
     desktop: Address,
     until: Deadline,
 }
 
-/// See the module.
+/// An account's open calls.
 #[derive(Debug, Default)]
 pub struct Calls {
     by_key: BTreeMap<CallKey, OpenCall>,
-    /// By phone, the oldest first.
+    /// Ordered by phone, then oldest first.
     by_phone: BTreeMap<(DeviceId, u64), CallKey>,
     next: u64,
 }
 
 impl Calls {
-    /// A phone calls a desktop that has this connection. Returns false if the desktop has a call of that id already.
+    /// Records a call to a desktop's connection. Returns false if the desktop has an open call with this id.
     pub fn begin(
         &mut self,
         (phone, id): (DeviceId, CallId),
@@ -119,7 +120,7 @@ impl Calls {
         ended.into_iter().filter_map(end).collect()
     }
 
-    /// Forgets those whose time is over.
+    /// Removes the calls that have timed out.
     pub fn sweep(&mut self, now: Now) {
         let over = self.by_key.iter().filter(|(_, call)| call.until.is_due(now));
         let over: Vec<CallKey> = over.map(|(key, _)| key.clone()).collect();
@@ -128,7 +129,7 @@ impl Calls {
         }
     }
 
-    /// Whether nobody waits for anything.
+    /// Returns whether there are no calls.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         debug_assert_eq!(self.by_key.len(), self.by_phone.len(), "both name the same calls");

@@ -1,4 +1,4 @@
-//! What registered devices say, acted on in the order in which it comes (contract §4, §5).
+//! Routes the frames of registered devices (`docs/protocol-devices.md` §4, §5).
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::super::questions::PendingQuestion;
 use super::account::{Account, KnownDevice};
 use super::{leases, presence};
 
-/// A device says something over the connection that it has. Returns false if a reply was nobody's.
+/// Handles a frame from a device's current connection. Returns false for a reply that matches no open call.
 pub fn hear(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
@@ -76,7 +76,6 @@ fn call(
 ) {
     let target = account.route(phone).and_then(|route| route.target);
     let desktop = target.and_then(|target| account.desktop(target));
-    // One that was told to go gets nothing more.
     let at =
         desktop.and_then(|known| known.route.as_ref()).filter(|route| route.closing.is_none()).map(|route| route.at);
     let may_come_back = |known: &KnownDevice| match &known.route {
@@ -107,7 +106,7 @@ fn reply(
     let (shared, user) = (context.shared(), account.user);
     let is_for = |phone| route.is_none_or(|route| route == shared.tag_of(user, phone));
     let Some(phone) = account.calls.answer_at(context.now(), desktop, id, is_final, is_for) else { return false };
-    // A phone that is away meanwhile loses what is said now, as it would over a link of its own.
+    // Replies are not buffered for a disconnected phone.
     if let Some(route) = account.route(phone) {
         context.tell(route.at, SocketCommand::Text(text));
     }

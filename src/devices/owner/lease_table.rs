@@ -1,8 +1,7 @@
-//! Which phones of one account show which sessions of its desktops, and until when: the leases (contract §5).
+//! Stores an account's leases: the phones' temporary subscriptions to sessions (`docs/protocol-devices.md` §5).
 //!
-//! Invariants: a phone holds one lease at a time, which its route remembers; a session has an authorization for as long
-//! as some lease of it is alive, and another one afterwards. Nobody is told when a lease ends by time: it just counts
-//! as none from then on.
+//! A phone holds at most one lease, which its route records. A session keeps its authorization while it has an
+//! unexpired lease, and then gets a new one. Leases expire without a notification.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +10,12 @@ use crate::store::accounts::ids::DeviceId;
 
 use super::super::timeline::WaitingBytes;
 
-/// When a lease ends.
+/// When a lease expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseEnd {
-    /// As it is measured.
+    /// Monotonic time.
     pub at: Deadline,
-    /// As it is told, milliseconds since 1970.
+    /// Milliseconds since 1970, for clients.
     pub epoch_ms: u64,
 }
 
@@ -24,20 +23,19 @@ pub struct LeaseEnd {
 #[derive(Debug)]
 struct SessionLeases {
     authorization: Box<str>,
-    /// When each ends.
     by_phone: BTreeMap<DeviceId, LeaseEnd>,
 }
 
-/// What a desktop is to know of a session.
+/// The combined state of a session's leases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseState {
-    /// What updates have to bear.
+    /// The id that updates must include.
     pub authorization: Box<str>,
-    /// When the last lease ends; none: there is none.
+    /// When the last lease expires, if any is active.
     pub until: Option<LeaseEnd>,
 }
 
-/// See the module.
+/// An account's leases, by desktop and session.
 #[derive(Debug, Default)]
 pub struct LeaseTable(BTreeMap<DeviceId, BTreeMap<Box<str>, SessionLeases>>, WaitingBytes);
 
@@ -58,7 +56,7 @@ impl LeaseTable {
         &self.1
     }
 
-    /// A phone shows a session of a desktop until then. Where no other does, it gets a new authorization.
+    /// Grants or renews a lease. A session without an active lease gets a new authorization.
     pub fn grant(
         &mut self,
         desktop: DeviceId,
@@ -75,7 +73,7 @@ impl LeaseTable {
         leases.told(now)
     }
 
-    /// A phone does not show the session any more. None if its lease had ended by itself.
+    /// Ends a lease. Returns the session's new state, or `None` if the lease was not active.
     pub fn end(&mut self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> Option<LeaseState> {
         let sessions = self.0.get_mut(&desktop)?;
         let leases = sessions.get_mut(session)?;
@@ -90,20 +88,20 @@ impl LeaseTable {
         was_alive.then_some(told)
     }
 
-    /// Whether a phone shows a session of a desktop.
+    /// Returns whether a phone has an active lease on a session.
     #[must_use]
     pub fn holds(&self, desktop: DeviceId, session: &str, phone: DeviceId, now: Now) -> bool {
         let leases = self.0.get(&desktop).and_then(|sessions| sessions.get(session));
         leases.is_some_and(|leases| leases.alive(now).any(|(holder, _)| holder == phone))
     }
 
-    /// The sessions of a desktop that are shown.
+    /// Returns a desktop's sessions with active leases.
     pub fn of(&self, desktop: DeviceId, now: Now) -> impl Iterator<Item = (&str, LeaseState)> {
         let sessions = self.0.get(&desktop).into_iter().flatten();
         sessions.map(move |(session, leases)| (&**session, leases.told(now))).filter(|(_, told)| told.until.is_some())
     }
 
-    /// The phones that show a session, if that is its authorization.
+    /// Returns the phones with an active lease on a session, if `authorization` is current.
     pub fn phones(
         &self,
         desktop: DeviceId,

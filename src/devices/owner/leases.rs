@@ -1,5 +1,4 @@
-//! Leases: a phone shows a session, its desktop learns of it, and what is new of the session reaches the phone
-//! (contract §5).
+//! Grants and ends leases, notifies desktops, and forwards session updates (`docs/protocol-devices.md` §5).
 
 use std::sync::Arc;
 
@@ -14,12 +13,11 @@ use super::super::timeline::TimelineUpdate;
 use super::account::Account;
 use super::lease_table::{LeaseEnd, LeaseState};
 
-/// A phone shows that session, or does not any more.
+/// Grants or renews a phone's lease on `session`, or ends it if `is_active` is false.
 pub fn show(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId, session: &str, is_active: bool) {
     let Some(route) = account.route(phone) else { return };
     let is_held = route.target.is_some_and(|desktop| account.leases.holds(desktop, session, phone, context.now()));
-    // `active:false` ends only the lease that it names. Any other lease takes the place of the one that the phone has,
-    // even if that has ended by time.
+    // `active:false` ends only the lease that it names. A new lease replaces the previous one, even an expired one.
     if is_active != is_held {
         end(context, account, phone);
     }
@@ -39,7 +37,7 @@ pub fn show(context: &mut OwnerContext<'_>, account: &mut Account, phone: Device
     tell_desktop(context, account, desktop, session, &told);
 }
 
-/// The lease of a phone ends, if it has one.
+/// Ends a phone's lease, if any.
 pub fn end(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId) {
     let Some(route) = account.devices.get_mut(&phone).and_then(|known| known.route.as_mut()) else { return };
     let (at, Some(desktop), Some(session)) = (route.at, route.target, route.shows.take()) else { return };
@@ -75,7 +73,7 @@ fn state(context: &OwnerContext<'_>, account: &mut Account, session: &str, told:
     state.encode()
 }
 
-/// What a desktop is told of all its sessions that are shown.
+/// Encodes the lease state of each of a desktop's leased sessions.
 pub fn all_of(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
     let shown = account.leases.of(desktop, context.now());
     let shown: Vec<(String, LeaseState)> = shown.map(|(session, told)| (session.to_owned(), told)).collect();

@@ -1,15 +1,7 @@
-//! The owner role: the single writer of the accounts whose users lead to this core (contract §2 to §5).
+//! The state of the accounts that this core owns (`docs/protocol-devices.md` §2 to §5).
 //!
-//! | file | has |
-//! |---|---|
-//! | `account.rs` | what is known of one account |
-//! | `registering.rs`, `presence.rs` | how devices come and go |
-//! | `dispatch.rs` | what they say |
-//! | `calls.rs`, `lease_table.rs`, `notes.rs` | who waits for whom, what phones show, what is to be saved |
-//! | `leases.rs` | what follows from what phones show |
-//!
-//! Invariants: everything happens at once, in the order of the mail; what the database says of an account comes here in
-//! the order in which it was read or written; what an old connection still says is not heard.
+//! Messages are handled synchronously, in arrival order. Database results for an account arrive in the order in which
+//! the queries ran. Frames from a replaced connection are ignored.
 
 pub mod account;
 pub mod calls;
@@ -40,36 +32,35 @@ use super::questions::PendingQuestion;
 use account::Account;
 use notes::NoteTicket;
 
-/// From when something could not be saved to the next attempt.
+/// The delay before failed saves are retried.
 const RETRY_TIME: Duration = Duration::from_secs(1);
-/// Values of one account that are tried then: the database takes a few hundred at once, of all accounts.
+/// Maximum values retried per account at a time. The database queue holds only a few hundred changes in all.
 const SAVED_AGAIN_MAX: usize = 100;
-/// Things that are dealt with in one turn because their time has come.
+/// Maximum timers fired per event loop iteration.
 const DUE_PER_TURN: usize = 256;
-/// Accounts that are swept in one turn.
+/// Maximum accounts swept per event loop iteration.
 const SWEPT_PER_TURN: usize = 64;
 
-/// What is to be done at some time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    /// A desktop may have been away for too long.
+    /// Ends a desktop's reconnect grace period.
     GraceOver(UserId, DeviceId),
-    /// A registration that came too soon has its turn.
+    /// Admits a throttled registration.
     Admit(UserId, DeviceId),
-    /// What could not be saved is tried again.
+    /// Retries failed saves.
     Save(UserId),
 }
 
-/// See the module.
+/// Holds the accounts that one core owns.
 #[derive(Debug, Default)]
 pub struct AccountOwner {
     accounts: BTreeMap<UserId, Account>,
     /// Registrations whose device is being looked up.
     registering: BTreeMap<Address, Box<Registration>>,
     timers: BTreeSet<(Deadline, Timer)>,
-    /// When what has expired is forgotten, in accounts from that one on. None before there is any.
+    /// When to remove expired state, and the account to start at. `None` until the first registration.
     sweep: Option<(Deadline, UserId)>,
-    /// The process ends: who goes now is not missed.
+    /// During shutdown, disconnects do not change presence.
     is_draining: bool,
 }
 
@@ -78,7 +69,7 @@ impl AccountOwner {
         self.accounts.entry(user).or_insert_with(|| Account::new(user))
     }
 
-    /// A device wants to register.
+    /// Starts a registration's database lookup.
     pub fn register(&mut self, context: &mut OwnerContext<'_>, registration: Box<Registration>) {
         let at = registration.at;
         let device = Some(registration.device).filter(|device| !device.0.is_nil());
@@ -88,9 +79,9 @@ impl AccountOwner {
         context.ask(PendingQuestion::Registration(at), question);
     }
 
-    /// What a registration is judged by has been looked up.
+    /// Admits or refuses a registration, given the result of its lookup.
     pub fn validate(&mut self, context: &mut OwnerContext<'_>, at: Address, answer: AccountAnswer) {
-        // Its connection may have ended meanwhile.
+        // The connection may have closed meanwhile.
         let Some(mut registration) = self.registering.remove(&at) else { return };
         if self.is_draining {
             return context.tell(at, SocketCommand::Refused(RegistrationFault::Draining));
@@ -111,7 +102,7 @@ impl AccountOwner {
         }
     }
 
-    /// A registered device says something. Returns false if it is a reply that nobody waits for.
+    /// Handles a device's frame. Returns false for a reply that matches no open call.
     pub fn hear(
         &mut self,
         context: &mut OwnerContext<'_>,
@@ -124,7 +115,7 @@ impl AccountOwner {
         account.is_none_or(|account| dispatch::hear(context, account, (device, from), content, text))
     }
 
-    /// The connection of a device is ending.
+    /// Handles a device's disconnect.
     pub fn leave(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId, from: Address) {
         self.registering.remove(&from);
         let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) else { return };
@@ -134,13 +125,13 @@ impl AccountOwner {
         }
     }
 
-    /// A request over HTTP asks for something of an account.
+    /// Starts an HTTP request's database query.
     pub fn request(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
         let AccountRequest { at, user, question } = request;
         context.ask(PendingQuestion::Request(user, Some(at), api::kind_of(&question)), question);
     }
 
-    /// The database has answered a request, or not in time; what follows for the account's connections does so first.
+    /// Responds to an HTTP request whose query finished or timed out. First disconnects a deleted or disabled device.
     pub fn answer_request(
         &mut self,
         context: &mut OwnerContext<'_>,
@@ -151,7 +142,7 @@ impl AccountOwner {
     ) {
         if let Some(account) = self.accounts.get_mut(&user) {
             match (kind, answer) {
-                // Not found but connected: an earlier request forgot the device, and its answer was lost.
+                // Not found but connected: an earlier request deleted the device, and its result was lost.
                 (RequestKind::Forget(device), AccountAnswer::Found(found))
                     if *found || account.route(device).is_some() =>
                 {
@@ -168,7 +159,8 @@ impl AccountOwner {
         }
     }
 
-    /// A note was saved, or is nobody's, or could not be saved: then it waits, and the others are told all the same.
+    /// Handles the result of saving a state change. The change is broadcast unless the account has no such device or a
+    /// newer value was already broadcast. A failed save is retried.
     pub fn noted(&mut self, context: &mut OwnerContext<'_>, user: UserId, ticket: &NoteTicket, answer: &AccountAnswer) {
         let Some(account) = self.accounts.get_mut(&user) else { return };
         let is_outdated = account.notes.is_outdated(ticket);
@@ -184,14 +176,14 @@ impl AccountOwner {
         presence::announce(context, account, ticket, *from, text);
     }
 
-    /// A token or key has ended.
+    /// Closes the connections and resume sessions of a revoked token or key.
     pub fn revoke(&mut self, context: &mut OwnerContext<'_>, user: UserId, credential: CredentialId) {
         if let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) {
             presence::revoke(context, account, credential);
         }
     }
 
-    /// Does what is due, as far as a turn may go. Returns whether there is more.
+    /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
     pub fn go_on(&mut self, context: &mut OwnerContext<'_>) -> bool {
         self.sweep(context);
         for _ in 0..DUE_PER_TURN {
@@ -221,7 +213,7 @@ impl AccountOwner {
         }
     }
 
-    /// Forgets what has expired, some accounts a turn.
+    /// Removes expired calls and resume sessions from the next few accounts.
     fn sweep(&mut self, context: &OwnerContext<'_>) {
         let now = context.now();
         let Some((_, from)) = self.sweep.filter(|(at, _)| at.is_due(now)) else { return };
@@ -236,14 +228,14 @@ impl AccountOwner {
         self.sweep = Some(next.unwrap_or((now.after(context.limits().sweep_interval), UserId(Uuid::nil()))));
     }
 
-    /// When something is due.
+    /// Returns when the next timer or sweep is due.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
         let timer = self.timers.first().map(|(at, _)| *at);
         timer.into_iter().chain(self.sweep.map(|(at, _)| at)).min()
     }
 
-    /// The process ends: nobody registers any more, and who leaves is not missed.
+    /// Starts shutdown: refuses registrations, retries failed saves and saves all devices as offline.
     pub fn drain(&mut self, context: &mut OwnerContext<'_>) {
         self.is_draining = true;
         for account in self.accounts.values_mut() {
@@ -257,13 +249,13 @@ impl AccountOwner {
         }
     }
 
-    /// How many devices something is kept of.
+    /// Returns the number of devices in memory.
     #[cfg(test)]
     pub fn device_count(&self) -> usize {
         self.accounts.values().map(|account| account.devices.len()).sum()
     }
 
-    /// Nothing is left but what is counted.
+    /// Asserts that only the records of disconnected devices remain.
     #[cfg(test)]
     pub fn check_empty(&self) {
         assert!(self.registering.is_empty());

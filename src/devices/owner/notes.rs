@@ -1,7 +1,7 @@
-//! What is new of an account's devices and not saved yet (contract §5): of each value the newest, tried until it is.
+//! Tracks unsaved changes of device state (*notes*), to retry failed saves (`docs/protocol-devices.md` §5).
 //!
-//! Invariants: a value that fails comes back only if there is no newer one of the same device and kind; no more are
-//! kept than an account may have devices, however long the database is away; all that waits is tried again together.
+//! Only the newest note per device and field is kept. An account keeps at most `devices_max` notes, however long the
+//! database is down, and has one retry timer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use crate::store::accounts::rows::DeviceNote;
 
 use super::super::mail::Address;
 
-/// A note on its way to the database.
+/// Identifies a note that is being saved.
 #[derive(Debug, Clone)]
 pub struct NoteTicket {
-    /// Of which device.
+    /// The device that changed.
     pub device: DeviceId,
-    /// Which value of it.
+    /// The field that changed.
     value: u8,
-    /// Among all of the account.
+    /// A serial number within the account.
     number: u64,
-    /// It does not want to be seen.
+    /// The note makes the device invisible.
     pub hides: bool,
-    /// Who said it, and the frame that tells the others once it is saved.
+    /// The sender, and the frame to broadcast after saving.
     pub said: Option<(Address, Arc<Vec<u8>>)>,
 }
 
@@ -30,21 +30,21 @@ pub struct NoteTicket {
 struct KeptNote {
     number: u64,
     note: DeviceNote,
-    /// It has failed, and is not on its way.
+    /// Saving failed, and no retry is in flight.
     waits: bool,
-    /// The others were told of it before it was saved.
+    /// The note was broadcast before it was saved.
     is_told: bool,
 }
 
-/// See the module.
+/// An account's unsaved notes.
 #[derive(Debug, Default)]
 pub struct Notes {
-    /// By device and value.
+    /// By device and field.
     kept: BTreeMap<(DeviceId, u8), KeptNote>,
     next: u64,
-    /// Some wait, and their time is set.
+    /// The retry timer is set.
     will_retry: bool,
-    /// The last one that was tried could not be saved: what is new is told at once, and saved when that can be.
+    /// The last save failed, so new notes are broadcast before they are saved.
     is_failing: bool,
 }
 
@@ -57,7 +57,7 @@ const fn value_of(note: &DeviceNote) -> u8 {
 }
 
 impl Notes {
-    /// Something is new, and is about to be saved. Where no more are kept, it is lost if that fails.
+    /// Records a note that is about to be saved. Above `kept_max` notes, a failed save is not retried.
     pub fn begin(
         &mut self,
         device: DeviceId,
@@ -73,13 +73,13 @@ impl Notes {
         NoteTicket { device, value, number, hides, said }
     }
 
-    /// Whether the others are to be told at once.
+    /// Returns whether the last save failed.
     #[must_use]
     pub const fn is_failing(&self) -> bool {
         self.is_failing
     }
 
-    /// It is saved, or there is no such device.
+    /// Removes a note that was saved, or whose device does not exist.
     pub fn done(&mut self, ticket: &NoteTicket) {
         self.is_failing = false;
         let key = (ticket.device, ticket.value);
@@ -88,15 +88,14 @@ impl Notes {
         }
     }
 
-    /// Whether the others know a newer value already: one that could not be saved is told at once, ahead of what is on
-    /// its way.
+    /// Returns whether a newer value was already broadcast, which happens when saves fail.
     #[must_use]
     pub fn is_outdated(&self, ticket: &NoteTicket) -> bool {
         let kept = self.kept.get(&(ticket.device, ticket.value));
         kept.is_some_and(|kept| kept.is_told && kept.number > ticket.number)
     }
 
-    /// It was not saved. Returns whether a time is to be set for what waits: there is one for all.
+    /// Records a failed save. Returns whether the caller must set the retry timer.
     pub fn failed(&mut self, ticket: &NoteTicket) -> bool {
         self.is_failing = true;
         let kept = self.kept.get_mut(&(ticket.device, ticket.value));
@@ -105,7 +104,7 @@ impl Notes {
         !std::mem::replace(&mut self.will_retry, true)
     }
 
-    /// What has failed is to be tried again, so many values at most.
+    /// Returns up to `most` failed notes, and marks them as in flight.
     pub fn retry(&mut self, most: usize) -> Vec<(NoteTicket, DeviceNote)> {
         let again = |(&(device, value), kept): (&(DeviceId, u8), &mut KeptNote)| {
             let ticket = NoteTicket { device, value, number: kept.number, hides: false, said: None };
@@ -116,7 +115,7 @@ impl Notes {
         tried
     }
 
-    /// Whether some wait for the next time.
+    /// Returns whether failed notes await a retry.
     #[must_use]
     pub const fn will_retry(&self) -> bool {
         self.will_retry

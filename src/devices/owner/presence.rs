@@ -1,5 +1,4 @@
-//! Whether devices are there: what the end of a connection means for its device, and who is told (contract §3, with the
-//! handbook's table of states).
+//! Tracks presence, saves device state and closes connections (`docs/protocol-devices.md` §3).
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use super::account::{Account, KnownDevice};
 use super::leases;
 use super::notes::NoteTicket;
 
-/// A device is there, or is not: that is saved, and of a desktop the other devices are told.
+/// Sets and saves a device's presence. A desktop's presence is also broadcast.
 pub fn set(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
@@ -34,7 +33,7 @@ pub fn set(
     save(context, account, device, DeviceNote::Presence(presence, context.epoch_ms()), None);
 }
 
-/// Has something new of a device saved. What was `said` is told to the others then.
+/// Saves a state change. The frame in `said` is broadcast afterwards, or at once while the database is failing.
 pub fn save(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
@@ -61,14 +60,14 @@ fn store(context: &mut OwnerContext<'_>, account: &Account, ticket: NoteTicket, 
     context.ask(PendingQuestion::Note(account.user, ticket), question);
 }
 
-/// Tries once more to save what could not be saved, so many values at most.
+/// Retries up to `most` failed saves.
 pub fn save_again(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
     for (ticket, note) in account.notes.retry(most) {
         store(context, account, ticket, note);
     }
 }
 
-/// Tells the others what a device said, and closes a desktop that hides itself.
+/// Broadcasts a state change, and disconnects a desktop that made itself invisible.
 pub fn announce(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
@@ -97,7 +96,7 @@ pub fn end_route(context: &mut OwnerContext<'_>, account: &mut Account, device: 
     }
 }
 
-/// The connection of a device has ended. Returns until when a desktop may come back before it counts as offline.
+/// Handles a disconnect. Returns the end of the grace period, if one starts.
 pub fn leave(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
@@ -121,7 +120,7 @@ pub fn leave(
     Some(back_by)
 }
 
-/// The time to come back is over, unless the device has come and gone again meanwhile.
+/// Marks a desktop offline if its latest grace period is over.
 pub fn end_grace(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let is_away = |known: &KnownDevice| known.presence == Presence::Reconnecting && known.back_by.is_due(context.now());
     if account.devices.get(&device).is_some_and(is_away) {
@@ -152,21 +151,21 @@ fn close_route(context: &mut OwnerContext<'_>, account: &mut Account, device: De
     }
 }
 
-/// A device was forgotten: all are told, then it goes, and cannot come back as the same.
+/// Announces a device's deletion, disconnects the device and ends its resume session.
 pub fn forget(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let text = Arc::new(message::device_unlinked(device));
     context.tell_all(account.user, account.cores.iter(), None, &text);
     close(context, account, device, DeviceClose::Forgotten);
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.resume = None;
-    // It may have been waited for.
+    // Without a connection, no later `leave` will remove the device.
     if known.route.is_none() {
         drop_forgotten(context, account, device);
     }
 }
 
-/// Drops a forgotten device whose connection has ended, unless it waits to register again. The others know already. It
-/// is still saved as offline: it may have been entered again meanwhile, and saved as connected.
+/// Removes a deleted, disconnected device, unless a registration is waiting. Saves it as offline, because it may have
+/// been added again and saved as connected meanwhile.
 fn drop_forgotten(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.presence = Presence::Offline;
@@ -176,13 +175,13 @@ fn drop_forgotten(context: &mut OwnerContext<'_>, account: &mut Account, device:
     save(context, account, device, DeviceNote::Presence(Presence::Offline, context.epoch_ms()), None);
 }
 
-/// A token or key has ended, and everything that was registered with it goes.
+/// Closes the connections and resume sessions of a revoked token or key.
 pub fn revoke(context: &mut OwnerContext<'_>, account: &mut Account, credential: CredentialId) {
     let devices: Vec<DeviceId> = account.devices.keys().copied().collect();
     for device in devices {
         let Some(known) = account.devices.get_mut(&device) else { continue };
         known.resume.take_if(|session| session.credential == credential);
-        // A device may be about to register with another one than it has.
+        // The waiting registration and the connection may use different credentials.
         if let Some(waiting) = known.waiting.take_if(|waiting| waiting.bearer.credential == credential) {
             context.tell(waiting.at, SocketCommand::Close(DeviceClose::Revoked));
         }

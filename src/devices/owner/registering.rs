@@ -1,5 +1,4 @@
-//! How a device comes to have a connection: it is judged, waits if it comes too soon, and replaces the one it had
-//! (contract §2).
+//! Validates, throttles and completes registrations (`docs/protocol-devices.md` §2).
 
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::DeviceId;
@@ -17,10 +16,10 @@ use super::super::questions::PendingQuestion;
 use super::account::{Account, DeviceRoute, KnownDevice, ResumeSession};
 use super::{leases, presence};
 
-/// Whether a device may register. Returns false if its token or key has ended meanwhile.
+/// Checks a registration against the database's result. Returns false if its credential is no longer valid.
 ///
 /// # Errors
-/// It may not; the first reason in the order of the contract.
+/// The first check that fails, in the documented order.
 pub fn validate(registration: &Registration, answer: AccountAnswer) -> Result<bool, RegistrationFault> {
     let unreachable = Err(AccountFault::Unreachable);
     let (floor, found) = match answer {
@@ -35,7 +34,8 @@ pub fn validate(registration: &Registration, answer: AccountAnswer) -> Result<bo
     if registration.device.0.is_nil() {
         return Err(RegistrationFault::DeviceId);
     }
-    // The bearer was let in without being looked up, so the device cannot be checked, even if the database is back.
+    // The upgrade was accepted without identifying the caller, so ownership cannot be checked, even if the database has
+    // recovered.
     let found = if registration.bearer == Bearer::UNKNOWN { found.and(unreachable) } else { found };
     let (is_good, device) = found.map_err(RegistrationFault::Database)?;
     let device = device.ok_or(RegistrationFault::NotFound)?;
@@ -52,7 +52,8 @@ pub fn validate(registration: &Registration, answer: AccountAnswer) -> Result<bo
     }
 }
 
-/// Registers a device that may. Returns when its turn comes, if it comes too soon.
+/// Checks the resume token and registers a validated device. If the device registered too recently, returns when to
+/// call [`admit_waiting`].
 pub fn admit(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
@@ -85,7 +86,7 @@ pub fn admit(
     None
 }
 
-/// Whether it shows no resume token, or a good one.
+/// Returns whether the resume token is absent or valid.
 fn is_resumable(known: &KnownDevice, registration: &Registration, context: &OwnerContext<'_>) -> bool {
     let Some(token) = &registration.resume_token else { return true };
     let token = SecretHash::of(token.as_bytes());
@@ -119,7 +120,7 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     }
 }
 
-/// Goes on with the resume session, or begins another. Returns the answer.
+/// Resumes the session or starts a new one. Returns the reply frame.
 fn welcome(context: &OwnerContext<'_>, known: &mut KnownDevice, registration: &Registration) -> Vec<u8> {
     let until = context.now().after(context.limits().resume_time);
     let resumed = known.resume.as_mut().filter(|_| registration.resume_token.is_some());
@@ -145,7 +146,7 @@ fn welcome(context: &OwnerContext<'_>, known: &mut KnownDevice, registration: &R
     answer.encode()
 }
 
-/// The registration that had to wait has its turn, if it still wants one.
+/// Completes a device's throttled registration, if any.
 pub fn admit_waiting(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let waiting = account.devices.get_mut(&device).and_then(|known| known.waiting.take());
     if let Some(registration) = waiting {
@@ -153,7 +154,7 @@ pub fn admit_waiting(context: &mut OwnerContext<'_>, account: &mut Account, devi
     }
 }
 
-/// The connection that a registration came from is ending.
+/// Cancels the throttled registration of a closing connection.
 pub fn withdraw(account: &mut Account, device: DeviceId, from: Address) {
     if let Some(known) = account.devices.get_mut(&device)
         && known.waiting.as_ref().is_some_and(|waiting| waiting.at == from)

@@ -1,4 +1,4 @@
-//! What one device may take of what all share, on one core whose clock is moved.
+//! Tests of resource limits, on one core with a simulated clock.
 
 use serde_json::{Value, json};
 
@@ -17,14 +17,14 @@ fn directory(name: &str) -> Value {
     event("project-directory-updated", json!({"projectDirectory": name}))
 }
 
-/// The project directories that a device is told.
+/// Returns the project directories that a device has received.
 fn directories(times: &mut Times, at: At) -> Vec<String> {
     let told =
         times.hear(at).into_iter().filter_map(|frame| frame["payload"]["projectDirectory"].as_str().map(str::to_owned));
     told.collect()
 }
 
-/// Says a project directory, while the database answers nothing.
+/// Sends a project directory while the database is stalled.
 fn say_unanswered(times: &mut Times, at: At, name: &str) {
     times.machine.socket(at).unwrap().inbox.push_back(directory(name).to_string().into_bytes());
     (0..8).for_each(|_| times.turn());
@@ -143,7 +143,7 @@ fn an_update_that_just_finds_no_room_waits() {
                          "settlementEpoch": 0, "revision": 1, "snapshot": "x".repeat(90_000)});
     let update = event("chat:timeline-updated", payload);
     let left = update.to_string().len() - authorization.to_string().len() - r#""authorizationGeneration":,"#.len();
-    // All but as much as the update has, without the head of its frame.
+    // Leave space for the update's text, but not for its WebSocket header.
     let room = FRAME + (64 << 10) - left;
     let filler = |bytes: usize| event("any", json!("x".repeat(bytes - event("any", json!("")).to_string().len() - 10)));
     times.say(desktop, &filler(room));
@@ -176,7 +176,7 @@ fn a_newer_state_takes_the_place_of_the_waiting_one_however_little_room_there_is
     phones.iter().for_each(|phone| times.show(*phone));
     let told = times.hear(desktop).pop().unwrap();
     phones.iter().for_each(|phone| drop(times.hear(*phone)));
-    // Together these would need more than all phones may have.
+    // Together these updates exceed `waiting_bytes_max`.
     for revision in 1..=3 {
         let payload = json!({"appSessionId": "s", "threadId": null, "settlementEpoch": 0, "revision": revision,
                              "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(250)});

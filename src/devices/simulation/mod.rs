@@ -1,11 +1,9 @@
-//! The device relays of several cores and their accounts under one seed: desktops and phones of two accounts that come,
-//! go, resume, replace one another, call, answer, show sessions and tell what is new of them, over slow sockets and
-//! with a database that fails; a simple model of the contract says what none of them may ever be told.
+//! Deterministic simulations of the device relay.
 //!
-//! `world.rs` has what happens, `peer.rs` a device and what it was told, `times.rs` the handbook's times, `bounds.rs`
-//! what somebody gets who wants more than there is.
+//! Devices of two accounts act at random on several cores, with slow sockets and a failing database (`world.rs`).
+//! `peer.rs` checks every frame that they receive. `timeouts.rs` and `resource_limits.rs` hold scripted scenarios.
 //!
-//! A failing run names its seed; `AEP_SIMULATION_SEED=17 cargo test devices::simulation` runs that one alone.
+//! A failing run prints its seed. Repeat it with `AEP_SIMULATION_SEED=17 cargo test devices::simulation`.
 
 mod bounds;
 mod peer;
@@ -26,10 +24,9 @@ use crate::protocol::simulation::machine::Machine;
 use crate::store::accounts::handle::AccountsHandle;
 use world::World;
 
-/// Runs in continuous integration.
 const SEEDS: u64 = 300;
 const STEPS: usize = 400;
-/// What devices are told in the course of all seeds.
+/// Each of these frame kinds must occur in some run.
 const KINDS: &[&str] = &[
     "registered",
     "resumed",

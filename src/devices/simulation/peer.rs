@@ -1,4 +1,4 @@
-//! A device of the simulated world: what it has asked for, and what it must never be told.
+//! A simulated device, which checks the frames that it receives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,39 +9,37 @@ use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::rows::DeviceKind;
 use crate::wire::websocket::frame::frame_len;
 
-/// A device, whether it is connected or not.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) id: DeviceId,
     pub(super) account: usize,
     pub(super) kind: DeviceKind,
-    /// Its connections that are not over, the newest last.
+    /// Open connections, the newest last.
     pub(super) links: Vec<Link>,
     pub(super) resume_token: Option<String>,
-    /// Calls that it has made and that have no final reply.
+    /// Calls without a final reply.
     pub(super) calls: BTreeSet<String>,
     pub(super) generation: u64,
-    /// How many frames of each kind it was told.
+    /// Frames received, by kind.
     pub(super) heard: BTreeMap<String, usize>,
 }
 
-/// One of its connections.
+/// A peer's connection.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) at: At,
-    /// With which it was opened.
     pub(super) token: CredentialId,
-    /// Bytes that are no whole frame yet.
+    /// An incomplete frame.
     rest: Vec<u8>,
     pub(super) is_registered: bool,
-    /// Of a phone: every session that it has shown.
+    /// Phone: every session that it has asked to lease.
     pub(super) shown: BTreeSet<String>,
-    /// Of a phone: the newest revision of each session.
+    /// Phone: the newest revision of each session.
     revisions: BTreeMap<String, u64>,
-    /// Of a desktop: what it knows of its sessions; their authorizations, while they are shown.
+    /// Desktop: each session's authorization, while it is leased.
     pub(super) interests: BTreeMap<String, Option<String>>,
     interest_revision: u64,
-    /// Of a desktop: calls that it has not answered, whole.
+    /// Desktop: unanswered calls.
     pub(super) asked: Vec<Value>,
 }
 
@@ -61,7 +59,7 @@ impl Link {
     }
 }
 
-/// Every text of an account bears its number.
+/// Finds the account number with which the simulation marks payloads.
 fn account_in(value: &Value) -> Option<u64> {
     match value {
         Value::Object(members) => {
@@ -74,7 +72,7 @@ fn account_in(value: &Value) -> Option<u64> {
 }
 
 impl Peer {
-    /// Takes in what has reached a connection.
+    /// Parses and checks received bytes.
     pub(super) fn hear(&mut self, link: usize, received: &[u8]) {
         self.links[link].rest.extend_from_slice(received);
         loop {
@@ -102,7 +100,7 @@ impl Peer {
             kind @ ("registered" | "resumed") => {
                 assert!(!std::mem::replace(&mut self.links[link].is_registered, true), "once: {frame}");
                 let generation = frame["generation"].as_u64().unwrap();
-                // An older connection may read its welcome later than the newer one.
+                // An older connection may read its reply later than a newer one.
                 self.generation = self.generation.max(generation);
                 if kind == "registered" {
                     self.resume_token = frame["resumeToken"].as_str().map(str::to_owned);
@@ -121,7 +119,7 @@ impl Peer {
             "rpc.response" => {
                 assert!(self.kind == DeviceKind::Phone && frame.get("route").is_none(), "{frame}");
                 let id = frame["id"].as_str().unwrap();
-                // What an older connection was told may be read later than what the newer one was.
+                // An older connection's replies may be read after a newer one's.
                 let is_old = self.links.iter().skip(link + 1).any(|newer| newer.is_registered);
                 assert!(is_old || self.calls.contains(id), "only who has asked gets a reply, and one: {frame}");
                 if frame["final"] != false {

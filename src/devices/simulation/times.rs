@@ -1,4 +1,4 @@
-//! The handbook's times, on one core whose clock is moved.
+//! Tests of timeouts, on one core with a simulated clock.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,13 +19,13 @@ use crate::wire::websocket::frame::frame_len;
 
 pub(super) const DESKTOP: u128 = 1;
 pub(super) const PHONE: u128 = 2;
-/// The phone that is told of the desktop, and of nothing else.
+/// A second phone, which observes broadcasts.
 pub(super) const WITNESS: u128 = 3;
 
 pub(super) struct Times {
     pub(super) machine: Machine<Devices>,
     pub(super) accounts: SteppedAccounts,
-    /// What the accounts' thread has told.
+    /// The number of messages from the accounts thread.
     pub(super) told: usize,
     secret: String,
     random: Random,
@@ -50,12 +50,12 @@ impl Times {
         Self { machine, accounts, told: 0, secret, random: Random(7) }
     }
 
-    /// Everything that is due by now is done. That takes some time itself.
+    /// Runs enough iterations to finish all due work. This advances the clock.
     pub(super) fn rest(&mut self) {
         (0..24).for_each(|_| self.step());
     }
 
-    /// A turn, before which the database answers everything.
+    /// Answers all database queries, then runs one iteration.
     pub(super) fn step(&mut self) {
         for told in self.accounts.step(usize::MAX) {
             self.told += 1;
@@ -64,12 +64,12 @@ impl Times {
         self.turn();
     }
 
-    /// A turn, in which the database answers nothing.
+    /// Runs one iteration without answering database queries.
     pub(super) fn turn(&mut self) {
         self.machine.turn(0, &mut self.random);
     }
 
-    /// Time goes by, to so many milliseconds after the start.
+    /// Advances the clock to `milliseconds` after the start.
     pub(super) fn go_to(&mut self, milliseconds: u64) {
         let out = &mut self.machine.cores[0].out;
         let left = milliseconds.checked_sub(out.now.0).expect("that time has passed");
@@ -85,7 +85,7 @@ impl Times {
         self.connect_to(DESKTOP, device, resume_token)
     }
 
-    /// Registers a device; a phone for that target.
+    /// Registers a device with a target desktop. Returns its connection and first frame.
     pub(super) fn connect_to(&mut self, target: u128, device: u128, resume_token: Option<&str>) -> (At, Value) {
         let kind = if device == DESKTOP { "desktop" } else { "mobile" };
         let target = Uuid::from_u128(target);
@@ -103,7 +103,7 @@ impl Times {
         (at, first)
     }
 
-    /// The upgraded socket of a phone that has not registered.
+    /// Opens a phone's WebSocket without registering.
     fn open_phone(&mut self) -> At {
         let fields = format!("Authorization: Bearer {}\r\nX-Client-Type: mobile\r\n", self.secret);
         let at = self.machine.connect(0, Ask::upgrade("/devices/socket").with_fields(&fields));
@@ -111,7 +111,7 @@ impl Times {
         at
     }
 
-    /// A request over HTTP that forgets a device.
+    /// Deletes a device over HTTP.
     pub(super) fn forget(&mut self, device: u128) {
         let line = format!("DELETE /api/devices/{}", Uuid::from_u128(device));
         let at = self.machine.connect(0, Ask::new(&line, &format!("Authorization: Bearer {}\r\n", self.secret)));
@@ -141,14 +141,14 @@ impl Times {
         frames
     }
 
-    /// How many frames reach a device, be they large.
+    /// Counts the frames received, of any size.
     pub(super) fn hear_large(&mut self, at: At) -> usize {
         let received = std::mem::take(&mut self.machine.socket(at).unwrap().received);
         let mut rest = &received[..];
         std::iter::from_fn(|| frame_len(rest).map(|len| rest = &rest[len..])).count()
     }
 
-    /// What a phone is told of the desktop's presence.
+    /// Returns the desktop statuses received.
     fn statuses(&mut self, at: At) -> Vec<String> {
         let frames = self.hear(at).into_iter().filter(|frame| frame["eventType"] == "device-status");
         frames.map(|frame| frame["payload"]["status"].as_str().unwrap().to_owned()).collect()
@@ -220,7 +220,7 @@ fn a_lease_ends_60_seconds_after_its_last_renewal_and_nobody_is_told() {
     times.update(desktop, &authorization, 1);
     times.go_to(expires_at - 500);
     assert_eq!(times.hear(phone).pop().unwrap()["payload"]["revision"], 1);
-    // One that waits when the lease ends does not leave.
+    // An update that is still queued when the lease expires is dropped.
     times.update(desktop, &authorization, 2);
     times.go_to(expires_at + 1_000);
     times.update(desktop, &authorization, 3);
@@ -312,7 +312,7 @@ fn a_registration_that_waited_does_not_replace_one_that_came_later() {
     times.connect(PHONE, None);
     let (second, third) = (times.open_phone(), times.open_phone());
     times.say(second, &register(PHONE));
-    // It is looked up when the turn of the second comes, and decided on first.
+    // The third registration's lookup finishes just as the second's timer is due, and is handled first.
     times.machine.socket(third).unwrap().inbox.push_back(register(PHONE).to_string().into_bytes());
     (0..8).for_each(|_| times.turn());
     times.machine.cores[0].out.pass(10_000);

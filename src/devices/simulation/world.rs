@@ -1,4 +1,4 @@
-//! What happens to the devices of two accounts, drawn from the seed.
+//! Generates random actions for the devices of two accounts.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::store::accounts::question::{AccountFault, AccountsTold};
 use crate::store::accounts::rows::{DeviceKind, Presence};
 
 const ACCOUNTS: usize = 2;
-/// Of each account; the first ones are desktops.
+/// Per account. The first `DESKTOPS` are desktops.
 const DEVICES: usize = 5;
 const DESKTOPS: usize = 2;
 const SESSIONS: u64 = 3;
@@ -29,16 +29,16 @@ pub(super) struct World {
     pub(super) machine: Machine<Devices>,
     pub(super) random: Random,
     pub(super) accounts: SteppedAccounts,
-    /// By account: who it is, and the token that is good, with its secret.
+    /// Each account's id, current token and secret.
     tokens: Vec<(UserId, CredentialId, String)>,
     peers: Vec<Peer>,
-    /// Requests over HTTP that wait for their answer.
+    /// Unanswered HTTP requests.
     requests: Vec<At>,
-    /// Calls and revisions made so far.
+    /// A counter for call ids and revisions.
     said: u64,
 }
 
-/// The times of the contract, a hundredth of each.
+/// Returns limits with most timeouts divided by 100.
 fn limits() -> Limits {
     let default = DeviceLimits::default();
     let shorter = |time: Duration| time / 100;
@@ -57,7 +57,7 @@ fn limits() -> Limits {
     Limits { devices, ..Limits::default() }
 }
 
-/// The accounts' thread tells something.
+/// Delivers a message from the accounts thread.
 fn post(machine: &mut Machine<Devices>, told: AccountsTold) {
     let core = match &told {
         AccountsTold::Answer(core, ..) => *core,
@@ -117,7 +117,7 @@ impl World {
         self.hear();
     }
 
-    /// The database answers some of what it was asked.
+    /// Answers a few database queries.
     fn answer(&mut self) {
         let told = self.accounts.step(usize::try_from(self.random.below(6)).unwrap());
         self.tell(told);
@@ -127,7 +127,7 @@ impl World {
         told.into_iter().for_each(|told| post(&mut self.machine, told));
     }
 
-    /// A device is forgotten, entered again, or kept from the relay.
+    /// Deletes, lists, enables, disables or re-adds a device.
     fn administer(&mut self, peer: usize) {
         let Peer { id, account, kind, .. } = &self.peers[peer];
         let bearer = format!("Authorization: Bearer {}\r\n", self.tokens[*account].2);
@@ -145,7 +145,7 @@ impl World {
         self.requests.push(self.machine.connect(core, ask));
     }
 
-    /// An account's token ends, and there is another one.
+    /// Revokes an account's token and issues a new one.
     fn revoke(&mut self, account: usize) {
         self.accounts.fail(None);
         let (user, token, _) = self.tokens[account];
@@ -183,7 +183,7 @@ impl World {
         device.links.push(Link::new(at, self.tokens[device.account].1));
     }
 
-    /// A device says something over its newest connection.
+    /// Sends a random frame on a device's newest connection.
     fn act(&mut self, peer: usize) {
         self.said += 1;
         let (random, said) = (&mut self.random, self.said);
@@ -212,7 +212,7 @@ impl World {
             }
             (DeviceKind::Desktop, 2 | 3) if !link.asked.is_empty() => {
                 let at = random.index(link.asked.len());
-                // Some are answered twice, and some for nobody.
+                // Some calls are answered twice, and some with a wrong route.
                 let call = if random.chance(4, 5) { link.asked.swap_remove(at) } else { link.asked[at].clone() };
                 let route = if random.chance(4, 5) { call["route"].clone() } else { json!("0000000000000001") };
                 let is_final = random.chance(2, 3);
@@ -232,7 +232,7 @@ impl World {
         }
     }
 
-    /// A connection breaks, in one way or another.
+    /// Breaks a random connection of a device.
     fn leave(&mut self, peer: usize) {
         if self.peers[peer].links.is_empty() {
             return;
@@ -250,7 +250,7 @@ impl World {
         }
     }
 
-    /// Takes in what has reached the devices, and parts from connections that are over.
+    /// Passes received bytes to the peers, and removes closed connections.
     fn hear(&mut self) {
         for peer in &mut self.peers {
             let mut link = 0;
@@ -279,12 +279,12 @@ impl World {
         });
     }
 
-    /// How many frames of each kind were told.
+    /// Returns the number of frames received, by peer and kind.
     pub(super) fn heard(&self) -> impl Iterator<Item = (&String, &usize)> {
         self.peers.iter().flat_map(|peer| &peer.heard)
     }
 
-    /// Everything asked for is done.
+    /// Clears all faults and finishes pending work.
     pub(super) fn settle(&mut self) {
         self.accounts.fail(None);
         for peer in 0..self.peers.len() {
@@ -302,7 +302,7 @@ impl World {
         }
     }
 
-    /// Once everything is done, who is there is who may be, and the database knows it.
+    /// Asserts that only permitted devices are connected, and that the stored presence matches.
     pub(super) fn check_presence(&mut self) {
         for peer in &self.peers {
             let row = self.accounts.device(peer.id).unwrap();
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    /// All devices leave, and time goes by until nobody remembers anything of them.
+    /// Disconnects all devices, advances the clock, and asserts that no state has leaked.
     pub(super) fn part_from_all(&mut self) {
         for peer in &mut self.peers {
             for link in peer.links.drain(..) {
