@@ -1,7 +1,7 @@
-//! What is asked and done with accounts: one set of operations on whichever database has them.
+//! Account operations, independent of the database engine.
 //!
-//! Invariants: a device that was forgotten is none for all but its registration, until it is saved again; of a secret
-//! only the hash is kept; whatever ends a credential counts it, so that every relay learns of it.
+//! Invariants: only registration and saving can see a deleted device; a credential's secret is stored only as a hash;
+//! every revocation is logged, so that running relays notice it.
 
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -19,13 +19,13 @@ mod commands;
 pub(super) mod credentials;
 mod devices;
 
-/// The values of a statement.
+/// Builds a statement's parameters.
 macro_rules! values {
     ($($value:expr),* $(,)?) => { &[$(SqlValue::from($value)),*] };
 }
 use values;
 
-/// See the module.
+/// A blocking connection to the account database.
 pub struct AccountsDatabase {
     sql: Box<dyn SqlEngine>,
     policy: VersionPolicy,
@@ -50,7 +50,7 @@ impl AccountsDatabase {
         self.jwt_check = check;
     }
 
-    /// Brings the tables to the newest schema.
+    /// Migrates the tables to the newest schema.
     pub(super) fn migrate(&mut self) -> SqlResult<()> {
         // A current schema needs no DDL, so a role without the CREATE privilege can use it.
         match self.number(statements::SCHEMA_STEPS, &[]) {
@@ -89,7 +89,7 @@ impl AccountsDatabase {
         })
     }
 
-    /// What a new relay begins with: nobody is there. Returns how many revocations there have been.
+    /// Migrates the schema and marks all devices offline. Returns the number of the newest revocation.
     pub(super) fn begin(&mut self) -> SqlResult<i64> {
         self.migrate()?;
         self.transaction(|accounts| {
@@ -98,7 +98,7 @@ impl AccountsDatabase {
         })
     }
 
-    /// Does all of it or nothing.
+    /// Runs `work` in a transaction, and rolls back on error.
     pub(super) fn transaction<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
         self.revoked.clear();
         self.sql.begin()?;
@@ -110,22 +110,22 @@ impl AccountsDatabase {
         done
     }
 
-    /// The only row, if there is one.
+    /// Runs a statement and returns its first row.
     fn row(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Option<SqlRow>> {
         Ok(self.sql.run(statement, values)?.into_iter().next())
     }
 
-    /// The number that a row has, or 0.
+    /// Runs a statement and returns its first value, or 0 if there is no row.
     fn number(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<i64> {
         self.row(statement, values)?.map_or(Ok(0), |mut row| row.next(SqlValue::integer))
     }
 
-    /// Answers a question.
+    /// Runs a query.
     pub(super) fn answer(&mut self, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
         self.answer_with(question, &JwtDetails::default())
     }
 
-    /// Answers a question. `jwt` describes the token of an [`AccountQuestion::SignIn`].
+    /// Runs a query. `jwt` describes the token of an [`AccountQuestion::SignIn`].
     pub(super) fn answer_with(&mut self, question: &AccountQuestion, jwt: &JwtDetails) -> SqlResult<AccountAnswer> {
         Ok(match question {
             AccountQuestion::Bearer(hash) => AccountAnswer::Bearer(credentials::bearer(self, hash)?),
@@ -164,7 +164,7 @@ impl AccountsDatabase {
         })
     }
 
-    /// Answers a question on behalf of a credential, and records which device uses that credential.
+    /// Runs a query on behalf of a credential, and records which device uses that credential.
     fn answer_for(&mut self, credential: CredentialId, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
         let device = match question {
             AccountQuestion::ForgetDevice { user, device } => {
@@ -194,7 +194,7 @@ impl AccountsDatabase {
         Ok(answer)
     }
 
-    /// What is answered where the database does not.
+    /// Returns the result for a query that failed.
     pub(super) fn refusal(&self, question: &AccountQuestion, fault: AccountFault) -> AccountAnswer {
         match question {
             AccountQuestion::Registration { .. } => {
@@ -204,16 +204,16 @@ impl AccountsDatabase {
         }
     }
 
-    /// All devices of an account that are not forgotten, by id.
+    /// Lists an account's devices by id, except deleted ones.
     ///
     /// # Errors
-    /// The database has no answer.
+    /// The query failed.
     pub fn devices(&mut self, user: UserId) -> Result<Vec<DeviceRow>, SqlError> {
         let rows = self.sql.run(statements::DEVICES, values![user.0])?;
         rows.into_iter().map(|mut row| devices::device_row(&mut row)).collect()
     }
 
-    /// The device of that name, whosever it is, forgotten or not.
+    /// Finds a device in any account, even if it is deleted.
     pub(super) fn device(&mut self, device: DeviceId) -> SqlResult<Option<DeviceRow>> {
         self.row(statements::DEVICE, values![device.0])?.map(|mut row| devices::device_row(&mut row)).transpose()
     }
@@ -234,7 +234,7 @@ impl AccountsDatabase {
         self.sql.checkpoint()
     }
 
-    /// Tokens and keys that ended after the first so many: the number of each, whose it was, and which.
+    /// Lists the revocations after `number`, with their numbers.
     pub(super) fn revoked_after(&mut self, number: i64) -> SqlResult<Vec<(i64, UserId, CredentialId)>> {
         let rows = self.sql.run(statements::REVOKED, values![number])?;
         let revoked = |mut row: SqlRow| {

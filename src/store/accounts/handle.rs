@@ -1,4 +1,4 @@
-//! Submits work to the accounts thread, within a bound that accounts share fairly. Never waits for the database.
+//! Submits work to the accounts thread, within a limit that accounts share fairly. Never waits for the database.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,7 @@ pub(super) struct AccountAsked {
 }
 
 impl AccountAsked {
-    /// Returns the question, if the task is one, without its credential.
+    /// Returns the task's query, if any, without its credential.
     pub(super) const fn question(&self) -> Option<&AccountQuestion> {
         match &self.task {
             AccountTask::Question(_, _, question, _) => Some(question.plain()),
@@ -93,7 +93,7 @@ impl PendingTasks {
     }
 }
 
-/// Sends questions to the accounts thread, which ends when the last handle is dropped.
+/// Sends queries to the accounts thread, which ends when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub struct AccountsHandle {
     queue: Sender<AccountAsked>,
@@ -111,8 +111,8 @@ impl AccountsHandle {
         self.pending.clone()
     }
 
-    /// Queues a question. The answer is sent to `core` with `token`. An account's changes are made in order, but a
-    /// lookup may overtake them. Returns false, and no answer follows, if the queue or the account's share is full.
+    /// Queues a query. The result is sent to `core` with `token`. An account's changes are made in order, but a lookup
+    /// may overtake them. Returns false, and no result follows, if the queue or the account's share is full.
     #[must_use]
     pub fn ask(&self, core: CoreId, token: u64, question: AccountQuestion) -> bool {
         self.ask_with(core, token, question, JwtDetails::default())

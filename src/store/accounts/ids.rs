@@ -1,10 +1,9 @@
-//! What accounts, their devices and their secrets are called: UUIDs, each of its own kind.
+//! Typed UUIDs for accounts, devices and credentials.
 
 use std::fmt;
 
 use uuid::Uuid;
 
-/// Declares a name of some kind.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -12,13 +11,13 @@ macro_rules! id {
         pub struct $name(pub Uuid);
 
         impl $name {
-            /// Nobody's.
+            /// The nil UUID, which identifies nothing.
             pub const NIL: Self = Self(Uuid::nil());
 
-            /// The one that is written so, in any case and with its hyphens.
+            /// Parses a hyphenated UUID, ignoring case.
             #[must_use]
             pub fn parse(text: &str) -> Option<Self> {
-                // Other ways to write one are no names here: one name, one text.
+                // `Uuid` also accepts other forms, which have other lengths.
                 (text.len() == 36).then(|| Uuid::try_parse(text).ok()).flatten().map(Self)
             }
         }
@@ -32,15 +31,15 @@ macro_rules! id {
 }
 
 id! {
-    /// Whose account it is.
+    /// An account's id.
     UserId
 }
 id! {
-    /// A desktop or a phone. Its clients choose it.
+    /// A device's id, chosen by the client.
     DeviceId
 }
 id! {
-    /// A user's token or an API key; not the secret itself.
+    /// The id of a user token or API key. It is not secret.
     CredentialId
 }
 

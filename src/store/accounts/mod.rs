@@ -48,21 +48,21 @@ use crate::store::error::StoreError;
 pub use database::AccountsDatabase;
 pub use sql::SqlError;
 
-/// The file that the one relay of a directory has locked for its accounts. The commands do without.
+/// The lock file that keeps a second relay from using the SQLite accounts. CLI commands ignore it.
 const LOCK: &str = "accounts.lock";
 
-/// What bounds the accounts.
+/// Limits and timeouts of the account database.
 #[derive(Debug, Clone, Copy)]
 pub struct AccountsLimits {
-    /// Questions that are not answered yet.
+    /// Maximum pending queries. Further ones are refused.
     pub under_way_max: usize,
-    /// How long a question may wait, and its answer take.
+    /// The timeout for waiting in the queue, and for a PostgreSQL query.
     pub validation_time: Duration,
-    /// How often to look for what others have revoked.
+    /// The interval between polls for revoked credentials.
     pub look_interval: Duration,
-    /// Devices of an account that are not forgotten.
+    /// Maximum devices per account, not counting deleted ones.
     pub devices_max: usize,
-    /// Changes of its presence that are kept of a device.
+    /// Presence changes kept per device.
     pub history_max: usize,
 }
 
@@ -84,16 +84,16 @@ impl Default for AccountsLimits {
     }
 }
 
-/// Where accounts are, and what is asked of them.
+/// The settings of the account database.
 #[derive(Clone)]
 pub struct AccountsConfig {
-    /// Where the file of SQLite is.
+    /// The directory of the SQLite file.
     pub data_dir: PathBuf,
-    /// The URL of a PostgreSQL database, which has them instead. It may hold a password.
+    /// A PostgreSQL URL to use instead of SQLite. It may contain a password.
     pub database_url: Option<String>,
-    /// The file that says which versions are served.
+    /// The file that sets the minimum protocol version.
     pub policy: Option<PathBuf>,
-    /// See there.
+    /// Limits and timeouts.
     pub limits: AccountsLimits,
 }
 
@@ -104,10 +104,10 @@ impl fmt::Debug for AccountsConfig {
 }
 
 impl AccountsConfig {
-    /// The accounts for who administers them, beside a relay or without one. They are made where there are none.
+    /// Opens the database for administration, creating or migrating it if needed. A relay may be running.
     ///
     /// # Errors
-    /// The database cannot be reached, or refuses.
+    /// The database cannot be opened or migrated.
     pub fn administer(&self) -> Result<AccountsDatabase, StoreError> {
         if self.database_url.is_none() {
             DataDirectory::create(&self.data_dir)?;
@@ -157,24 +157,25 @@ impl AccountsConfig {
     }
 }
 
-/// Accounts that are locked and have no thread yet.
+/// An open account database whose thread has not started.
 #[derive(Debug)]
 pub struct OpenAccounts {
     database: AccountsDatabase,
-    /// None: they are elsewhere.
+    /// The locked data directory. `None` with PostgreSQL.
     directory: Option<DataDirectory>,
     queue: Receiver<AccountAsked>,
     handle: AccountsHandle,
     limits: AccountsLimits,
-    /// How many there had been; none: the database could not be reached.
+    /// The number of the newest revocation, or `None` if the database was unreachable.
     revocations: Option<i64>,
 }
 
 impl OpenAccounts {
-    /// Opens the accounts for a relay, and makes them where there are none. From now on all devices count as offline.
+    /// Opens, creates or migrates the database for a relay, and marks all devices offline.
     ///
     /// # Errors
-    /// Another relay has them, or the database refuses. That it cannot be reached is none: it is tried again.
+    /// Another relay has locked the directory, or the database returns an error. An unreachable database is not an
+    /// error; the thread retries.
     pub fn open(config: &AccountsConfig) -> Result<Self, StoreError> {
         let directory = match config.database_url {
             Some(_) => None,
@@ -210,17 +211,17 @@ impl OpenAccounts {
         self.database.check_jwts_with(check);
     }
 
-    /// What the cores ask with. What they ask waits for the thread.
+    /// Returns a handle for queries, which stay queued until the thread starts.
     #[must_use]
     pub fn handle(&self) -> AccountsHandle {
         self.handle.clone()
     }
 
-    /// Starts the thread, and lets other processes know the address that this one serves on. What there is to tell is
-    /// told on that thread. It ends, with everything answered, when all handles are gone.
+    /// Starts the accounts thread, which passes results and revocations to `tell`. The thread finishes its queue and
+    /// ends when all handles are dropped. With SQLite, also records the relay's `address` for other processes.
     ///
     /// # Errors
-    /// There is no thread, or the address cannot be written.
+    /// The thread cannot start, or the address cannot be written.
     pub fn start(
         self,
         address: &str,

@@ -1,4 +1,4 @@
-//! The oldest version of the device protocol that is served, as a file says it, which may change at any time.
+//! Reads the minimum device protocol version from a file, which may change at any time.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -9,12 +9,12 @@ use super::version::ProtocolVersion;
 use crate::base::text;
 use crate::wire::json::{Value, scan};
 
-/// See the module. Without a file it is [`ProtocolVersion::FLOOR`].
+/// The policy file's path. Without a file, the minimum is [`ProtocolVersion::FLOOR`].
 #[derive(Debug, Clone, Default)]
 pub(super) struct VersionPolicy(pub(super) Option<PathBuf>);
 
 impl VersionPolicy {
-    /// What the file says now.
+    /// Reads the current minimum version.
     pub(super) fn floor(&self) -> Result<ProtocolVersion, PolicyFault> {
         let Some(file) = &self.0 else { return Ok(ProtocolVersion::FLOOR) };
         read(file).map_err(|error| match error.kind() {
@@ -31,7 +31,7 @@ pub(super) fn read(file: &Path) -> io::Result<ProtocolVersion> {
     floor_of(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
 }
 
-/// Of `{"minimumVersion":"M.m"}`, and of nothing that says more or less.
+/// Parses `{"minimumVersion":"M.m"}`. Other members are not allowed.
 fn floor_of(text: &[u8]) -> Option<ProtocolVersion> {
     let policy = scan(text).ok()?.root;
     let version = policy.member("minimumVersion").and_then(Value::string)?;

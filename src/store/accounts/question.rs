@@ -1,4 +1,4 @@
-//! What the cores ask the accounts' thread, and what it answers.
+//! The queries (*questions*) that cores send to the accounts thread, and their results (*answers*).
 
 use uuid::Uuid;
 
@@ -9,77 +9,77 @@ use super::rows::{Bearer, DeviceKind, DeviceNote, DeviceRow, PushToken};
 use super::secret::SecretHash;
 use super::version::ProtocolVersion;
 
-/// What a core asks. Each is answered once, unless the process ends first.
+/// A query to the account database. Each accepted query gets one result, unless the process ends first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountQuestion {
-    /// Who bears this secret: [`AccountAnswer::Bearer`].
+    /// Authenticates a secret: [`AccountAnswer::Bearer`].
     Bearer(SecretHash),
-    /// What a registration is judged by: [`AccountAnswer::Registration`].
+    /// Loads the data to validate a registration: [`AccountAnswer::Registration`].
     Registration {
-        /// With which it is made.
+        /// The caller's credential.
         credential: CredentialId,
-        /// Of whichever account; none: it named none.
+        /// The device to look up in any account, if the id was valid.
         device: Option<DeviceId>,
     },
-    /// All devices of an account that are not forgotten, by id: [`AccountAnswer::Devices`].
+    /// Lists an account's devices by id, except deleted ones: [`AccountAnswer::Devices`].
     Devices(UserId),
-    /// Enters a device or updates its name, and it is forgotten no longer: [`AccountAnswer::Saved`], or
-    /// [`AccountAnswer::Conflict`].
+    /// Adds, renames or restores a device: [`AccountAnswer::Saved`] or [`AccountAnswer::Conflict`].
     SaveDevice {
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The device.
         device: DeviceId,
-        /// What it is.
+        /// Desktop or phone.
         kind: DeviceKind,
-        /// What people call it.
+        /// The display name.
         name: String,
     },
-    /// Changes what is given of an account's device that is not forgotten: [`AccountAnswer::Changed`].
+    /// Updates the given fields of a device: [`AccountAnswer::Changed`].
     ChangeDevice {
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The device.
         device: DeviceId,
-        /// What people call it from now on.
+        /// The new display name.
         name: Option<String>,
-        /// Whether it may register from now on.
+        /// Whether it may register.
         relay_enabled: Option<bool>,
     },
-    /// Flags an account's device as forgotten, and forgets where it gets pushes: [`AccountAnswer::Found`].
+    /// Marks a device as deleted, removes its push token, and revokes the user tokens that only it has used:
+    /// [`AccountAnswer::Found`].
     ForgetDevice {
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The device.
         device: DeviceId,
     },
-    /// An account's phone gets its pushes there, and nobody else does: [`AccountAnswer::Found`].
+    /// Assigns a push token to a phone, taking it from any other: [`AccountAnswer::Found`].
     SavePushToken {
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The phone.
         device: DeviceId,
-        /// Where.
+        /// The push token.
         token: PushToken,
     },
-    /// Where an account's phones get their pushes: [`AccountAnswer::PushTokens`].
+    /// Lists an account's active push tokens: [`AccountAnswer::PushTokens`].
     PushTokens(UserId),
-    /// Saves what is new of an account's device: [`AccountAnswer::Found`].
+    /// Saves a device's state change: [`AccountAnswer::Found`].
     Note {
-        /// Whose.
+        /// The account.
         user: UserId,
-        /// Which.
+        /// The device.
         device: DeviceId,
-        /// What is new.
+        /// The change.
         note: DeviceNote,
     },
-    /// Ends a token or a key: [`AccountAnswer::Found`].
+    /// Revokes a token or key: [`AccountAnswer::Found`].
     Revoke(CredentialId),
-    /// Saves that no device is there, for the relay ends: [`AccountAnswer::Found`].
+    /// Marks all devices offline at shutdown: [`AccountAnswer::Found`].
     AllOffline,
-    /// The inner question, asked on behalf of a credential. The database records which devices use the credential,
-    /// and keeps it from restoring a device that was deleted after it was issued. A request whose credential is no
-    /// longer valid is answered `Bearer(None)`.
+    /// Runs the inner query on behalf of a credential. The database records which devices use the credential, and keeps
+    /// it from restoring a device that was deleted after it was issued. Saving a device or push token with an invalid
+    /// credential returns `Bearer(None)`.
     WithCredential(CredentialId, Box<AccountQuestion>),
     /// Signs in with a verified JWT, creating the account if needed: [`AccountAnswer::Bearer`].
     SignIn {
@@ -93,12 +93,12 @@ pub enum AccountQuestion {
 }
 
 impl AccountQuestion {
-    /// Attaches the credential on whose behalf the question is asked.
+    /// Attaches the credential on whose behalf the query runs.
     pub(crate) fn with_credential(self, credential: CredentialId) -> Self {
         Self::WithCredential(credential, Box::new(self))
     }
 
-    /// Returns the question without its credential.
+    /// Returns the query without its credential.
     pub(crate) const fn plain(&self) -> &Self {
         match self {
             Self::WithCredential(_, question) => question,
@@ -106,7 +106,7 @@ impl AccountQuestion {
         }
     }
 
-    /// Returns whose share of the queue the question uses: the account's, or the credential's if it names no account.
+    /// Returns whose share of the queue the query uses: the account's, or the credential's if it names no account.
     pub(super) fn tenant(&self) -> Uuid {
         match self {
             Self::Bearer(hash) => hash.prefix(),
@@ -124,67 +124,67 @@ impl AccountQuestion {
         }
     }
 
-    /// Whether it changes something, or wants to see every change that was asked for before.
+    /// Returns whether the query writes, or must see all earlier writes.
     pub(super) const fn is_change(&self) -> bool {
         !matches!(self, Self::Bearer(_) | Self::Registration { .. } | Self::PushTokens(_))
     }
 }
 
-/// What is found, or was done.
+/// The result of a database query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountAnswer {
-    /// Who bears the secret, if anybody does.
+    /// The caller, or `None` if the credential is invalid.
     Bearer(Option<Bearer>),
-    /// What a registration is judged by.
+    /// The data to validate a registration.
     Registration(RegistrationFacts),
-    /// The devices.
+    /// An account's devices.
     Devices(Vec<DeviceRow>),
-    /// The device as it is now, and whether it is new.
+    /// The saved device, and whether it is new.
     Saved(DeviceRow, bool),
-    /// It is another account's, of another kind, or one too many; which, in words.
+    /// Why the device cannot be saved.
     Conflict(&'static str),
-    /// The device as it is now; none: the account has no such device.
+    /// The updated device, or `None` if the account has no such device.
     Changed(Option<DeviceRow>),
-    /// Whether there was such a thing.
+    /// Whether the device or credential existed.
     Found(bool),
-    /// Where pushes go.
+    /// An account's active push tokens.
     PushTokens(Vec<PushToken>),
-    /// The database cannot be asked, or did not do it.
+    /// The query failed.
     Failed(AccountFault),
 }
 
-/// What a registration is judged by. The policy is told whatever the database says.
+/// The data to validate a registration. The policy is read even if the database fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationFacts {
-    /// The oldest version that is served.
+    /// The minimum protocol version.
     pub floor: Result<ProtocolVersion, PolicyFault>,
-    /// Whether the credential is still good, and the device of that name, if there is one.
+    /// Whether the credential is still valid, and the device if it exists.
     pub found: Result<(bool, Option<DeviceRow>), AccountFault>,
 }
 
-/// Why the database has no answer.
+/// Why a query failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccountFault {
-    /// It cannot be asked.
+    /// The database is unreachable, busy or too slow.
     Unreachable,
-    /// It was asked, and failed.
+    /// The database returned an error.
     Query,
 }
 
-/// Why there is no oldest version.
+/// Why the version policy cannot be loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PolicyFault {
     /// The file cannot be read.
     Unavailable,
-    /// It says something else than a policy.
+    /// The file's content is invalid.
     Invalid,
 }
 
-/// What the accounts' thread tells.
+/// A message from the accounts thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountsTold {
-    /// To the core that asked, under the token it gave.
+    /// A query's core, token and result.
     Answer(CoreId, u64, AccountAnswer),
-    /// A token or key has ended, whoever ended it; told again now and then.
+    /// A credential was revoked, by any process, or has expired. May be sent more than once.
     Revoked(UserId, CredentialId),
 }

@@ -1,28 +1,28 @@
-//! What is kept of accounts: who bears a secret, and what is known of a device.
+//! The stored data of credentials and devices.
 
 use std::fmt;
 
 use super::ids::{CredentialId, DeviceId, UserId};
 
-/// Whether a text can be kept: it has no more bytes than that, and no NUL, which not every database takes.
+/// Returns whether a text can be stored: it has at most `bytes_max` bytes and no NUL, which PostgreSQL rejects.
 #[must_use]
 pub fn is_keepable(text: &str, bytes_max: usize) -> bool {
     text.len() <= bytes_max && !text.contains('\0')
 }
 
-/// What an API key may be used for.
+/// The permissions of an API key. Sending frames requires all three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scopes {
-    /// To call desktops.
+    /// The `rpc` scope.
     pub rpc: bool,
-    /// To read.
+    /// Allows listing devices and registering.
     pub read: bool,
-    /// To change something.
+    /// Allows adding, changing and deleting devices.
     pub write: bool,
 }
 
 impl Scopes {
-    /// Everything.
+    /// All scopes.
     pub const ALL: Self = Self { rpc: true, read: true, write: true };
 
     /// Parses scope names. Returns `None` if there are none or one is unknown.
@@ -39,36 +39,36 @@ impl Scopes {
     }
 }
 
-/// Who bears a secret.
+/// An authenticated caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bearer {
-    /// Whose it is.
+    /// The account.
     pub user: UserId,
     /// The token or key.
     pub credential: CredentialId,
-    /// What it may be used for; a user's own token for everything.
+    /// The permissions. A user token has all scopes.
     pub scopes: Scopes,
-    /// It is a user's own token, and no key.
+    /// Whether the credential is a user token rather than an API key.
     pub is_signed_in: bool,
 }
 
 impl Bearer {
-    /// Somebody whom the database could not tell.
+    /// A placeholder for a caller that could not be looked up.
     pub const UNKNOWN: Self =
         Self { user: UserId::NIL, credential: CredentialId::NIL, scopes: Scopes::ALL, is_signed_in: false };
 }
 
-/// What a device is.
+/// A device's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DeviceKind {
     /// Runs agents.
     Desktop,
-    /// Watches and steers them.
+    /// Watches and controls agents.
     Phone,
 }
 
 impl DeviceKind {
-    /// Its word on the wire, and in the database.
+    /// Returns the name used on the wire and in the database.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -77,26 +77,26 @@ impl DeviceKind {
         }
     }
 
-    /// The kind of that word.
+    /// Parses a type's name.
     #[must_use]
     pub fn of_word(word: &str) -> Option<Self> {
         [Self::Desktop, Self::Phone].into_iter().find(|kind| kind.word() == word)
     }
 }
 
-/// Whether a device is there.
+/// A device's connection status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// It is registered.
+    /// Registered on an open connection.
     Connected,
-    /// A desktop whose connection has ended not long ago.
+    /// A disconnected desktop within its grace period.
     Reconnecting,
-    /// It is not.
+    /// Disconnected.
     Offline,
 }
 
 impl Presence {
-    /// Its word on the wire, and in the database.
+    /// Returns the name used on the wire and in the database.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -106,60 +106,60 @@ impl Presence {
         }
     }
 
-    /// The presence of that word.
+    /// Parses a status name.
     #[must_use]
     pub fn of_word(word: &str) -> Option<Self> {
         [Self::Connected, Self::Reconnecting, Self::Offline].into_iter().find(|presence| presence.word() == word)
     }
 }
 
-/// A device, as its account's database has it.
+/// A stored device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceRow {
-    /// Its name, which no other device of any account has.
+    /// The id, which is unique across accounts.
     pub id: DeviceId,
-    /// Whose it is.
+    /// The account.
     pub user: UserId,
-    /// What it is; this never changes.
+    /// The type, which never changes.
     pub kind: DeviceKind,
-    /// What people call it.
+    /// The display name.
     pub name: String,
     /// Whether it may register with the relay.
     pub relay_enabled: bool,
-    /// It was forgotten, and not entered again since.
+    /// Whether it is deleted.
     pub forgotten: bool,
-    /// Whether it wants to be seen.
+    /// The visibility that was last reported.
     pub visible: bool,
-    /// Where a desktop works, as it last said.
+    /// The project directory that was last reported.
     pub project_directory: Option<String>,
-    /// Whether it is there.
+    /// The connection status.
     pub presence: Presence,
-    /// When that last changed, milliseconds since 1970; none: it was never there.
+    /// The time of the last presence change, in milliseconds since 1970. `None` if it never connected.
     pub last_seen_at_ms: Option<u64>,
 }
 
-/// What a device says of itself, or the relay of it, while it goes on: the newest counts.
+/// A change of a device's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeviceNote {
-    /// Whether it wants to be seen.
+    /// Sets the visibility.
     Visible(bool),
-    /// Where it works; none: nowhere.
+    /// Sets or clears the project directory.
     ProjectDirectory(Option<String>),
-    /// Whether it is there, since that many milliseconds after 1970. It is one more row of its history.
+    /// Sets the presence, and adds it to the history with this time in milliseconds since 1970.
     Presence(Presence, u64),
 }
 
-/// By whom a push travels to a phone.
+/// A phone's push notification service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Platform {
-    /// Apple's service.
+    /// Apple's APNs.
     Ios,
-    /// Google's service.
+    /// Google's FCM.
     Android,
 }
 
 impl Platform {
-    /// Its word on the wire, and in the database.
+    /// Returns the name used on the wire and in the database.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -168,19 +168,19 @@ impl Platform {
         }
     }
 
-    /// The platform of that word.
+    /// Parses a platform's name.
     #[must_use]
     pub fn of_word(word: &str) -> Option<Self> {
         [Self::Ios, Self::Android].into_iter().find(|platform| platform.word() == word)
     }
 }
 
-/// Where a phone gets its pushes.
+/// A phone's address for push notifications.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PushToken {
-    /// By whom.
+    /// The push service.
     pub platform: Platform,
-    /// Its address there, which is a secret.
+    /// The token, which is secret.
     pub token: String,
 }
 

@@ -1,5 +1,4 @@
-//! Secrets that accounts are used with: drawn from the system's random source, kept as a hash only, compared in
-//! constant time.
+//! Generates and hashes secrets, and compares hashes in constant time.
 
 use std::fmt::{self, Write as _};
 
@@ -8,10 +7,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-/// Draws a secret of 32 bytes, written in base64url.
-///
-/// # Errors
-/// The system has no random source.
+/// Generates a 32-byte secret, encoded as base64url.
 pub(super) fn draw() -> Result<String, getrandom::Error> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)?;
@@ -20,18 +16,18 @@ pub(super) fn draw() -> Result<String, getrandom::Error> {
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-/// What is kept of a secret: its SHA-256.
+/// The SHA-256 hash of a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretHash([u8; 32]);
 
 impl SecretHash {
-    /// Of a secret as it is presented.
+    /// Hashes a secret.
     #[must_use]
     pub fn of(secret: &[u8]) -> Self {
         Self(Sha256::digest(secret).into())
     }
 
-    /// Whether it is the same, without telling by the time it takes how much of it is.
+    /// Compares in constant time.
     #[must_use]
     pub fn equals(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
@@ -42,7 +38,7 @@ impl SecretHash {
         uuid::Uuid::from_bytes(std::array::from_fn(|index| self.0[index]))
     }
 
-    /// As it is kept: 64 hexadecimal digits.
+    /// Returns the stored form: 64 hexadecimal digits.
     pub(super) fn hex(&self) -> String {
         let mut hex = String::with_capacity(2 * self.0.len());
         for byte in self.0 {
@@ -52,7 +48,7 @@ impl SecretHash {
     }
 }
 
-/// Whether two hashes are one, without telling by the time it takes how much of them is.
+/// Compares two hexadecimal hashes in constant time.
 pub(super) fn is_same(hash: &str, other: &str) -> bool {
     hash.as_bytes().ct_eq(other.as_bytes()).into()
 }

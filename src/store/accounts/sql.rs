@@ -1,6 +1,6 @@
-//! How the accounts' tables are reached, whichever database has them.
+//! The interface that SQLite and PostgreSQL both implement.
 //!
-//! Invariant: values are integers and texts, and no text has a NUL, which PostgreSQL cannot keep.
+//! Values are integers or text. NUL in text is replaced, because PostgreSQL cannot store it.
 
 use std::fmt;
 use std::vec;
@@ -9,25 +9,23 @@ use uuid::Uuid;
 
 use super::question::AccountFault;
 
-/// What a statement gives.
 pub(super) type SqlResult<T> = Result<T, SqlError>;
 
 /// A connection to a database.
 pub(super) trait SqlEngine: Send {
-    /// Runs one statement. Its parameters are `$1` and so on. Returns its rows. Outside of a
-    /// transaction it may be run twice, and is only to read.
+    /// Runs one statement with the parameters `$1`, `$2` and so on, and returns its rows. Outside a transaction the
+    /// statement may be retried, so it must only read.
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>>;
 
     /// Runs statements that have neither parameters nor rows.
     fn run_all(&mut self, statements: &str) -> SqlResult<()>;
 
-    /// Begins a transaction that is going to write.
+    /// Begins a write transaction.
     fn begin(&mut self) -> SqlResult<()>;
 
-    /// Ends it, with all that was done in it. Where this fails, that may be done or not.
+    /// Commits. After an error, the transaction may or may not have been committed.
     fn commit(&mut self) -> SqlResult<()>;
 
-    /// Ends it, with nothing done.
     fn roll_back(&mut self);
 
     /// Reconnects if the server has become read-only. Reads alone would not notice, and could return stale rows.
@@ -41,17 +39,17 @@ pub(super) trait SqlEngine: Send {
     }
 }
 
-/// Why a database did not do it. No value of a statement is in it.
+/// A database error. The message contains no statement parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SqlError {
-    /// It cannot be asked, or has no time.
+    /// The database is unreachable, busy or too slow.
     Unreachable(String),
-    /// It was asked, and refused or failed.
+    /// The statement failed.
     Failed(String),
 }
 
 impl SqlError {
-    /// What the cores are told of it.
+    /// Returns the error's kind, for the cores.
     pub(super) const fn fault(&self) -> AccountFault {
         match self {
             Self::Unreachable(_) => AccountFault::Unreachable,
@@ -69,16 +67,15 @@ impl fmt::Display for SqlError {
 
 impl std::error::Error for SqlError {}
 
-/// A value of a row or a statement, or none of that kind.
+/// A nullable column value or parameter.
 pub(super) enum SqlValue {
-    /// Also of truth: 0 and 1.
+    /// Also used for booleans.
     Integer(Option<i64>),
     /// Without NUL.
     Text(Option<String>),
 }
 
 impl SqlValue {
-    /// The integer, if it is one.
     pub(super) fn integer(self) -> Option<i64> {
         match self {
             Self::Integer(value) => value,
@@ -86,7 +83,6 @@ impl SqlValue {
         }
     }
 
-    /// The text, if it is one.
     pub(super) fn text(self) -> Option<String> {
         match self {
             Self::Text(value) => value,
@@ -94,12 +90,11 @@ impl SqlValue {
         }
     }
 
-    /// Whether it is true, if it is an integer.
+    /// Reads an integer as a boolean.
     pub(super) fn truth(self) -> Option<bool> {
         self.integer().map(|value| value != 0)
     }
 
-    /// The UUID, if it is one.
     pub(super) fn uuid(self) -> Option<Uuid> {
         Uuid::try_parse(&self.text()?).ok()
     }
@@ -153,7 +148,7 @@ impl From<Uuid> for SqlValue {
     }
 }
 
-/// A row, whose values are taken from the first to the last.
+/// A row whose columns are consumed in order.
 pub(super) struct SqlRow(vec::IntoIter<SqlValue>);
 
 impl SqlRow {
@@ -161,12 +156,12 @@ impl SqlRow {
         Self(values.into_iter())
     }
 
-    /// Whether the next value is none.
+    /// Returns whether the next column is NULL.
     pub(super) fn is_null(&self) -> bool {
         matches!(self.0.as_slice(), [SqlValue::Integer(None) | SqlValue::Text(None), ..])
     }
 
-    /// The next value as what `read` makes of it.
+    /// Converts the next column with `read`. Fails if that returns `None`.
     pub(super) fn next<T>(&mut self, read: impl FnOnce(SqlValue) -> Option<T>) -> SqlResult<T> {
         let value = self.0.next().and_then(read);
         value.ok_or_else(|| {

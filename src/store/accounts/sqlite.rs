@@ -1,4 +1,4 @@
-//! Accounts in a file of SQLite, which the commands open beside a relay.
+//! The SQLite engine. CLI commands may open the file while a relay runs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,12 +11,11 @@ use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 /// How long a writer waits for another.
 const BUSY_TIME: Duration = Duration::from_secs(5);
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct SqliteEngine(Connection);
 
 impl SqliteEngine {
-    /// Opens the file, or makes it.
+    /// Opens or creates the file.
     pub(super) fn open(path: &Path) -> SqlResult<Self> {
         let open = || {
             let connection = Connection::open(path)?;
@@ -59,7 +58,7 @@ impl SqlEngine for SqliteEngine {
     }
 
     fn begin(&mut self) -> SqlResult<()> {
-        // At once a writer: a reader that becomes one does not wait for another.
+        // Take the write lock now: upgrading a read transaction does not wait for other writers.
         self.run("BEGIN IMMEDIATE", &[]).map(|_| ())
     }
 
@@ -68,7 +67,7 @@ impl SqlEngine for SqliteEngine {
     }
 
     fn roll_back(&mut self) {
-        // Some errors have ended the transaction already.
+        // This fails if an error has already ended the transaction.
         let _ended = self.run("ROLLBACK", &[]);
     }
 

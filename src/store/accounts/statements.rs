@@ -1,11 +1,11 @@
-//! All SQL of the accounts, which SQLite and PostgreSQL read alike.
+//! The SQL of the account database, shared by SQLite and PostgreSQL.
 //!
-//! Invariants: columns are BIGINT and TEXT; the parameters of a statement are first named in ascending order, since
-//! SQLite counts them as they come; a step of [`MIGRATIONS`] that is out never changes.
+//! Invariants: columns are BIGINT or TEXT; a statement's parameters first appear in ascending order, because SQLite
+//! numbers them by appearance; a released step of [`MIGRATIONS`] never changes.
 
 use std::sync::LazyLock;
 
-/// From each schema to the next; the first makes an empty database into schema 1.
+/// Step `n` upgrades schema `n` to `n + 1`. Schema 0 is an empty database.
 pub(super) const MIGRATIONS: &[&str] = &[
     "
     CREATE TABLE account (
@@ -121,7 +121,7 @@ pub(super) const DELETE_ACCOUNT: &[&str] = &[
     "DELETE FROM account WHERE id = $1",
 ];
 
-/// Erases the forgotten device `$1`, so that another account can use its id.
+/// Erases the deleted device `$1`, so that another account can use its id.
 pub(super) const ERASE_DEVICE: &[&str] =
     &["DELETE FROM presence_history WHERE device = $1", "DELETE FROM device WHERE id = $1 AND forgotten = 1"];
 
@@ -136,12 +136,12 @@ pub(super) const PURGE_EXPIRED: &[&str] = &[
             AND NOT EXISTS (SELECT 1 FROM push_token p WHERE p.credential = credential.id)))",
 ];
 
-/// Has a row for each step that was done.
+/// Creates the table of applied migrations.
 pub(super) const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS accounts_schema (step BIGINT PRIMARY KEY)";
 pub(super) const SCHEMA_STEPS: &str = "SELECT count(*) FROM accounts_schema";
 pub(super) const SCHEMA_STEP: &str = "INSERT INTO accounts_schema VALUES ($1)";
 
-/// The columns of a device's row, as it is read.
+/// Puts the columns that `device_row` reads between two SQL fragments.
 macro_rules! device {
     ($before:literal, $behind:literal) => {
         concat!(
@@ -152,7 +152,7 @@ macro_rules! device {
     };
 }
 
-/// Declares the statements, and the list of them.
+/// Declares the statements, and lists them for a test.
 macro_rules! statements {
     ($($name:ident = $text:expr;)+) => {
         $(pub(super) const $name: &str = $text;)+
@@ -203,7 +203,7 @@ statements! {
     DROP_TOKEN_USES = "DELETE FROM token_use WHERE credential = $1";
     DROP_ACCOUNT_USES = "DELETE FROM token_use WHERE credential IN (SELECT id FROM credential WHERE account = $1)";
 
-    // Whoever counts holds the row until it commits: numbers rise in the order of commits.
+    // The row stays locked until the commit, so numbers rise in commit order.
     COUNT_REVOCATION = "UPDATE revocations SET number = number + $1 RETURNING number";
     ADD_REVOKED = "INSERT INTO revoked (number, account, credential) VALUES ($1, $2, $3)";
     DROP_REVOKED = "DELETE FROM revoked WHERE number <= $1";

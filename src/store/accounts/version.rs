@@ -1,6 +1,6 @@
-//! The version of the device protocol that a client speaks, `M.m`, and the oldest that is served.
+//! Parses and compares device protocol versions.
 
-/// See the module. Versions compare by their numbers.
+/// A device protocol version, ordered numerically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProtocolVersion {
     major: u32,
@@ -8,10 +8,10 @@ pub struct ProtocolVersion {
 }
 
 impl ProtocolVersion {
-    /// The oldest that is served where nothing else is configured.
+    /// The default minimum version.
     pub const FLOOR: Self = Self { major: 1, minor: 0 };
 
-    /// Two numbers with a dot between them, and nothing else.
+    /// Parses `MAJOR.MINOR`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let number = |text: &str| {

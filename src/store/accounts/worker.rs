@@ -50,7 +50,7 @@ pub(super) struct AccountsWorker<T> {
     look_at: Instant,
     /// A failure was logged, and no recovery yet.
     is_failing: bool,
-    /// Set when the thread was told to end.
+    /// Set when shutdown was requested.
     closing: Option<Sender<()>>,
 }
 
@@ -130,7 +130,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
         }
     }
 
-    /// Answers lookups. Stops after a while, so that changes and newly arrived accounts get their turn.
+    /// Runs lookups for up to a tenth of the validation time, so that changes and new tasks are not starved.
     fn look_up(&mut self) {
         let began = Instant::now();
         while let Some(asked) = self.look_ups.pop() {
@@ -155,7 +155,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
                 Ok(()) => together.push(asked),
                 Err(error) => self.refuse(asked, &error),
             }
-            // One list may have megabytes, and take as long as all other changes.
+            // A device list may have megabytes and take as long as a whole batch, so it ends the batch.
             if together.len() >= self.changes_max || is_long {
                 break;
             }

@@ -127,7 +127,7 @@ struct GorushLogEntry {
 impl Gorush {
     /// Creates a client for `http(s)://host:port`. `topic` is the iOS app's bundle id.
     pub(super) fn new(server: &str, topic: Option<String>) -> Self {
-        // Proxy variables and redirects are ignored: pushes go only where the operator said.
+        // Proxy variables and redirects are ignored, so that pushes go only to the configured server.
         let mut config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
         config = config.max_idle_connections(REQUESTS_MAX).max_idle_connections_per_host(REQUESTS_MAX);
         if server.starts_with("https://") {

@@ -24,7 +24,7 @@ pub struct PushHandle {
     phones_max: usize,
 }
 
-/// What has arrived since the thread last looked.
+/// New pushes that the thread has not taken yet.
 #[derive(Debug, Default)]
 pub(super) struct PushInbox {
     pub(super) batches: FairQueue<PushBatch>,

@@ -32,23 +32,23 @@ pub use handle::PushHandle;
 /// Maximum concurrent requests to the push server. Further pushes wait in the queue.
 const REQUESTS_MAX: usize = 32;
 
-/// What a push tells.
+/// The content of a push notification.
 #[derive(Clone, PartialEq, Eq)]
 pub enum PushContent {
     /// Silent: a desktop of the account has registered.
     DesktopOnline {
-        /// With which process.
+        /// The relay process's id.
         relay_instance_id: Uuid,
-        /// How often it has, there.
+        /// How often the desktop has registered with that process.
         generation: u64,
     },
-    /// An agent has something to say.
+    /// A visible alert from an agent.
     Alert {
-        /// In which session.
+        /// The agent's session.
         session_id: String,
-        /// The headline.
+        /// The title.
         title: String,
-        /// The text.
+        /// The body.
         body: String,
     },
 }
@@ -56,9 +56,9 @@ pub enum PushContent {
 /// One push to the phones of an account.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Push {
-    /// Where to; at least one.
+    /// The recipients. Must not be empty.
     pub to: Vec<PushToken>,
-    /// What it tells.
+    /// The content.
     pub content: PushContent,
 }
 
@@ -90,25 +90,25 @@ impl fmt::Debug for PushContent {
 
 impl fmt::Debug for Push {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Neither addresses nor words of people belong in a log.
+        // Tokens and alert text must not be logged.
         write!(f, "Push to {}", self.to.len())
     }
 }
 
-/// What bounds pushes.
+/// Limits and timeouts for push notifications.
 #[derive(Debug, Clone, Copy)]
 pub struct PushLimits {
-    /// Phones that wait for a push: so many on the way to the thread, and so many there.
+    /// Maximum queued recipients, in the inbox and again in the push thread. Above it, pushes are dropped.
     pub phones_max: usize,
-    /// How long each step of a request may take: to connect, to send, to be answered.
+    /// The timeout for each step of a request: connecting, sending and receiving.
     pub patience: Duration,
-    /// From a try that failed to the next; doubled each time.
+    /// The first retry delay, which doubles after each failure.
     pub pause_min: Duration,
-    /// The longest such time.
+    /// The maximum retry delay.
     pub pause_max: Duration,
-    /// For how long a push is tried again.
+    /// How long a push is retried.
     pub tried_for: Duration,
-    /// For how long what is left is tried when the process ends.
+    /// How long remaining pushes are tried at shutdown.
     pub end_time: Duration,
 }
 
@@ -125,7 +125,7 @@ impl Default for PushLimits {
     }
 }
 
-/// By which the end of the push thread is waited for.
+/// A handle to wait for the push thread's end.
 #[derive(Debug)]
 pub struct PushEnd {
     ended: Receiver<()>,
@@ -133,17 +133,18 @@ pub struct PushEnd {
 }
 
 impl PushEnd {
-    /// Waits until it has ended, or for as long as it has for what is left: a server may hold it for longer.
+    /// Waits for the thread to end, for at most `end_time`.
     pub fn wait(self) {
-        // Nothing is ever sent: the sender goes with the thread.
+        // Nothing is sent: the thread drops the sender when it ends.
         let _gone = self.ended.recv_timeout(self.time);
     }
 }
 
-/// Starts the thread that pushes through the server at `http://host:port`. It ends soon after the last handle is gone.
+/// Starts the push thread for the Gorush server at the URL `server`. The thread ends soon after the last handle is
+/// dropped.
 ///
 /// # Errors
-/// There is no thread.
+/// A thread cannot be started.
 pub fn start(server: &str, limits: PushLimits, metrics: Arc<CoreMetrics>) -> Result<(PushHandle, PushEnd), StoreError> {
     start_with(server, None, None, limits, metrics)
 }

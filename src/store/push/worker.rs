@@ -177,7 +177,7 @@ impl PushWorker {
         self.waiting.push(user.0, (batch, retry), phones);
     }
 
-    /// Removes the next push that is due and may have a sender. Alerts come first.
+    /// Removes the next push that is due and within its share of the senders. Alerts come first.
     fn pop_next(&mut self, is_due: impl Fn(&RetryState) -> bool) -> Option<(PushBatch, RetryState)> {
         let (in_flight, limit) = (&self.in_flight, self.senders.capacity());
         if in_flight.all.total >= limit {

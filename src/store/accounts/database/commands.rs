@@ -11,42 +11,41 @@ use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
 impl AccountsDatabase {
-    /// Enters an account; none: there is one of that name.
+    /// Creates an account. Returns `None` if the name is taken.
     ///
     /// # Errors
-    /// The database did not do it.
+    /// The query failed.
     pub fn add_account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
         self.transaction(|db| add_account(db, name))
     }
 
-    /// The account of that name.
+    /// Finds an account by name.
     ///
     /// # Errors
-    /// The database has no answer.
+    /// The query failed.
     pub fn account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
         let found = self.row(statements::ACCOUNT, values![name])?;
         Ok(found.map(|mut row| row.next(SqlValue::uuid)).transpose()?.map(UserId))
     }
 
-    /// Issues a key for these scopes; without any a user's own token, which is good for everything. Returns its secret,
-    /// which is kept nowhere.
+    /// Issues an API key, or a user token if `scopes` is `None`. Returns its id and its secret, which is not stored.
     ///
     /// # Errors
-    /// The database did not do it, or there is nothing random.
+    /// The account does not exist, or the query or the random source failed.
     pub fn issue(&mut self, user: UserId, scopes: Option<Scopes>) -> Result<(CredentialId, String), SqlError> {
         let (credential, secret) = self.transaction(|db| credentials::issue(db, user, scopes, None))?;
         Ok((credential.id, secret))
     }
 
-    /// Ends a user's own token, or else a key. Relays that run learn of it. Returns whether there was such a one.
+    /// Revokes a user token (`is_token`) or an API key. Returns whether it existed.
     ///
     /// # Errors
-    /// The database did not do it.
+    /// The query failed.
     pub fn end(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
         self.transaction(|db| credentials::revoke_kind(db, credential, is_token))
     }
 
-    /// Runs an operation in a transaction of its own.
+    /// Runs an operation in a separate transaction.
     pub(crate) fn manage(&mut self, operation: &Management) -> Result<ManagementResult, SqlError> {
         self.transaction(|db| db.apply(operation))
     }

@@ -203,7 +203,7 @@ pub(super) fn revoke_all(db: &mut AccountsDatabase, user: UserId) -> SqlResult<u
     Ok(count)
 }
 
-/// Locks the revocation log, makes room for `count` entries, and returns the number of the last one.
+/// Locks the revocation log, reserves `count` entries, and returns the number of the last one.
 fn advance_log(db: &mut AccountsDatabase, count: i64) -> SqlResult<i64> {
     let number = db.number(statements::COUNT_REVOCATION, values![count])?;
     db.sql.run(statements::DROP_REVOKED, values![number - REVOKED_MAX])?;

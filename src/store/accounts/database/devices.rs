@@ -8,8 +8,8 @@ use crate::store::accounts::secret::SecretHash;
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
-/// Returns whether the credential is valid, and the device. A device stays forgotten for every credential that was
-/// issued before its deletion, even after it was added again.
+/// Returns whether the credential is valid, and the device. A device stays deleted for every credential that was issued
+/// before its deletion, even after it was added again.
 pub(super) fn registration(
     db: &mut AccountsDatabase,
     credential: CredentialId,
@@ -97,7 +97,7 @@ pub(super) fn save_push_token(
     if db.row(statements::PHONE, values![device.0, user.0])?.is_none() {
         return Ok(false);
     }
-    // It may be longer than what PostgreSQL takes into an index.
+    // The token itself may be too long for a PostgreSQL index.
     let hash = SecretHash::of(token.token.as_bytes()).hex();
     db.sql.run(statements::DROP_PUSH_TOKENS, values![device.0, &*hash])?;
     let values = values![device.0, &*hash, token.platform.word(), &*token.token];

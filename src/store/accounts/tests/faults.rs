@@ -1,4 +1,4 @@
-//! A PostgreSQL that cannot be reached, is gone, or does not answer, and what its relay is told.
+//! Tests with an unreachable or stalled PostgreSQL server.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use super::*;
 
-/// What becomes of connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     Open,
-    /// Nothing that the server says arrives.
+    /// The server's responses are held back.
     Stalled,
-    /// There is no server.
+    /// Connections are closed.
     Closed,
 }
 
-/// A way to the server that can be disturbed.
+/// A TCP proxy that injects faults.
 struct Gate {
     address: SocketAddr,
     shared: Arc<GateState>,
@@ -58,7 +57,7 @@ impl Gate {
         }
     }
 
-    /// Ends the connections there are.
+    /// Closes all open connections.
     fn cut(&self) {
         for socket in self.shared.sockets.lock().unwrap().drain(..) {
             let _gone = socket.shutdown(Shutdown::Both);
@@ -84,7 +83,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, before: impl Fn(&[u8])) {
     let _gone = to.shutdown(Shutdown::Both);
 }
 
-/// Accounts of a test's own behind a gate; the time that an answer may take.
+/// Creates a test database behind a proxy, with `time` as the query timeout.
 fn behind_a_gate(time: Duration) -> Option<(Site, AccountsConfig, Gate)> {
     let site = Site::postgres()?;
     let url = site.config.database_url.clone().unwrap();
@@ -100,7 +99,7 @@ fn behind_a_gate(time: Duration) -> Option<(Site, AccountsConfig, Gate)> {
 const UNREACHABLE: AccountAnswer = AccountAnswer::Failed(AccountFault::Unreachable);
 const NOBODY: AccountAnswer = AccountAnswer::Bearer(None);
 
-/// Asks until there is an answer.
+/// Repeats a query until it succeeds.
 fn until_answered(running: &Running) {
     while running.ask(bearer("x")) != NOBODY {}
 }

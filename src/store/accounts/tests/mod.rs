@@ -1,4 +1,4 @@
-//! Accounts from outside, on every database: what the commands do, what a relay is told.
+//! Tests of the account store, on SQLite and PostgreSQL.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
@@ -20,11 +20,11 @@ mod operations;
 mod speed;
 mod thread;
 
-/// Accounts of a test's own, gone in the end.
+/// A temporary database for one test.
 struct Site {
     config: AccountsConfig,
     scratch: Scratch,
-    /// On PostgreSQL, which schema of which database.
+    /// With PostgreSQL, the URL and schema.
     schema: Option<(String, String)>,
 }
 
@@ -36,7 +36,7 @@ impl Site {
         Self { config, scratch, schema: None }
     }
 
-    /// In the database that `AEP_TEST_POSTGRES` names; none: no database is named.
+    /// Creates a schema in the database at `AEP_TEST_POSTGRES`. Returns `None` if that is unset.
     fn postgres() -> Option<Self> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let Ok(url) = std::env::var("AEP_TEST_POSTGRES") else {
@@ -51,7 +51,7 @@ impl Site {
         Some(site)
     }
 
-    /// The same accounts with other bounds.
+    /// Returns the settings with other limits.
     fn bounded(&self, limits: AccountsLimits) -> AccountsConfig {
         AccountsConfig { limits, ..self.config.clone() }
     }
@@ -60,7 +60,7 @@ impl Site {
         self.config.administer().unwrap()
     }
 
-    /// What an operator sees.
+    /// Runs a query that returns one integer.
     fn count(&self, statement: &'static str) -> i64 {
         let mut row = self.config.engine().unwrap().run(statement, &[]).unwrap().remove(0);
         row.next(SqlValue::integer).unwrap()
@@ -83,7 +83,7 @@ fn run_all(url: &str, statements: &str) {
     PostgresEngine::new(url, Duration::from_secs(60)).unwrap().run_all(statements).unwrap();
 }
 
-/// Makes a test of each of these functions for every database.
+/// Runs each function as a test on both engines.
 macro_rules! on_every_database {
     ($($name:ident)+) => {
         mod on_sqlite {
@@ -102,7 +102,7 @@ macro_rules! on_every_database {
 }
 use on_every_database;
 
-/// A relay's accounts, with their thread.
+/// A running accounts thread.
 struct Running {
     handle: AccountsHandle,
     told: Receiver<AccountsTold>,
@@ -124,7 +124,7 @@ impl Running {
         Self::start(OpenAccounts::open(config).unwrap())
     }
 
-    /// Asks, and waits for the answer. Nothing else is told before it.
+    /// Runs a query. Panics if another message precedes its result.
     fn ask(&self, question: AccountQuestion) -> AccountAnswer {
         assert!(self.handle.ask(CORE, 7, question));
         self.answer()
@@ -155,7 +155,7 @@ fn save(user: UserId, number: u128, kind: DeviceKind, name: &str) -> AccountQues
     AccountQuestion::SaveDevice { user, device: device(number), kind, name: name.to_owned() }
 }
 
-/// The device as it is when it was just entered.
+/// Returns the row of a newly added device.
 fn fresh(user: UserId, number: u128, kind: DeviceKind, name: &str) -> DeviceRow {
     DeviceRow {
         id: device(number),

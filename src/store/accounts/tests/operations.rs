@@ -1,4 +1,4 @@
-//! Each operation, with its bounds.
+//! Tests of each operation and its limits.
 
 use super::*;
 
@@ -18,7 +18,6 @@ on_every_database! {
     a_newer_schema_is_refused_and_left_alone
 }
 
-/// An account with that name.
 fn account(accounts: &mut AccountsDatabase, name: &str) -> UserId {
     accounts.add_account(name).unwrap().unwrap()
 }
@@ -176,7 +175,7 @@ fn a_push_token_belongs_to_the_last_phone_that_named_it(site: &Site) {
     ] {
         accounts.answer(&save(user, number, kind, "")).unwrap();
     }
-    // Longer than what an index takes, and not to be compressed.
+    // Too long for an index, and incompressible.
     let long: String = (0..64).map(|n: u8| SecretHash::of(&[n]).hex()).collect();
     let token = |text: &str| PushToken { platform: Platform::Android, token: text.to_owned() };
     let mut give = |user, number, text| {
@@ -233,7 +232,7 @@ fn revocations_are_numbered_in_the_order_in_which_they_can_be_seen(site: &Site) 
                 }
             });
         }
-        // Whoever reads on from the last number misses none.
+        // A reader that continues from the last number must miss none.
         let mut seen = 0;
         while seen < 2 * EACH {
             for (number, ..) in accounts.revoked_after(seen).unwrap() {

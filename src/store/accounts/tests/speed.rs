@@ -1,12 +1,12 @@
-//! How many devices register again in a second when a relay has started anew: `cargo test --release --lib
-//! store::accounts::tests::speed -- --ignored --nocapture`.
+//! Measures registrations per second after a restart: `cargo test --release --lib store::accounts::tests::speed --
+//! --ignored --nocapture`.
 
 use std::time::Instant;
 
 use super::*;
 
 const DEVICES: u64 = 20_000;
-/// Of an account.
+/// Devices per account.
 const EACH: u64 = 20;
 
 #[test]
@@ -21,7 +21,7 @@ fn registrations_on_postgres() {
     Site::postgres().iter().for_each(measure);
 }
 
-/// Each asks who bears its secret, then what it is judged by, and then is noted as connected; 400 do so at once.
+/// Authenticates, validates and saves the presence of each device, 400 at a time.
 fn measure(site: &Site) {
     let mut accounts = site.administer();
     let users: Vec<(UserId, CredentialId, String)> = (0..DEVICES / EACH)

@@ -1,4 +1,4 @@
-//! What a relay is told by the accounts' thread.
+//! Tests of the accounts thread.
 
 use std::time::Duration;
 use std::{fs, iter};

@@ -1,5 +1,4 @@
-//! Accounts without their thread, for simulations: the real operations on a file in memory, which answer when they are
-//! told to, and fail when they are told to.
+//! The account store for simulations.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -20,7 +19,7 @@ use crate::store::accounts::{AccountsLimits, OpenAccounts};
 
 type ToldSink = Box<dyn FnMut(AccountsTold)>;
 
-/// See the module.
+/// Runs the real operations on in-memory SQLite, without a thread. The test decides when queries run and fail.
 pub(crate) struct SteppedAccounts {
     worker: AccountsWorker<ToldSink>,
     handle: AccountsHandle,
@@ -32,7 +31,7 @@ impl SteppedAccounts {
     pub(crate) fn new() -> Self {
         let fault = Arc::default();
         let sql = FailingEngine { sql: SqliteEngine::open(Path::new(":memory:")).unwrap(), fault: Arc::clone(&fault) };
-        // The time of a simulation is not the machine's.
+        // Real time must not cause timeouts in a simulation.
         let limits = AccountsLimits { validation_time: Duration::MAX, ..AccountsLimits::default() };
         let database = AccountsDatabase::new(Box::new(sql), VersionPolicy::default(), limits);
         let accounts = OpenAccounts::begin(database, None, limits).unwrap();
@@ -45,12 +44,12 @@ impl SteppedAccounts {
         self.handle.clone()
     }
 
-    /// Whether nobody waits for an answer.
+    /// Returns whether the queue is empty.
     pub(crate) fn is_idle(&self) -> bool {
         self.worker.queue.is_empty()
     }
 
-    /// Deals with the next `questions` of what waits. Returns what the thread would tell.
+    /// Runs up to `questions` queued queries. Returns the resulting messages.
     pub(crate) fn step(&mut self, questions: usize) -> Vec<AccountsTold> {
         for asked in self.worker.queue.clone().try_iter().take(questions) {
             self.worker.take(asked);
@@ -62,46 +61,44 @@ impl SteppedAccounts {
         self.told.try_iter().collect()
     }
 
-    /// Looks for what others have revoked, as the thread does every 10 seconds. Returns what it would tell.
+    /// Polls for revocations. Returns the resulting messages.
     pub(crate) fn look(&mut self) -> Vec<AccountsTold> {
         self.worker.look();
         self.told.try_iter().collect()
     }
 
-    /// From now on everything fails in that way, or nothing any more.
+    /// Makes all statements fail with `fault`, or succeed again.
     pub(crate) fn fail(&self, fault: Option<AccountFault>) {
         *self.fault.lock().unwrap() = fault;
     }
 
-    /// Enters an account.
     pub(crate) fn add_user(&mut self, name: &str) -> UserId {
         self.worker.database.add_account(name).unwrap().unwrap()
     }
 
-    /// Issues a key for these scopes, or without any a user's own token. Returns its secret, too.
+    /// Issues an API key, or a user token if `scopes` is `None`. Returns its id and secret.
     pub(crate) fn issue(&mut self, user: UserId, scopes: Option<Scopes>) -> (CredentialId, String) {
         self.worker.database.issue(user, scopes).unwrap()
     }
 
-    /// Ends a user's own token, or else a key, as the commands do: it is told at the next look.
+    /// Revokes a token or key as the CLI does. The next poll reports it.
     pub(crate) fn end(&mut self, credential: CredentialId, is_token: bool) {
         // Deleting a device may have revoked it already.
         self.worker.database.end(credential, is_token).unwrap();
     }
 
-    /// Enters a device.
     pub(crate) fn add_device(&mut self, user: UserId, device: DeviceId, kind: DeviceKind) {
         let save = AccountQuestion::SaveDevice { user, device, kind, name: "a device".to_owned() };
         self.worker.database.answer(&save).unwrap();
     }
 
-    /// A device as it is saved, forgotten or not.
+    /// Returns a stored device, even a deleted one.
     pub(crate) fn device(&mut self, device: DeviceId) -> Option<DeviceRow> {
         self.worker.database.device(device).unwrap()
     }
 }
 
-/// Fails when it is told to.
+/// A SQLite engine with fault injection.
 struct FailingEngine {
     sql: SqliteEngine,
     fault: Arc<Mutex<Option<AccountFault>>>,

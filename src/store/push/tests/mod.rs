@@ -1,4 +1,4 @@
-//! Pushes through a server that checks what it is sent, and answers as it is told to.
+//! Tests of push delivery against a stub server.
 
 mod stub;
 
@@ -12,7 +12,7 @@ use self::stub::{Reply, Stub};
 use super::*;
 use crate::ops::metrics::PushOutcome;
 
-/// Hundredths of the pauses, and patience that no slow machine exhausts.
+/// Short retry delays, and timeouts that a slow machine does not reach.
 const LIMITS: PushLimits = PushLimits {
     phones_max: 10_000,
     patience: Duration::from_secs(60),
@@ -42,7 +42,7 @@ impl Stepped {
         titles.iter().for_each(|title| self.handle.send(alert(title, &["phone"])));
     }
 
-    /// Goes on until nothing waits.
+    /// Runs until the queue is empty.
     fn finish(&mut self) {
         let mut wake_at = self.worker.turn(Instant::now()).unwrap();
         while self.metrics.push_queue.value() > 0 {
@@ -134,7 +134,7 @@ fn a_server_that_never_answers_is_left_and_found_again_when_it_does() {
     let mut stepped = Stepped::new(&stub, PushLimits { patience: Duration::from_millis(500), ..LIMITS });
     stepped.send(&["a", "b", "c"]);
     stepped.finish();
-    // A slow machine may try more often.
+    // A slow machine may cause further retries.
     assert_eq!(stub.titles()[..3], ["a", "b", "c"]);
     assert_eq!(stepped.outcomes(), [3, 0, 0, 0]);
 }
@@ -152,12 +152,12 @@ fn a_push_is_given_up_when_it_was_tried_for_too_long() {
 fn the_oldest_leave_when_more_phones_wait_than_may() {
     let stub = Stub::new([Reply::Status(500), Reply::Status(500)]);
     let mut stepped = Stepped::new(&stub, PushLimits { phones_max: 3, ..LIMITS });
-    // On the way,
+    // Eviction from the inbox.
     stepped.send(&["a", "b", "c"]);
     stepped.handle.send(alert("d", &["one", "two"]));
     stepped.worker.turn(Instant::now()).unwrap();
     assert_eq!((stub.title(), stepped.outcomes()), ("c".to_owned(), [0, 0, 0, 2]));
-    // and beside those that are to be tried again.
+    // Eviction from the thread's queue, which also holds retries.
     stepped.send(&["e"]);
     stepped.finish();
     let titles: std::collections::BTreeSet<_> = stub.titles().into_iter().collect();

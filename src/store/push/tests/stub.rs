@@ -1,4 +1,4 @@
-//! A push server that checks the form of what it is sent, tells it, and replies as it is told to.
+//! A stub push server that validates and records requests, and sends scripted replies.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -7,13 +7,12 @@ use std::sync::{Arc, Mutex};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use serde_json::Value;
 
-/// What a request gets.
 pub(super) enum Reply {
     Status(u16),
-    /// The end of its connection.
+    /// Closes the connection.
     Cut,
     Nothing,
-    /// The beginning of an answer.
+    /// Sends an incomplete response.
     Half,
 }
 
@@ -23,7 +22,7 @@ pub(super) struct Stub {
 }
 
 impl Stub {
-    /// One that replies so to the first requests, and takes all others.
+    /// Starts a server that sends `replies`, and then status 200.
     pub(super) fn new(replies: impl IntoIterator<Item = Reply>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -31,7 +30,7 @@ impl Stub {
         let replies: Vec<Reply> = replies.into_iter().collect();
         let replies = Arc::new(Mutex::new(replies.into_iter()));
         std::thread::spawn(move || {
-            // A thread's result keeps a connection open that gets no answer.
+            // A thread's result keeps an unanswered connection open.
             let threads = listener.incoming().map(|socket| {
                 let (replies, sender) = (Arc::clone(&replies), sender.clone());
                 std::thread::spawn(move || serve(socket.unwrap(), &replies, &sender))
@@ -41,17 +40,17 @@ impl Stub {
         Self { url, requests }
     }
 
-    /// The next request.
+    /// Waits for the next request.
     pub(super) fn next(&self) -> Value {
         self.requests.recv().unwrap()
     }
 
-    /// The title in the next request.
+    /// Waits for the next request and returns its title.
     pub(super) fn title(&self) -> String {
         title(&self.next())
     }
 
-    /// The titles in all requests so far.
+    /// Returns the titles of the unread requests.
     pub(super) fn titles(&self) -> Vec<String> {
         self.requests.try_iter().map(|request| title(&request)).collect()
     }
@@ -61,7 +60,7 @@ fn title(request: &Value) -> String {
     request["notifications"][0]["title"].as_str().unwrap_or("silent").to_owned()
 }
 
-/// Answers requests until the client has no more, or one is not to be answered: then returns its connection.
+/// Serves a connection. Returns the socket if it must stay open without a full response.
 fn serve(
     socket: TcpStream,
     replies: &Mutex<impl Iterator<Item = Reply>>,
@@ -76,7 +75,7 @@ fn serve(
         match reply {
             Reply::Status(status) => {
                 let body = r#"{"counts":1,"logs":[],"success":"ok"}"#;
-                // Nobody listens any more where the client has lost patience.
+                // The client may have timed out.
                 let _sent = write!(socket, "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
             }
             Reply::Cut => return None,
@@ -90,7 +89,7 @@ fn serve(
     None
 }
 
-/// A request as Gorush takes it, or the end.
+/// Reads and validates a request. Returns `None` if the connection ends.
 fn read(reader: &mut BufReader<TcpStream>) -> Option<Value> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
