@@ -17,7 +17,7 @@ use crate::wire::json::{self, Kind};
 
 /// How far the issuer's clock may be ahead for `nbf`. `exp` has no tolerance.
 const NBF_LEEWAY_MS: u64 = 60_000;
-/// The most keys that are tried for one token, which bounds the cost of a token without a `kid`.
+/// The most keys that are tried for one token, which limits the cost of a token without a `kid`.
 const CANDIDATES_MAX: usize = 100;
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 

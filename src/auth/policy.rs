@@ -112,7 +112,7 @@ impl AccessPolicy {
         self.issuers.iter().find(is_there).map(|issuer| &issuer.keys[..])
     }
 
-    /// Returns this policy with the keys that were fetched as `remote` says, or `None` if they change nothing.
+    /// Returns this policy with `keys` for the issuers that fetch from `remote`, or `None` if nothing changes.
     pub(crate) fn with_keys(&self, remote: &RemoteKeys, keys: &[JwtKey]) -> Option<Self> {
         let is_outdated =
             |issuer: &IssuerPolicy| issuer.remote().is_some_and(|own| **own == *remote) && issuer.keys != keys;

@@ -45,7 +45,7 @@ pub(super) struct RefreshHandle {
 }
 
 impl RefreshHandle {
-    /// Starts a thread, which stays idle until it is first asked for something.
+    /// Starts a thread, which first fetches on request or after [`REFRESH_INTERVAL`].
     pub(super) fn start(authority: &Arc<Authority>, remote: &Arc<RemoteKeys>, issuer: &str) -> io::Result<Self> {
         let ((queue, waiting), is_requested) = (bounded(QUEUE_MAX), Arc::new(AtomicBool::new(false)));
         let now = Instant::now();

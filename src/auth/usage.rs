@@ -58,7 +58,7 @@ impl ClientUsage {
         if rates.len() == rates.capacity() {
             let now = Now(self.now.load(Ordering::Relaxed));
             rates.retain(|_, rate| Arc::strong_count(rate) > 1 || !rate.is_rested(now));
-            // Leave room for as many new entries as the sweep kept, so that sweeps stay rare.
+            // Reserve space for as many new entries as the sweep kept, so that sweeps stay rare.
             let kept = rates.len();
             rates.reserve(kept);
         }

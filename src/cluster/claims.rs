@@ -1,6 +1,6 @@
-//! Which connections claim which sessions, for routing commands and for the roster.
+//! Tracks which connections claim which sessions, for routing commands and for the roster.
 //!
-//! Each relay limits its own connections' claims (`AEP_SUBSCRIPTION_BYTES`), which bounds this table.
+//! Each relay limits its own connections' claims (`AEP_SUBSCRIPTION_BYTES`), which limits this table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

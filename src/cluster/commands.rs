@@ -30,7 +30,7 @@ use crate::relay::owner::commands::{NO_CLAIMANT, NOT_ACCEPTED, SEVERAL_CLAIMANTS
 const OFFER_MS: u64 = 4000;
 /// How long a take may need to come back.
 const TAKE_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long a sender waits for routing, and then for the result. It exceeds the two times above together.
+/// How long a sender waits for routing, and then for the result. It exceeds `OFFER_MS` plus `TAKE_TIMEOUT`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) const CUT_OFF: &str = "this relay is out of sync with the cluster; the command was not delivered";
@@ -152,7 +152,7 @@ impl CommandRouter {
         }
     }
 
-    /// Reports what became of a command that was offered to this relay.
+    /// Reports the outcome of a command that was offered to this relay.
     pub(super) fn settle<T>(&mut self, command: CommandId, result: HandoverResult, writer: &mut StreamWriter<T>) {
         let Some(incoming) = self.incoming.get_mut(&command) else { return };
         let Some(batch) = incoming.batch.take() else { return };
@@ -181,7 +181,7 @@ impl CommandRouter {
         }
     }
 
-    /// Answers the senders that have waited too long.
+    /// Fails the commands that have timed out, and removes expired offers that are settled.
     pub(super) fn expire(&mut self) {
         self.incoming.retain(|_, incoming| incoming.batch.is_some() || self.stream_ms <= incoming.expires_ms);
         let overdue = self.outgoing.iter().filter_map(|(&number, outgoing)| match outgoing.stage {

@@ -1,6 +1,6 @@
-//! Reads the whole stream in order, across reconnects, and reports where its continuity breaks.
+//! Reads the whole stream in order, across reconnects, and reports gaps.
 //!
-//! The stream only discards its oldest records, so sequence numbers have no holes: a jump means that records were
+//! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
 //! discarded unread. After a reconnect, the last record is read again. If it has changed, the stream was replaced.
 
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Runs several relays as one, on a NATS JetStream stream (`docs/cluster.md`).
 //!
 //! The NATS stream alone decides the order of events. Each relay appends records to the stream, and processes all
-//! records, including its own, in stream order. A write is complete when the relay has read its own record back from
-//! the stream. Each relay also writes heartbeat records, and treats the time until it reads one back as a measure of
+//! records, including its own, in stream order. A write is complete when the relay has read its own record back (the
+//! record has *come back*). Each relay also writes heartbeat records, and treats their round-trip time as a measure of
 //! its health. Before a replay, the relay waits for one of its heartbeats, to be sure that it has read all earlier
 //! events.
 //!
@@ -47,11 +47,11 @@ use node::ClusterNode;
 
 /// How long the startup message waits for the buffers to refill. The relay stays not ready until they have.
 const REFILL_WAIT: Duration = Duration::from_secs(5);
-/// How long shutdown waits for the record that tells the other relays.
+/// How long shutdown waits for its `Gone` record.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 /// The pause between attempts to open the stream with `AEP_CLUSTER_WAIT`.
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often startup checks whether the relay was told to stop.
+/// How often startup checks for a stop request.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends a message to a core.
@@ -60,7 +60,7 @@ type PostToCore = Box<dyn Fn(CoreId, ClusterMail) + Send + Sync>;
 /// Sends a core a message that is not a [`ClusterMail`].
 type PostExtraToCore = Box<dyn Fn(CoreId, ExtraMail) + Send + Sync>;
 
-/// What every part of the cluster thread uses.
+/// State shared by the cluster thread's tasks.
 struct ClusterContext {
     /// Identifies this process in records.
     instance: u64,
@@ -104,7 +104,7 @@ impl ClusterThread {
         let instance = getrandom::u64().map_err(|error| format!("cannot generate a random instance id: {error}"))?;
         let login = Arc::new(NatsLogin::new(&settings)?);
         let stream = runtime.block_on(open_at_startup(&settings, &login, stop_requested))?;
-        // The cores bound this channel: events by `queued`, other requests by one for each connection.
+        // The cores limit this channel: events by `queued`, other requests to one per connection.
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let link = Arc::new(ClusterLink {
             send: Box::new(move |core, request| drop(sender.send((core, request)))),
@@ -163,7 +163,7 @@ impl ClusterThread {
         }
     }
 
-    /// Tells the other relays that this one has stopped. If that fails, they notice its missing heartbeats.
+    /// Notifies the other relays that this one has stopped. If that fails, they notice its missing heartbeats.
     pub(crate) fn leave(self) {
         (self.link.send)(CoreId::OUTSIDE, ClusterRequest::Leave);
         let _either_way = self.ended.recv_timeout(LEAVE_WAIT);

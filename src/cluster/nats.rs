@@ -29,7 +29,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The part of `max_payload` reserved for a record's first line and a note.
 const OVERHEAD_BYTES: usize = 1024;
-/// Records in one pull if the server limits their number. It bounds the memory, because bytes then limit no pull.
+/// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
 const COUNTED_PULL_RECORDS_MAX: usize = 16;
 
 /// Why an attempt to open the stream failed.
@@ -80,7 +80,7 @@ impl NatsStream {
         };
         jetstream.set_timeout(REQUEST_TIMEOUT);
         let server = client.server_info();
-        // A leaf node does not tell whether the JetStream of another domain is clustered.
+        // A leaf node does not report whether the JetStream of another domain is clustered.
         let is_remote = settings.domain.is_some() && settings.domain != server.domain;
         let replicas = if server.cluster.is_some() || is_remote { 3 } else { 1 };
         let config = setup::wanted(settings, &setup::defaults(&settings.name, replicas));
@@ -426,8 +426,7 @@ async fn connect(
     })
 }
 
-/// Returns a callback that logs connection errors, such as revoked credentials, without repeating itself. It
-/// also tells `limits` of every event.
+/// Returns a callback that passes every event to `limits`, and logs connection errors without repeats.
 fn on_events(
     limits: Arc<PayloadLimits>,
 ) -> impl Fn(async_nats::Event) -> std::future::Ready<()> + Send + Sync + 'static {

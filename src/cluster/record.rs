@@ -195,7 +195,7 @@ fn split_at_byte(bytes: &[u8], separator: u8) -> (&[u8], &[u8]) {
     memchr::memchr(separator, bytes).map_or((bytes, &[]), |at| (&bytes[..at], &bytes[at + 1..]))
 }
 
-/// What a record is about. It decides the subject, and a relay's records keep their order within it.
+/// A record's topic, which decides its NATS subject. A relay's records keep their order within a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum RecordTopic {
     Members,

@@ -105,7 +105,7 @@ impl QueuedLines {
                     }
                 }
             }
-            // A claim works without its details. A command without its event times out, which its sender is told.
+            // A claim works without its details. A command without its event times out, and its sender gets an error.
             LineContent::Note(text, _) if text.len() < bytes_max => push(text.len() + 1, LineContent::Note(text, None)),
             LineContent::Note(..) | LineContent::End => {}
         }
@@ -168,7 +168,7 @@ impl Drop for AppendTask {
     }
 }
 
-/// Queues lines. `T` says what to do when a ticket completes.
+/// Queues and sends lines. `T` is the action to take when a ticket completes.
 pub(super) struct StreamWriter<T> {
     context: Arc<ClusterContext>,
     /// Unsent lines. A topic is listed while it is in `ready` or has a record in flight.

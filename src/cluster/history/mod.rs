@@ -1,4 +1,4 @@
-//! Serves resumes from the stream when a session's history has left memory (see `relay/owner/cold.rs`).
+//! Serves resumes from the stream when a session's history was evicted from memory (see `relay/owner/cold.rs`).
 //!
 //! Sessions are loaded one at a time and cached briefly. Consumers that resume the same session share one read.
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the cache, the records being read, and the session built from them.
@@ -242,7 +242,7 @@ fn choose_source(job: &HistoryJob, history: &SessionHistory) -> Option<HistorySo
     let is_memory_better = match at {
         // Eviction has overtaken a replay from memory. Unless the stream has every event, the owner announces the gap.
         Some(_) => !cold::reaches_back(&history.directory, asked.front()?),
-        // Memory may reach further back than the stream. But a redelivered old event can also hide a hole after it.
+        // Memory may reach further back than the stream. But a redelivered old event can also hide a gap after it.
         None => held
             .is_some_and(|(held, marks)| earliest.flatten().is_none_or(|own| held < own && !marks.is_exhausted(own))),
     };

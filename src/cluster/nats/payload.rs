@@ -2,7 +2,7 @@
 //!
 //! The server, the account, the user and the stream can each limit it. NATS closes the connection of a client that
 //! exceeds one of the first three. It announces the limit of the account and the user in a second `INFO`, which
-//! async-nats discards, so this module logs in on a short connection of its own to read it.
+//! async-nats discards, so this module reads it on a separate, short-lived connection.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::ops::tls;
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Guessing never lowers the limit below this size.
 const GUESS_BYTES_MIN: usize = 4096;
-/// A stream must have room for this many of the largest records.
+/// A stream must be able to hold this many of the largest records.
 pub(super) const RECORDS_PER_STREAM_MIN: usize = 4;
 
 type ProbeResult<T> = Result<T, Box<dyn Error + Send + Sync>>;

@@ -82,11 +82,11 @@ struct AccountLimits {
 }
 
 impl AccountInfo {
-    /// Fails if the account has no room for the full stream and one more record.
+    /// Fails if the account cannot hold the full stream and one more record.
     ///
     /// NATS checks the account's limit before it discards a full stream's oldest record, and counts every replica. A
     /// stream that fills its account would refuse all writes from then on. Since NATS 2.10, a tier's limit applies to
-    /// each replica, which `has_limit_per_replica` says.
+    /// each replica (`has_limit_per_replica`).
     pub(super) fn check(
         &self,
         stream: &Config,

@@ -51,7 +51,7 @@ impl ClusterNode {
         }
     }
 
-    /// Tells the cores how cursors relate to the records from the sequence number `first` on.
+    /// Sends the cores the timeline that maps cursors to the records from the sequence number `first` on.
     fn begin_timeline(&mut self, first: u64) {
         let (id, lost_until) = self.context.origin.get();
         let unseen = lost_until.max(if first > 1 { first } else { 0 });

@@ -68,7 +68,7 @@ impl CoreDispatch {
         self.push(owner, FeedItem::Events(Box::new(owned)));
     }
 
-    /// Tells every owner the arrival number at which reading begins. A replay includes only events up to its owner's
+    /// Sends every owner the arrival number at which reading begins. A replay includes only events up to its owner's
     /// newest number, so an owner that has received no event yet would otherwise leave out the stream's older history.
     pub(super) fn skip_to(&mut self, arrival: u64) {
         self.broadcast(|| FeedItem::Events(Box::new(OwnedBatch { arrival: arrival - 1, ..OwnedBatch::default() })));
@@ -113,7 +113,7 @@ impl CoreDispatch {
         }
     }
 
-    /// Waits until the cores have done everything that they were asked.
+    /// Waits until the cores have applied everything that was sent to them.
     pub(super) async fn drain(&mut self) {
         self.flush();
         while self.unapplied.get() > 0 {

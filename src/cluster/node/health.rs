@@ -37,7 +37,7 @@ pub(super) struct HealthMonitor {
     progress: Option<RefillProgress>,
 }
 
-/// Tells a refill that merely takes long from one that is stuck.
+/// Distinguishes a slow refill from a stuck one.
 struct RefillProgress {
     sequence: u64,
     advanced: Instant,

@@ -268,7 +268,7 @@ impl ClusterNode {
             self.on_written(action)?;
         }
         let view = &mut self.view;
-        // A relay that did not read the stream from its start needs a heartbeat interval to hear of every member.
+        // A relay that did not read the stream from its start needs a heartbeat interval to discover every member.
         let knows_members = view.has_joined && (view.first == 1 || view.beats >= 2);
         view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced());
         // One query in a step, because a large roster takes time.
@@ -365,7 +365,7 @@ impl ClusterNode {
     }
 
     /// Starts over like a new relay. The sessions that lost events are unknown, so every consumer must resume, and is
-    /// then told of its own gaps.
+    /// then notified of its own gaps.
     async fn on_gap(&mut self) {
         tracing::error!(
             after_sequence = self.view.sequence,
