@@ -1,6 +1,5 @@
-//! Numbers as ASCII digits, written without `fmt` and without allocation, for the encoders of this floor.
+//! Writes numbers as ASCII digits, without `fmt` or temporary allocations.
 
-/// Appends `value` in decimal.
 pub(super) fn push_decimal(out: &mut Vec<u8>, value: u64) {
     push::<10>(out, value);
 }
@@ -10,12 +9,12 @@ pub(super) fn push_hex(out: &mut Vec<u8>, value: u64) {
     push::<16>(out, value);
 }
 
-/// How many digits [`push_decimal`] writes.
+/// Returns the number of digits that [`push_decimal`] writes.
 pub(super) fn decimal_len(value: u64) -> usize {
     value.checked_ilog10().map_or(1, |log| log as usize + 1)
 }
 
-/// How many digits [`push_hex`] writes.
+/// Returns the number of digits that [`push_hex`] writes.
 pub(super) fn hex_len(value: u64) -> usize {
     value.checked_ilog2().map_or(1, |log| log as usize / 4 + 1)
 }

@@ -12,19 +12,18 @@ pub mod sse;
 pub mod url;
 pub mod websocket;
 
-/// What a decoder of heads or frames returns: a value and how many input bytes it took, a request for more bytes, or a
-/// fault.
+/// The result of decoding an HTTP request head or a WebSocket frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decoded<T, E> {
-    /// A whole value; `consumed` bytes of the input belong to it.
+    /// A complete value.
     Done {
-        /// The value.
+        /// The decoded value.
         value: T,
-        /// Input bytes it took.
+        /// The number of input bytes consumed.
         consumed: usize,
     },
-    /// Not enough bytes yet; nothing was consumed.
+    /// More input is needed. Nothing was consumed.
     Need,
-    /// The input can never become a value.
+    /// The input is invalid, whatever follows.
     Invalid(E),
 }

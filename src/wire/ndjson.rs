@@ -1,29 +1,28 @@
-//! Newline-delimited JSON: the lines of a body, counted before any is parsed, so that too many are refused ahead of the
-//! first invalid one. Blank lines are none.
+//! Counts the non-blank lines of an NDJSON body without parsing them, so that a batch with too many lines is refused
+//! before any line is validated.
 //!
-//! A body of the largest size may be nothing but line ends, so the walk is sliced: it spends of a budget and goes on
-//! where it stopped. It knows no JSON.
+//! Counting is incremental, because a body of the maximum size may consist only of newlines.
 //!
-//! Invariants: the count does not depend on where the walk was cut; one call looks at no more than its budget pays for.
+//! Invariants: the count does not depend on the budgets. A call examines only the bytes that its budget covers.
 
 use memchr::memchr;
 
-/// What a line costs, whatever its length, in bytes of a budget.
+/// The fixed budget cost of each line, in parsed bytes.
 pub const LINE_COST: usize = 8;
-/// Bytes looked for a line end at the price of one that is parsed.
+/// The number of bytes whose search for a newline costs as much as parsing one byte.
 const BYTES_PER_COST: usize = 8;
 
-/// How far a count of lines with text has come.
+/// The progress of counting non-blank lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LineCount {
     at: usize,
     lines: usize,
-    /// Whether the present line has shown text.
+    /// Whether the current line is already known to be non-blank.
     has_text: bool,
 }
 
 impl LineCount {
-    /// Counts on while the budget lasts. The lines that are not blank, at most `enough`, once that is known.
+    /// Continues counting while `budget` lasts. Returns the count at the end of the body, or when it reaches `enough`.
     pub fn walk(&mut self, body: &[u8], enough: usize, budget: &mut usize) -> Option<usize> {
         while self.lines < enough && self.at < body.len() {
             if *budget == 0 {
@@ -51,7 +50,6 @@ impl LineCount {
     }
 }
 
-/// Whether there is nothing but white space.
 #[must_use]
 pub fn is_blank(line: &[u8]) -> bool {
     line.iter().all(|b| matches!(b, b' ' | b'\t' | b'\r' | b'\n'))
@@ -61,7 +59,7 @@ pub fn is_blank(line: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// The count, and the number of slices it took.
+    /// Returns the line count and the number of calls that it took.
     fn count(body: &[u8], enough: usize, budget: usize) -> (usize, usize) {
         let mut count = LineCount::default();
         for slices in 1.. {

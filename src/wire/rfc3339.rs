@@ -1,18 +1,16 @@
-//! Times of day as text (RFC 3339): whether a text is a `date-time`, and which moment it names. Pure functions over
-//! ASCII bytes; they read no clock.
+//! Validates and parses RFC 3339 timestamps.
 
-/// RFC 3339 `date-time`: real calendar days, a zone, `t` and `z` in either case, any second up to 60.
+/// Returns whether `text` is a `date-time` with a real calendar date and a zone. Allows `t`, `z` and second 60.
 #[must_use]
 pub fn is_date_time(text: &str) -> bool {
     date_time(text.as_bytes()).is_some()
 }
 
-/// The moment that a `date-time` names, milliseconds since 1970; what is smaller is cut off. A leap second is the one
-/// that follows it.
+/// Parses a `date-time` to milliseconds since 1970, truncating finer digits. A leap second equals the next second.
 #[must_use]
 pub fn unix_ms(text: &str) -> Option<i64> {
     let DateTime { year, month, day, second, fraction } = date_time(text.as_bytes())?;
-    // Counted from the first of March of the year 0, so that a leap day is the last of its year.
+    // Count from 1 March of the year 0, so that a leap day is the last day of its year.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
     let days = year * 365 + leap_days + (month * 153 + 2) / 5 + day - 1 - DAYS_TO_1970;
@@ -20,22 +18,20 @@ pub fn unix_ms(text: &str) -> Option<i64> {
     Some(digits.take(3).fold(days * 86_400 + second, |time, digit| time * 10 + digit))
 }
 
-/// From the first of March of the year 0 to the first of January of 1970.
+/// The days from 1 March of the year 0 to 1 January 1970.
 const DAYS_TO_1970: i64 = 719_468;
 
-/// What stands in a `date-time`.
 struct DateTime<'a> {
     year: i64,
     month: i64,
     day: i64,
-    /// Of that day in UTC, which may lie before or behind it.
+    /// Seconds since the start of that date in UTC. The zone offset can make this negative or more than a day.
     second: i64,
-    /// Digits behind the point.
+    /// The digits after the decimal point.
     fraction: &'a [u8],
 }
 
-/// A part of its callers in every build: who asks only whether a text is one, as every publisher's event does, computes
-/// no moment.
+/// Parses a `date-time`. Always inlined, so that validation, which runs for every event, skips the unused arithmetic.
 #[inline(always)]
 fn date_time(text: &[u8]) -> Option<DateTime<'_>> {
     let (head, rest) = text.split_first_chunk::<19>()?;
@@ -58,7 +54,7 @@ fn date_time(text: &[u8]) -> Option<DateTime<'_>> {
     Some(DateTime { year: year.into(), month: month.into(), day: day.into(), second, fraction })
 }
 
-/// `"." 1*DIGIT`, if it is there: its digits; and what follows.
+/// Parses an optional `"." 1*DIGIT`. Returns its digits and the remaining input.
 fn fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let Some(behind) = rest.strip_prefix(b".") else {
         return Some((&[], rest));
@@ -67,7 +63,7 @@ fn fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     if digits == 0 { None } else { behind.split_at_checked(digits) }
 }
 
-/// Of a time of day or an offset.
+/// Converts the `HH` and `MM` digits of a time or an offset to minutes.
 fn minutes(h1: u8, h2: u8, m1: u8, m2: u8) -> Option<i64> {
     let (hours, minutes) = (two_digits(h1, h2)?, two_digits(m1, m2)?);
     (hours <= 23 && minutes <= 59).then(|| i64::from(hours * 60 + minutes))
@@ -77,7 +73,7 @@ fn two_digits(tens: u8, ones: u8) -> Option<u32> {
     (tens.is_ascii_digit() && ones.is_ascii_digit()).then(|| u32::from(tens - b'0') * 10 + u32::from(ones - b'0'))
 }
 
-/// Days of a month of the Gregorian calendar; nothing for a month that is none.
+/// Returns a month's length in the Gregorian calendar, or `None` for an invalid month.
 fn days_in(year: u32, month: u32) -> Option<u32> {
     Some(match month {
         1 | 3 | 5 | 7 | 8 | 10 | 12 => 31,

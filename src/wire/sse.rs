@@ -1,38 +1,40 @@
-//! Server-sent events: messages into bytes (contract §4; WHATWG HTML §9.2).
+//! Encodes server-sent events (WHATWG HTML §9.2).
 //!
-//! Owns the line format: lines end in a lone LF, one space behind each colon, one `data` line, a blank line behind
-//! every event and comment. Knows no protocol and no socket; the framing of the stream's body comes from
-//! [`StreamFraming`], one chunk per message. Invariant: no text handed in can begin a line of its own, and an id that
-//! is handed out can come back in a header field. An id whose text forbids either is left out; from other texts CR and
-//! LF are.
+//! Lines end in LF, and a space follows each colon. An event has one `data` line. Every event and comment ends with a
+//! blank line, and is framed separately by [`StreamFraming`].
+//!
+//! Invariants: no input can start a new line, and every id sent can be returned unchanged in `Last-Event-ID`. An id
+//! that would break either rule is omitted. CR and LF are removed from other text.
 
 use memchr::{memchr2, memchr2_iter};
 
 use super::digits::{decimal_len, push_decimal};
 use super::http1::StreamFraming;
 
-/// What an id line says: a text, and behind it each number with a colon before it.
+/// An SSE event id, written as `text:number:number…`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId<'a> {
-    /// Any text.
+    /// The text before the numbers.
     pub text: &'a str,
-    /// None where the text is all.
+    /// The numbers, which may be empty.
     pub numbers: &'a [u64],
 }
 
 impl EventId<'_> {
-    /// Whether what a client sends as `Last-Event-ID` is what the line told it. CR and LF would end the line, and a NUL
-    /// makes clients ignore it; other control characters are refused in a field (RFC 9110 §5.5), which ends an
-    /// `EventSource` for good; white space at the ends is lost on the way, and an empty id is none.
+    /// Returns whether a client can return the id unchanged in `Last-Event-ID`.
+    ///
+    /// CR or LF would end the line, and NUL makes clients ignore it. Other control characters are invalid in a header
+    /// (RFC 9110 §5.5), which permanently fails an `EventSource`. Leading and trailing whitespace is trimmed, and an
+    /// empty id means no id.
     fn can_come_back(&self) -> bool {
         let cannot_travel = |b: u8| (b < b' ' && b != b'\t') || b == 0x7f;
-        // Without a short cut, so that it is done many bytes at a time.
+        // Avoid short-circuiting, so that the compiler can vectorize the check.
         !self.text.bytes().fold(false, |found, b| found | cannot_travel(b))
             && !self.text.starts_with([' ', '\t'])
             && (!self.numbers.is_empty() || !(self.text.is_empty() || self.text.ends_with([' ', '\t'])))
     }
 
-    /// Bytes of its line.
+    /// Returns the length of the `id:` line in bytes.
     fn line_len(&self) -> usize {
         let numbers = self.numbers.iter().map(|number| 1 + decimal_len(*number));
         "id: \n".len() + self.text.len() + numbers.sum::<usize>()
@@ -49,8 +51,8 @@ impl EventId<'_> {
     }
 }
 
-/// Appends one event. `id` is left out if it could not come back as it is: if its text holds a control character but a
-/// tab, begins with white space, or is all there is of it and ends with white space.
+/// Appends one event. Omits `id` if it is empty, begins or ends with whitespace, or contains a control character other
+/// than a tab.
 pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
     let id = id.filter(EventId::can_come_back);
     let id_bytes = id.map_or(0, |id| id.line_len());
@@ -69,7 +71,7 @@ pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventI
     framing.finish(out, content_bytes);
 }
 
-/// The same without framing, for data that is written where it belongs: `write` appends one line.
+/// Appends one event without HTTP framing. `write` appends the data in place, and must not write CR or LF.
 pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
     if let Some(id) = id.filter(EventId::can_come_back) {
         id.push_line(out);
@@ -83,8 +85,8 @@ pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write
     out.extend_from_slice(b"\n\n");
 }
 
-/// Appends an id alone: a client shows nothing, and takes it for the last one (WHATWG HTML §9.2.6). Answers whether it
-/// was appended, which it is not if it could not come back.
+/// Appends a message with only an id, which updates the client's last event id without dispatching an event (WHATWG
+/// HTML §9.2.6). Returns false and appends nothing for an id that [`encode_event`] would omit.
 pub fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> bool {
     if !id.can_come_back() {
         return false;
@@ -107,7 +109,7 @@ pub fn encode_comment(out: &mut Vec<u8>, framing: StreamFraming, text: &[u8]) {
     framing.finish(out, content_bytes);
 }
 
-/// Bytes that [`push_text`] writes.
+/// Returns the number of bytes that [`push_text`] writes.
 fn text_len(text: &[u8]) -> usize {
     text.len() - memchr2_iter(b'\r', b'\n', text).count()
 }

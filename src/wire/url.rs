@@ -1,26 +1,24 @@
-//! Request targets: path and query, and the form-encoded pairs of a query (RFC 9112 §3.2; WHATWG URL §5.1; contract
-//! §4).
+//! Parses request targets and their query strings (RFC 9112 §3.2; WHATWG URL §5.1).
 //!
-//! Owns splitting and decoding. Knows no route and no parameter: a broken escape is a fault of the one name or value
-//! that holds it, so that the caller can answer with that parameter's code and pass over parameters it does not know.
-//! Paths are not decoded: every path of the relay is plain ASCII and matched byte for byte, so that `/%65vents` is
-//! another path, and no two spellings of one route can get past a proxy's rules.
+//! An invalid escape fails only the name or value that contains it, so the caller can report that parameter and ignore
+//! unknown ones. Paths are not decoded: `/%65vents` is not `/events`, so an alternative spelling of a route cannot
+//! bypass a proxy's rules.
 
 use std::borrow::Cow;
 
 use memchr::memchr2;
 
-/// A request target, taken apart.
+/// A request target's path and query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target<'a> {
-    /// Path as sent, beginning with `/`; `*` for the server as a whole.
+    /// The undecoded path, which begins with `/` or is `*`.
     pub path: &'a str,
-    /// What follows the first `?`.
+    /// The undecoded text after the first `?`.
     pub query: &'a str,
 }
 
 impl<'a> Target<'a> {
-    /// Takes a target apart. Of absolute-form only path and query count: the relay serves one authority.
+    /// Splits a target into its path and query, ignoring any scheme and authority.
     #[must_use]
     pub fn parse(target: &'a str) -> Self {
         let local = local_part(target);
@@ -28,7 +26,7 @@ impl<'a> Target<'a> {
         Self { path: if path.is_empty() { "/" } else { path }, query }
     }
 
-    /// The pairs of the query, in order; empty pieces between `&` are left out.
+    /// Iterates over the decoded query parameters in order, skipping empty ones.
     pub fn pairs(&self) -> impl Iterator<Item = Pair<'a>> + use<'a> {
         self.query.split('&').filter(|piece| !piece.is_empty()).map(|piece| {
             let (name, value) = piece.split_once('=').unwrap_or((piece, ""));
@@ -36,7 +34,7 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// The value of the first pair of that name; nothing if there is none.
+    /// Returns the decoded value of the first parameter named `name`.
     #[must_use]
     pub fn first(&self, name: &str) -> Option<Result<Cow<'a, str>, QueryFault>> {
         self.pairs().find(|pair| pair.name.as_deref() == Ok(name)).map(|pair| pair.value)
@@ -49,28 +47,28 @@ impl<'a> Target<'a> {
     }
 }
 
-/// One pair of a query. A name that does not decode is the name of no parameter.
+/// A query parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pair<'a> {
-    /// Name.
+    /// The decoded name.
     pub name: Result<Cow<'a, str>, QueryFault>,
-    /// Value; empty if there is none.
+    /// The decoded value, which is empty if there is no `=`.
     pub value: Result<Cow<'a, str>, QueryFault>,
 }
 
-/// Why a name or a value of a query does not decode.
+/// Why a query parameter's name or value cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryFault {
-    /// A `%` without two hexadecimal digits behind it.
+    /// A `%` is not followed by two hexadecimal digits.
     Escape,
-    /// The decoded bytes are no UTF-8.
+    /// The decoded bytes are invalid UTF-8.
     Utf8,
 }
 
 /// Decodes `+` to a space and `%XX` to a byte.
 ///
 /// # Errors
-/// A broken escape, or bytes that are no UTF-8.
+/// An escape or the resulting UTF-8 is invalid.
 pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryFault> {
     let Some(first) = memchr2(b'+', b'%', text.as_bytes()) else {
         return Ok(Cow::Borrowed(text));
@@ -100,18 +98,18 @@ fn hex_digit(b: Option<&u8>) -> Option<u8> {
     char::from(*b?).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
-/// Path and query of absolute-form; any other target as it is.
+/// Strips the scheme and authority from an absolute-form target.
 fn local_part(target: &str) -> &str {
     absolute(target).map_or(target, |(_, local)| if local.is_empty() { "/" } else { local })
 }
 
-/// Host and port of absolute-form; nothing of any other target.
+/// Returns the host and port of an absolute-form target, or `None` for any other form.
 #[must_use]
 pub fn authority(target: &str) -> Option<&str> {
     absolute(target).map(|(authority, _)| authority)
 }
 
-/// Authority and local part of absolute-form.
+/// Splits an absolute-form target into its authority and the rest.
 fn absolute(target: &str) -> Option<(&str, &str)> {
     if target.starts_with(['/', '*']) {
         return None;

@@ -1,28 +1,26 @@
-//! An answer as a value: status, fields and body, before anything is encoded (`response.rs`).
-//!
-//! Knows no connection: what frames a message, and whether it is the last one, is added by who sends it.
+//! An HTTP response as a value, which `response.rs` encodes.
 
 use std::borrow::Cow;
 
 use super::response::Field;
 
-/// Response fields, in order.
+/// Response headers, in order.
 pub type Fields = Vec<Field>;
 
-/// An HTTP answer. Whoever sends it adds `Content-Length`, `Date`, and `Connection` where needed.
+/// An HTTP response. The encoder adds `Content-Length`, `Date` and `Connection` as needed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
     /// Status code.
     pub status: u16,
-    /// Fields, without `Content-Length`, `Date` and `Connection`.
+    /// The headers, except those that the encoder adds.
     pub fields: Fields,
-    /// The body; not sent in answer to HEAD, though its length is.
+    /// The body. A response to HEAD sends only its length.
     pub body: Cow<'static, [u8]>,
-    /// Close the connection once this is written.
+    /// Whether to close the connection after this response.
     pub close: bool,
 }
 
-/// A JSON answer under `fields`.
+/// Builds a response with a JSON body, adding `Content-Type` to `fields`.
 #[must_use]
 pub fn json_response(status: u16, mut fields: Fields, body: impl Into<Cow<'static, [u8]>>) -> Response {
     fields.push(("content-type", Cow::Borrowed("application/json")));

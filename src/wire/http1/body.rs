@@ -1,89 +1,80 @@
-//! Request content: from the byte behind a head to the end of its body (RFC 9112 §6, §7.1; contract §4).
+//! Decodes request bodies, with a fixed length or chunked (RFC 9112 §6, §7.1).
 //!
-//! Owns how content is delimited, by length or in chunks, and every bound on what comes along with it. Knows no buffer
-//! of its own: content goes to the caller's sink, so a decoder is a few words, however large the body.
-//! Chunk extensions and trailers are read past, within bounds, and thrown away. As in the head, every line ends in
-//! CR LF and nothing stands where the grammar has no place for it: what two hops could frame differently is a fault.
+//! The decoder has no buffer: it appends content to the caller's. Chunk extensions and trailers are size-limited and
+//! discarded. To prevent request smuggling, every line must end in CRLF and follow the grammar exactly.
 //!
-//! Invariants: `received` counts content bytes and never exceeds `bytes_max` after a [`BodyDecoder::decode`] that
-//! succeeded; a call that fails has consumed nothing and left the decoder as it was.
+//! Invariants: after a successful [`BodyDecoder::decode`], `received` is at most `bytes_max`. A failed call consumes
+//! nothing and leaves the decoder unchanged.
 
 use super::framing::Framing;
 use super::head::is_tchar;
 
-/// Bytes of all chunk extensions of one body together; over it the body is malformed. Without the bound a client could
-/// make the relay read without end and bring no content.
+/// The limit on all chunk extensions of a body, above which it is malformed. Without it, a client could send endless
+/// input that has no content.
 const EXTENSION_BYTES_MAX: u16 = 8 << 10;
-/// Bytes of all trailer fields of one body; over it the body is malformed.
+/// The limit on all trailers of a body, above which it is malformed.
 const TRAILER_BYTES_MAX: u16 = 8 << 10;
-/// Digits of one chunk size, leading zeros included: what 64 bits hold, so that no size overflows.
+/// The limit on a chunk size's hex digits, including leading zeros, so that it fits in 64 bits.
 const SIZE_DIGITS_MAX: u8 = 16;
 
-/// Why bytes are no acceptable body.
+/// Why a body is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyFault {
-    /// The chunk framing is broken; the text names the rule. 400, and the connection cannot be read further.
+    /// 400: the chunk framing breaks the named rule. The connection cannot be read further.
     Malformed(&'static str),
-    /// The content is, or will be, over the bound. 413; the rest may be [skipped](BodyDecoder::skip).
+    /// 413: the content exceeds the limit, or is declared to. The rest can be [skipped](BodyDecoder::skip).
     TooLarge,
 }
 
-/// How far a call came.
+/// The result of one decoding call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BodyProgress {
-    /// Input bytes that belong to this body; all of them unless it is done.
+    /// The number of input bytes consumed.
     pub consumed: usize,
-    /// The body is complete; what follows in the input is the next request.
+    /// Whether the body is complete. Any further input belongs to the next request.
     pub done: bool,
 }
 
-/// Decodes one body.
+/// An incremental decoder for one body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BodyDecoder {
     state: BodyState,
     /// Content bytes so far.
     received: u64,
-    /// Bytes of chunk extensions so far.
     extension_bytes: u16,
-    /// Bytes of trailers so far.
     trailer_bytes: u16,
 }
 
-/// What is awaited.
+/// The input that the decoder expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BodyState {
-    /// So many bytes of content delimited by length, at least 1.
+    /// The remaining bytes of a fixed-length body, at least 1.
     Length(u64),
-    /// Digits of a chunk size, or what may follow them.
+    /// A chunk size's next digit, or its terminator.
     Size { size: u64, digits: u8 },
-    /// White space in front of an extension's semicolon.
+    /// Whitespace before an extension's semicolon.
     BeforeExtension { size: u64 },
     /// The rest of a chunk's extensions.
     Extension { size: u64 },
     /// The LF of a size line.
     SizeLf { size: u64 },
-    /// So many bytes of chunk content, at least 1.
+    /// The remaining bytes of a chunk's content, at least 1.
     Content(u64),
-    /// The CR behind a chunk's content.
     ContentCr,
-    /// Its LF.
     ContentLf,
-    /// A trailer field, or the CR of the blank line.
+    /// A trailer line, or the CR of the final blank line.
     Trailer,
     /// The rest of a trailer's name, and its colon.
     TrailerName,
-    /// A trailer's value.
     TrailerValue,
-    /// The LF of a trailer.
     TrailerLf,
     /// The LF that ends the body.
     LastLf,
-    /// Nothing.
     Done,
 }
 
 impl BodyDecoder {
-    /// A decoder at the first byte of a body.
+    /// Creates a decoder at the start of a body.
     #[must_use]
     pub fn new(framing: Framing) -> Self {
         let state = match framing {
@@ -94,32 +85,34 @@ impl BodyDecoder {
         Self { state, received: 0, extension_bytes: 0, trailer_bytes: 0 }
     }
 
-    /// Whether the body is complete.
+    /// Returns whether the body is complete.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.state == BodyState::Done
     }
 
-    /// Appends the content in `input` to `sink`. A declared length over `bytes_max` is found at once, even with an
-    /// empty `input`: before a client that awaits `100 Continue` is asked for its body.
+    /// Decodes `input`, and appends its content to `sink`.
+    ///
+    /// A `Content-Length` above `bytes_max` fails even with empty `input`, so the caller can check it before sending
+    /// `100 Continue`.
     ///
     /// # Errors
-    /// Broken framing, or content over `bytes_max` as soon as a length or a chunk's size tells. Nothing is consumed
-    /// then; what `sink` got in this call is of no use.
+    /// The framing is invalid, or a declared length takes the content over `bytes_max`. Nothing is consumed, and the
+    /// caller must discard what this call appended to `sink`.
     pub fn decode(&mut self, input: &[u8], bytes_max: usize, sink: &mut Vec<u8>) -> Result<BodyProgress, BodyFault> {
         self.run(input, u64::try_from(bytes_max).unwrap_or(u64::MAX), |content| sink.extend_from_slice(content))
     }
 
-    /// Reads on and throws the content away, however much it is: for uploads that were refused.
+    /// Decodes `input` and discards its content, without a size limit. Used for refused uploads.
     ///
     /// # Errors
-    /// Broken framing; [`BodyFault::TooLarge`] never comes.
+    /// The framing is invalid. This never returns [`BodyFault::TooLarge`].
     pub fn skip(&mut self, input: &[u8]) -> Result<BodyProgress, BodyFault> {
         self.run(input, u64::MAX, |_| {})
     }
 
     fn run(&mut self, input: &[u8], bytes_max: u64, mut sink: impl FnMut(&[u8])) -> Result<BodyProgress, BodyFault> {
-        // Works on a copy: a failed call must leave the decoder where it was.
+        // Work on a copy, so that a failed call leaves the decoder unchanged.
         let mut next = *self;
         let mut rest = input;
         next.admit_length(bytes_max)?;
@@ -141,7 +134,7 @@ impl BodyDecoder {
         Ok(BodyProgress { consumed: input.len() - rest.len(), done: self.is_done() })
     }
 
-    /// Refuses a declared length over the bound.
+    /// Rejects a `Content-Length` above `bytes_max`.
     fn admit_length(&self, bytes_max: u64) -> Result<(), BodyFault> {
         match self.state {
             BodyState::Length(left) if self.received.saturating_add(left) > bytes_max => Err(BodyFault::TooLarge),
@@ -159,7 +152,7 @@ impl BodyDecoder {
         };
     }
 
-    /// Takes one byte of framing.
+    /// Returns the state after one byte of framing.
     fn step(&mut self, b: u8, bytes_max: u64) -> Result<BodyState, BodyFault> {
         let malformed = |rule| Err(BodyFault::Malformed(rule));
         Ok(match (self.state, b) {
@@ -206,7 +199,7 @@ impl BodyDecoder {
             (BodyState::SizeLf { .. } | BodyState::TrailerLf | BodyState::LastLf, _) => {
                 return malformed("the chunk framing contains a CR without LF");
             }
-            // Content is taken whole before framing, and nothing is read once the body is done.
+            // Unreachable: `run` consumes content itself, and stops when the body is done.
             (BodyState::Length(_) | BodyState::Content(_) | BodyState::Done, _) => self.state,
         })
     }
@@ -228,7 +221,7 @@ impl BodyDecoder {
     }
 }
 
-/// Bytes of extensions and field values: anything but controls, tab excepted.
+/// Returns whether a byte is allowed in an extension or a trailer value: a tab, or any non-control byte.
 fn is_text(b: u8) -> bool {
     b == b'\t' || (b >= b' ' && b != 0x7f)
 }
@@ -241,7 +234,7 @@ mod tests {
 
     const BYTES_MAX: usize = 64;
 
-    /// Content and how many bytes were consumed; `None` if more is awaited.
+    /// The content and the bytes consumed, or `None` if the body is incomplete.
     type Outcome = Result<Option<(Vec<u8>, usize)>, BodyFault>;
 
     fn in_pieces(framing: Framing, bytes: &[u8], cuts: impl IntoIterator<Item = usize>, bytes_max: usize) -> Outcome {
@@ -259,7 +252,7 @@ mod tests {
         Ok(None)
     }
 
-    /// The outcome, after checking that no cutting changes it, and that skipping frames alike.
+    /// Decodes `bytes`, and checks that splitting the input or skipping the body gives the same outcome.
     fn decode(framing: Framing, bytes: impl AsRef<[u8]>) -> Outcome {
         let bytes = bytes.as_ref();
         let whole = in_pieces(framing, bytes, [], BYTES_MAX);
@@ -383,7 +376,7 @@ mod tests {
         let over = format!("{}{}", extended(half), extended(half + 1));
         assert!(matches!(whole(&over), Err(BodyFault::Malformed(_))), "over it");
 
-        // A trailer of name, colon, value and LF.
+        // The counted bytes are the name, the colon, the value and the LF.
         let trailer = |bytes: usize| format!("0\r\nX:{}\r\n", "t".repeat(bytes - 3));
         assert!(matches!(whole(&format!("{}\r\n", trailer(max))), Ok(Some(_))), "trailers at the bound");
         assert!(matches!(whole(&trailer(max + 1)), Err(BodyFault::Malformed(_))), "over it");

@@ -1,7 +1,7 @@
-//! Chunks of a response (RFC 9112 §7.1), and how an event stream is delimited for the client's version.
+//! Chunked encoding of responses (RFC 9112 §7.1), and the framing of SSE streams.
 //!
-//! A chunk holds whole messages, so that cutting a stream between chunks never cuts a message (contract §4).
-//! Invariant: an empty message is written as nothing, for an empty chunk would end the body.
+//! A chunk holds whole messages, so truncating a stream between chunks never splits a message. Empty content writes
+//! nothing, because an empty chunk would end the body.
 
 use crate::wire::digits::{hex_len, push_hex};
 use crate::wire::http1::fault::Version;
@@ -9,10 +9,10 @@ use crate::wire::http1::fault::Version;
 /// The chunk that ends a body, without trailers.
 pub const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 
-/// What follows the content of a chunk.
+/// The line ending after a chunk's content.
 pub const CHUNK_END: &[u8] = b"\r\n";
 
-/// How the body of an event stream is delimited.
+/// How the body of an SSE stream is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StreamFraming {
     /// Chunked, one chunk per push (HTTP/1.1).
@@ -22,7 +22,7 @@ pub enum StreamFraming {
 }
 
 impl StreamFraming {
-    /// The framing that a client of this version understands.
+    /// Returns the framing for a client's HTTP version.
     #[must_use]
     pub fn of(version: Version) -> Self {
         match version {
@@ -31,14 +31,14 @@ impl StreamFraming {
         }
     }
 
-    /// Appends `content` (whole messages) framed for the stream.
+    /// Frames and appends `content`, which must consist of whole messages.
     pub fn encode(self, out: &mut Vec<u8>, content: &[u8]) {
         self.begin(out, content.len());
         out.extend_from_slice(content);
         self.finish(out, content.len());
     }
 
-    /// What ends the body.
+    /// Returns the bytes that end the body.
     #[must_use]
     pub fn last(self) -> &'static [u8] {
         match self {
@@ -47,7 +47,7 @@ impl StreamFraming {
         }
     }
 
-    /// What goes before `content_bytes` bytes of content.
+    /// Appends the framing that precedes content of the given length.
     pub(in crate::wire) fn begin(self, out: &mut Vec<u8>, content_bytes: usize) {
         if self == Self::Chunked && content_bytes > 0 {
             out.reserve(chunk_overhead(content_bytes) + content_bytes);
@@ -55,7 +55,7 @@ impl StreamFraming {
         }
     }
 
-    /// What goes behind `content_bytes` bytes of content.
+    /// Appends the framing that follows content of the given length.
     pub(in crate::wire) fn finish(self, out: &mut Vec<u8>, content_bytes: usize) {
         if self == Self::Chunked && content_bytes > 0 {
             out.extend_from_slice(CHUNK_END);
@@ -63,24 +63,24 @@ impl StreamFraming {
     }
 }
 
-/// Appends the size line of a chunk; the content and [`CHUNK_END`] must follow. `content_bytes` is not 0.
+/// Appends a chunk's size line. The content, which must not be empty, and [`CHUNK_END`] must follow.
 pub fn encode_chunk_head(out: &mut Vec<u8>, content_bytes: usize) {
     debug_assert!(content_bytes > 0, "an empty chunk ends the body");
     push_hex(out, content_bytes as u64);
     out.extend_from_slice(b"\r\n");
 }
 
-/// Bytes that a chunk of `content_bytes` bytes adds to its content.
+/// Returns the size of a chunk's framing in bytes.
 #[must_use]
 pub fn chunk_overhead(content_bytes: usize) -> usize {
     hex_len(content_bytes as u64) + 2 + CHUNK_END.len()
 }
 
-/// The length, framing included, of the chunk that starts at `bytes[0]`, written by this module. `None` if `bytes` do
-/// not hold its size line.
+/// Returns the length, including framing, of the chunk that `bytes` begin with. Works only for chunks that this module
+/// wrote, and returns `None` without a complete size line.
 #[must_use]
 pub fn chunk_len(bytes: &[u8]) -> Option<usize> {
-    // A size has at most 16 digits; the line of a chunk of ours holds nothing else.
+    // This module's size lines have at most 16 digits and no extensions.
     let digits = bytes.iter().take(17).position(|&b| b == b'\r')?;
     if digits == 0 || bytes.get(digits + 1) != Some(&b'\n') {
         return None;

@@ -1,21 +1,19 @@
-//! The `Date` of a response (RFC 9110 §6.6.1), in the one form that is sent: IMF-fixdate (§5.6.7).
-//!
-//! Knows no clock: whoever has one hands its reading in, and keeps the result for as long as it is true.
+//! The `Date` response header (RFC 9110 §6.6.1) in IMF-fixdate format (§5.6.7). The caller supplies the time, and
+//! caches the result.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Bytes of every IMF-fixdate.
+/// The length of an IMF-fixdate in bytes.
 const LEN: usize = 29;
-/// The last second that the form has digits for: the end of the year 9999, in seconds since the epoch.
+/// The last representable time, the end of the year 9999, in seconds since 1970.
 const LAST: u64 = 253_402_300_799;
 
-/// A moment as `Date` tells it, to the second.
+/// A formatted `Date` header value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Date([u8; LEN]);
 
 impl Date {
-    /// That moment; one before 1970 or after 9999, which only a clock set wrong shows, becomes the nearest that can be
-    /// told.
+    /// Formats a time to the second, clamped to the years 1970 to 9999.
     #[must_use]
     pub fn at(moment: SystemTime) -> Self {
         let seconds = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()).min(LAST);
@@ -27,7 +25,6 @@ impl Date {
         Self(bytes)
     }
 
-    /// The value of the field.
     pub(super) const fn as_bytes(&self) -> &[u8] {
         &self.0
     }

@@ -1,25 +1,25 @@
-//! What a request head shows before anything is made of it: its version, or why it is none.
+//! HTTP versions, and the errors in a request head.
 
-/// HTTP versions the relay speaks.
+/// A supported HTTP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
-    /// HTTP/1.0: no chunked responses, closed after the answer unless kept alive by request.
+    /// HTTP/1.0, which has no chunked encoding and needs `Connection: keep-alive` to keep a connection open.
     Http10,
     /// HTTP/1.1.
     Http11,
 }
 
-/// Why bytes are no request head.
+/// Why a request head is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeadFault {
-    /// A rule of HTTP/1.1 is broken; the text names it. 400.
+    /// 400: the request breaks the named rule.
     Malformed(&'static str),
-    /// A well-formed request line of another HTTP version. 505.
+    /// 505: the request line is well-formed, but its HTTP version is unsupported.
     Version,
-    /// The request line alone is over the limit. 414.
+    /// 414: the request line alone exceeds the size limit.
     UriTooLong,
-    /// The head is over the limit of bytes. 431.
+    /// 431: the head exceeds the size limit.
     HeadTooLarge,
-    /// The head has more than [`HEADER_FIELDS_MAX`](crate::limits::HEADER_FIELDS_MAX) fields. 431.
+    /// 431: there are more than [`HEADER_FIELDS_MAX`](crate::limits::HEADER_FIELDS_MAX) headers.
     TooManyFields,
 }

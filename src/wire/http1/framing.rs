@@ -1,11 +1,11 @@
-//! What the fields of a head say about the message and its connection (RFC 9112 §6, §9.3; RFC 9110 §10.1.1).
+//! Interprets `Host`, `Content-Length`, `Transfer-Encoding`, `Connection` and `Expect` (RFC 9112 §6, §9.3; RFC 9110
+//! §10.1.1).
 //!
-//! Owns the rules that keep two hops from framing one request differently (request smuggling): each is the strict
-//! choice where the RFC leaves one. Knows the five fields it reads and no others.
+//! Where the RFCs allow a choice, this module takes the strict one to prevent request smuggling.
 
 use crate::wire::http1::fault::{HeadFault, Version};
 
-/// How the request's content is delimited.
+/// How a request body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Framing {
     /// No content.
@@ -16,7 +16,7 @@ pub enum Framing {
     Chunked,
 }
 
-/// What the fields that frame a message say; each field line is noted once.
+/// The framing and connection headers seen so far in one request.
 #[derive(Debug, Default)]
 pub(super) struct FieldFacts {
     host: bool,
@@ -24,14 +24,14 @@ pub(super) struct FieldFacts {
     chunked: bool,
     close: bool,
     keep_alive: bool,
-    /// `100-continue` is expected.
+    /// Whether `Expect` lists `100-continue`.
     pub(super) expect_continue: bool,
-    /// Something else is expected.
+    /// Whether `Expect` lists anything else.
     pub(super) expect_other: bool,
 }
 
 impl FieldFacts {
-    /// Takes in one field.
+    /// Records one header line.
     pub(super) fn note(&mut self, name: &str, value: &[u8]) -> Result<(), HeadFault> {
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         if is("host") {
@@ -39,7 +39,7 @@ impl FieldFacts {
                 return Err(HeadFault::Malformed("repeated Host header"));
             }
         } else if is("content-length") {
-            // RFC 9112 §6.3 would allow equal repetitions; nobody honest sends them.
+            // RFC 9112 §6.3 would allow equal repetitions, but legitimate clients do not send them.
             if self.content_length.is_some() {
                 return Err(HeadFault::Malformed("repeated Content-Length header"));
             }
@@ -69,16 +69,15 @@ impl FieldFacts {
         if self.host || version == Version::Http10 { Ok(()) } else { Err(HeadFault::Malformed("missing Host header")) }
     }
 
-    /// Whether the connection persists (RFC 9112 §9.3); `close` wins over `keep-alive`.
+    /// Returns whether the connection stays open (RFC 9112 §9.3). `close` overrides `keep-alive`.
     pub(super) fn persists(&self, version: Version) -> bool {
         !self.close && (self.keep_alive || version == Version::Http11)
     }
 
-    /// How the content is delimited.
     pub(super) fn framing(&self, version: Version) -> Result<Framing, HeadFault> {
         match (self.chunked, self.content_length) {
             (true, Some(_)) => Err(HeadFault::Malformed("send Content-Length or Transfer-Encoding, not both")),
-            // RFC 9112 §6.1: its framing is to be treated as faulty, as a hop may have passed it on unread.
+            // RFC 9112 §6.1: an HTTP/1.0 proxy may have forwarded the header without decoding the body.
             (true, None) if version == Version::Http10 => {
                 Err(HeadFault::Malformed("Transfer-Encoding requires HTTP/1.1"))
             }
@@ -89,12 +88,12 @@ impl FieldFacts {
     }
 }
 
-/// The elements of a comma-separated list (RFC 9110 §5.6.1), empty ones left out.
+/// Iterates over the non-empty elements of a comma-separated list (RFC 9110 §5.6.1).
 fn list(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|&b| b == b',').map(<[u8]>::trim_ascii).filter(|element| !element.is_empty())
 }
 
-/// Digits only (no sign, no list), and within 64 bits.
+/// Parses a 64-bit length that consists only of digits.
 fn parse_length(value: &[u8]) -> Option<u64> {
     if value.is_empty() {
         return None;
@@ -110,7 +109,7 @@ mod tests {
     use super::*;
     use crate::wire::http1::RequestHead;
 
-    /// The head of a request with these field lines, `Host` not added.
+    /// Parses a request with exactly these header lines.
     fn head(version: &str, lines: &str) -> Option<(Framing, bool, bool, bool)> {
         let bytes = format!("POST /events HTTP/{version}\r\n{lines}\r\n");
         RequestHead::decode_whole(bytes.as_bytes())

@@ -1,19 +1,17 @@
-//! Request heads: from the first byte of a request to the blank line behind its fields (contract §4; RFC 9112 §2–§6).
+//! Decodes request heads: the request line and the headers (RFC 9112 §2–§6).
 //!
-//! Owns the rules that decide whether a head is well formed, how its content is delimited and whether the connection
-//! persists. Knows no route, no policy and no field beyond those that frame a message. `httparse` reads the request
-//! line and the fields; the rules around it are stricter than it and than most servers, because every leniency in a
-//! head is a way to make two hops see two different requests:
+//! `httparse` does the parsing. To prevent request smuggling, this module adds stricter rules:
 //!
-//! - every line ends in CR LF; a bare CR or LF anywhere, folding and white space before a colon are faults;
-//! - one empty line may precede the request line (RFC 9112 §2.2), a second one is a fault;
-//! - one `Content-Length` of digits, or one `Transfer-Encoding: chunked` in HTTP/1.1, never both, never two;
-//! - one `Host`, which only HTTP/1.0 may leave out; its value is not examined;
-//! - the target is in origin-form or absolute-form, or `*` with OPTIONS.
+//! - Every line ends in CRLF. A bare CR or LF, line folding and whitespace before a colon are errors.
+//! - At most one empty line precedes the request line (RFC 9112 §2.2).
+//! - There is at most one `Content-Length` or, in HTTP/1.1, one `Transfer-Encoding: chunked`, but not both.
+//! - There is one `Host`, which only HTTP/1.0 may omit. Its value is not checked here.
+//! - The target is in origin-form or absolute-form, or is `*` with OPTIONS.
 //!
-//! A head may arrive in any number of pieces: [`HeadSearch`] remembers what it has seen, so that a head costs time
-//! linear in its length however it is cut, and what is decided does not depend on the cuts. Faults of the lines are
-//! found as soon as the line is complete. Invariant: `start ≤ checked ≤ line_start ≤ scanned ≤ input length`.
+//! A head may arrive in pieces. [`HeadSearch`] remembers its progress, so decoding takes linear time and its result
+//! does not depend on how the input is split. A syntax error is reported as soon as its line is complete.
+//!
+//! Invariant: `start ≤ checked ≤ line_start ≤ scanned ≤ input length`.
 
 use std::mem::MaybeUninit;
 
@@ -24,10 +22,10 @@ use super::framing::{FieldFacts, Framing};
 use crate::limits::{HEADER_FIELDS_MAX, Limits};
 use crate::wire::Decoded;
 
-/// Bounds of one head. The number of fields is bounded by [`HEADER_FIELDS_MAX`].
+/// The limits on a request head, in addition to [`HEADER_FIELDS_MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeadLimits {
-    /// Bytes from the first to the end of the blank line, an empty line in front included.
+    /// The maximum size, including the final blank line and any leading empty line.
     pub head_bytes_max: usize,
 }
 
@@ -37,28 +35,28 @@ impl From<&Limits> for HeadLimits {
     }
 }
 
-/// A request head, borrowed from the bytes it came in.
+/// A request line and headers, borrowed from the input.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RequestHead<'a> {
     /// Method, case-sensitive.
     pub method: &'a str,
-    /// Request target as sent; [`crate::wire::url`] takes it apart.
+    /// The request target as sent, which [`crate::wire::url`] parses.
     pub target: &'a str,
-    /// Version.
+    /// The HTTP version.
     pub version: Version,
-    /// How its content is delimited.
+    /// How the body is delimited.
     pub framing: Framing,
-    /// Whether the connection may be kept after the answer.
+    /// Whether the connection may stay open after the response.
     pub keep_alive: bool,
-    /// `Expect: 100-continue` was sent, by an HTTP/1.1 client.
+    /// Whether an HTTP/1.1 client sent `Expect: 100-continue`.
     pub expect_continue: bool,
-    /// An expectation other than `100-continue` was sent, by an HTTP/1.1 client. 417.
+    /// Whether an HTTP/1.1 client sent any other expectation, which gets status 417.
     pub expect_other: bool,
     fields: Vec<(&'a str, &'a [u8])>,
 }
 
 impl<'a> RequestHead<'a> {
-    /// The head that `bytes` begin with, if they hold a whole and well-formed one within the default limits.
+    /// Decodes a complete head with the default limits. Returns `None` if it is incomplete or invalid.
     #[must_use]
     pub fn decode_whole(bytes: &'a [u8]) -> Option<Self> {
         match decode_head(bytes, &HeadLimits::from(&Limits::default())) {
@@ -67,18 +65,18 @@ impl<'a> RequestHead<'a> {
         }
     }
 
-    /// The first field of that name (any case), without surrounding white space.
+    /// Returns the trimmed value of the first header named `name`, ignoring case.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&'a [u8]> {
         self.fields_named(name).next()
     }
 
-    /// All fields of that name (any case), in order.
+    /// Iterates over the values of all headers named `name`, ignoring case.
     pub fn fields_named<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'a [u8]> + 's {
         self.fields.iter().filter(move |(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| *v)
     }
 
-    /// A head whose lines are whole and end in CR LF, the blank one last.
+    /// Parses complete CRLF-terminated lines, of which the last is blank.
     fn from_lines(lines: &'a [u8]) -> Result<Self, HeadFault> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADER_FIELDS_MAX];
         let mut request = httparse::Request::new(&mut []);
@@ -102,7 +100,7 @@ impl<'a> RequestHead<'a> {
             fields.push((header.name, value));
         }
         facts.require_host(version)?;
-        // RFC 9110 §10.1.1: an expectation of an HTTP/1.0 client is ignored.
+        // RFC 9110 §10.1.1: ignore an HTTP/1.0 client's expectations.
         let http11 = version == Version::Http11;
         Ok(Self {
             method,
@@ -117,42 +115,40 @@ impl<'a> RequestHead<'a> {
     }
 }
 
-/// Decodes the head that `bytes` begin with. For heads that may arrive in pieces see [`HeadSearch`].
+/// Decodes the head that `bytes` begin with. Use [`HeadSearch`] if it may arrive in pieces.
 #[must_use]
 pub fn decode_head<'a>(bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadFault> {
     HeadSearch::default().decode(bytes, limits)
 }
 
-/// What is known of a head that has not wholly arrived. One per connection; ready for the next head after each `Done`.
+/// An incremental decoder for a connection's request heads. It resets itself after each complete head.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeadSearch {
-    /// Start of the request line: 2 behind an empty line, else 0.
+    /// The offset of the request line: 2 after a leading empty line, otherwise 0.
     start: usize,
-    /// Lines before this have been read by `httparse`.
+    /// The end of the lines that `httparse` has validated.
     checked: usize,
-    /// Start of the line that is not complete yet; once the blank line was found, the end of the head.
+    /// The start of the incomplete line, or the end of the head once the blank line is found.
     line_start: usize,
-    /// No unseen CR or LF lies before this.
+    /// The offset at which the search for CR and LF continues.
     scanned: usize,
-    /// Complete lines: the request line and fields.
+    /// The number of complete lines, including the request line.
     lines: usize,
 }
 
-/// What the lines of a head tell.
+/// The result of searching for the end of a head.
 enum HeadLines {
-    /// The blank line has come.
     Complete,
-    /// It has not.
     Incomplete,
-    /// The line at `line_start` is at fault.
+    /// The line at `line_start` is invalid.
     Fault(HeadFault),
 }
 
 impl HeadSearch {
-    /// Decodes the head that `bytes` begin with: between two calls bytes are only added at the end. After `Invalid` the
-    /// connection cannot be read further.
+    /// Decodes the head that `bytes` begin with. Until it is complete, each call's input must extend the previous
+    /// one's. After `Invalid`, the connection cannot be read further.
     pub fn decode<'a>(&mut self, bytes: &'a [u8], limits: &HeadLimits) -> Decoded<RequestHead<'a>, HeadFault> {
-        // Another protocol (TLS, mostly) is refused at its first byte instead of being waited for.
+        // Reject other protocols, usually TLS, at the first byte instead of waiting for a line.
         if bytes.first().is_some_and(|&b| !is_tchar(b) && b != b'\r' && b != b'\n') {
             return Decoded::Invalid(HeadFault::Malformed("invalid HTTP method; this port expects plain HTTP"));
         }
@@ -172,21 +168,21 @@ impl HeadSearch {
             HeadLines::Incomplete if self.lines == 0 => Some(HeadFault::UriTooLong),
             HeadLines::Incomplete => Some(HeadFault::HeadTooLarge),
         };
-        // The first fault in the order of the bytes is the one that counts, whichever of the two finds it.
+        // Report the earliest error in the input, whether `check` or `search` found it.
         match self.check(window).err().or(fault) {
             Some(fault) => Decoded::Invalid(fault),
             None => Decoded::Need,
         }
     }
 
-    /// Whether a request has begun: an empty line alone is none, for it may be the stray end of the request before it
-    /// (RFC 9112 §2.2).
+    /// Returns whether a request has started. A lone empty line does not count, because it may be left over from the
+    /// previous request (RFC 9112 §2.2).
     #[must_use]
     pub const fn is_begun(&self) -> bool {
         self.scanned > self.start
     }
 
-    /// Goes on from line to line until the blank one, the end of the window or a fault.
+    /// Scans line endings until the blank line, the end of `window` or an error.
     fn search(&mut self, window: &[u8]) -> HeadLines {
         while let Some(found) = window.get(self.scanned..).and_then(|rest| memchr2(b'\r', b'\n', rest)) {
             self.scanned += found;
@@ -224,7 +220,7 @@ impl HeadSearch {
         HeadLines::Incomplete
     }
 
-    /// Reads the lines completed since the last call, each once, so that a broken line is refused before the head ends.
+    /// Validates the lines completed since the last call, so that an invalid line is rejected before the head ends.
     fn check(&mut self, window: &[u8]) -> Result<(), HeadFault> {
         debug_assert!(self.start <= self.checked && self.checked <= self.line_start && self.line_start <= self.scanned);
         let lines = window.get(self.checked..self.line_start).unwrap_or_default();
@@ -242,7 +238,7 @@ impl HeadSearch {
     }
 }
 
-/// Whether the target has a form of RFC 9112 §3.2 that a server without proxying takes.
+/// Returns whether the target has a form that an origin server accepts (RFC 9112 §3.2).
 fn is_target(method: &str, target: &str) -> bool {
     let absolute = |scheme: &str| {
         target.get(..scheme.len()).is_some_and(|s| s.eq_ignore_ascii_case(scheme))
@@ -251,7 +247,7 @@ fn is_target(method: &str, target: &str) -> bool {
     target.starts_with('/') || (target == "*" && method == "OPTIONS") || absolute("http://") || absolute("https://")
 }
 
-/// Whether a byte may stand in a token (RFC 9110 §5.6.2).
+/// Returns whether a byte is allowed in a token (RFC 9110 §5.6.2).
 pub(super) fn is_tchar(b: u8) -> bool {
     b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b)
 }
@@ -269,8 +265,8 @@ fn syntax_fault(error: httparse::Error, lines: &[u8]) -> HeadFault {
     })
 }
 
-/// Whether the first line has three parts, the last of which names some version of HTTP: `HTTP/2` does as well as
-/// `HTTP/2.0`, for whoever sends it wants to know that it is the version.
+/// Returns whether the request line has three parts and ends in any HTTP version. `HTTP/2` counts as well as
+/// `HTTP/2.0`, so that its sender learns that the version is the problem.
 fn names_version(lines: &[u8]) -> bool {
     let line = lines.split(|&b| b == b'\r').next().unwrap_or_default();
     let mut parts = line.split(|&b| b == b' ');
@@ -289,7 +285,7 @@ mod tests {
 
     const LIMITS: HeadLimits = HeadLimits { head_bytes_max: 400 };
 
-    /// A decoded head by value, so that outcomes of different buffers compare.
+    /// An owned decoding result, so that results from different buffers can be compared.
     #[derive(Debug, PartialEq)]
     enum Outcome {
         Head { line: String, framing: Framing, keep_alive: bool, expect: (bool, bool), fields: String, consumed: usize },
@@ -320,7 +316,7 @@ mod tests {
         outcome(decode_head(bytes, limits))
     }
 
-    /// As if the bytes had come in pieces that end at `cuts`; whatever is decided before the last piece stands.
+    /// Decodes `bytes` in pieces that end at `cuts`, and returns the first definite outcome.
     fn in_pieces(bytes: &[u8], cuts: impl IntoIterator<Item = usize>, limits: &HeadLimits) -> Outcome {
         let mut search = HeadSearch::default();
         for cut in cuts {
@@ -332,7 +328,7 @@ mod tests {
         outcome(search.decode(bytes, limits))
     }
 
-    /// The outcome, after checking that no cutting changes it.
+    /// Decodes `bytes`, and checks that splitting the input gives the same outcome.
     fn decode(bytes: impl AsRef<[u8]>) -> Outcome {
         let bytes = bytes.as_ref();
         let whole = in_one_piece(bytes, &LIMITS);
@@ -381,7 +377,7 @@ mod tests {
 
     #[test]
     fn every_line_ends_in_cr_lf() {
-        // RFC 9112 §2.2 lets a recipient take a bare LF; then two hops may see two requests.
+        // RFC 9112 §2.2 allows accepting a bare LF, but that enables request smuggling.
         for bytes in [
             "GET /x\nHost: a\r\nContent-Length: 5\r\n\r\nhello",
             "GET / HTTP/1.1\nHost: a\r\n\r\n",
@@ -541,7 +537,7 @@ mod tests {
         assert_eq!(in_pieces(over.as_bytes(), 0..over.len(), &limits), Outcome::Fault(HeadFault::TooManyFields));
     }
 
-    /// What heads, good and bad, are made of.
+    /// Generates fragments of valid and invalid heads.
     fn piece() -> impl Strategy<Value = Vec<u8>> {
         const WORDS: [&[u8]; 12] = [
             b"GET / HTTP/1.1\r\nHost: a\r\n",

@@ -1,4 +1,4 @@
-//! HTTP/1.1 of the server's side: request heads and bodies in, responses out. Sans-IO.
+//! Server-side HTTP/1.1 without I/O: decodes requests and encodes responses.
 
 pub mod answer;
 pub mod body;

@@ -1,9 +1,9 @@
-//! Responses: status line, fields and content into bytes (RFC 9112 §4, §6; contract §4).
+//! Encodes HTTP responses (RFC 9112 §4, §6).
 //!
-//! Owns the fields that frame a message (`Content-Length`, `Transfer-Encoding`, `Connection`) and the place of `Date`,
-//! which every response has but the interim one; everything else is the caller's. Knows no route, no clock and no
-//! socket. The version in the status line is always 1.1, as RFC 9110 §2.5 asks; what an HTTP/1.0 client may not be sent
-//! is left out by [`ReplyTo::version`]. Invariant: a field value holds no CR, LF or NUL, whatever it was made from.
+//! The encoder adds `Content-Length`, `Transfer-Encoding`, `Connection` and `Date`. The status line always says
+//! HTTP/1.1 (RFC 9110 §2.5), but [`ReplyTo::version`] turns off features that an HTTP/1.0 client lacks.
+//!
+//! Invariant: an encoded header value never contains CR, LF or NUL.
 
 use std::borrow::Cow;
 
@@ -14,21 +14,21 @@ use super::status;
 use crate::wire::digits::push_decimal;
 use crate::wire::http1::fault::Version;
 
-/// What of the request and its connection shapes the response.
+/// The properties of a request that affect how its response is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyTo {
     /// The request's version.
     pub version: Version,
-    /// The connection stays open behind this response.
+    /// Whether the connection stays open after the response.
     pub keep_alive: bool,
-    /// The request's method was HEAD: the content's length is told, the content is not sent.
+    /// Whether the method was HEAD, so that only the body's length is sent.
     pub head: bool,
 }
 
-/// Response fields as the seam carries them.
+/// A response header's name and value.
 pub type Field = (&'static str, Cow<'static, str>);
 
-/// Appends a whole response; its fields are in two parts, one behind the other.
+/// Appends a complete response, with the headers of both lists in order.
 pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, fields: [&[Field]; 2], content: &[u8]) {
     let has_content = !status::is_without_content(status);
     out.reserve(256 + content.len());
@@ -40,7 +40,7 @@ pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, 
         push_decimal(out, content.len() as u64);
         out.extend_from_slice(b"\r\n");
     }
-    // RFC 9110 §7.8: whoever sends `Upgrade` names it in `Connection`.
+    // RFC 9110 §7.8: a sender of `Upgrade` must also list it in `Connection`.
     let upgrade = fields.into_iter().flatten().any(|(name, _)| name.eq_ignore_ascii_case("upgrade"));
     encode_connection(out, to, upgrade);
     out.extend_from_slice(b"\r\n");
@@ -49,14 +49,13 @@ pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, 
     }
 }
 
-/// Appends the interim response that asks for the body; it is dated by the final one (RFC 9110 §6.6.1).
+/// Appends `100 Continue`, which needs no `Date` (RFC 9110 §6.6.1).
 pub fn encode_interim_continue(out: &mut Vec<u8>) {
     encode_status_line(out, 100);
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the head of an event stream: chunked for HTTP/1.1, until close for HTTP/1.0; see
-/// [`super::chunk::StreamFraming`].
+/// Appends the status line and headers of an SSE response, framed as [`super::chunk::StreamFraming`] describes.
 pub fn encode_event_stream_head(out: &mut Vec<u8>, to: ReplyTo, date: Date, fields: [&[Field]; 2]) {
     encode_status_line(out, 200);
     encode_date(out, date);
@@ -69,7 +68,7 @@ pub fn encode_event_stream_head(out: &mut Vec<u8>, to: ReplyTo, date: Date, fiel
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the answer to a WebSocket handshake (RFC 6455 §4.2.2).
+/// Appends the 101 response to a WebSocket handshake (RFC 6455 §4.2.2).
 pub fn encode_switch_to_websocket(out: &mut Vec<u8>, accept: &[u8; 28], date: Date, fields: &[Field]) {
     encode_status_line(out, 101);
     encode_date(out, date);
@@ -113,7 +112,7 @@ fn encode_connection(out: &mut Vec<u8>, to: ReplyTo, upgrade: bool) {
     });
 }
 
-/// Appends a field value; what would end its line becomes a space, so that no value brings fields of its own.
+/// Appends a header value, replacing CR, LF and NUL with spaces to prevent header injection.
 fn push_value(out: &mut Vec<u8>, value: &[u8]) {
     let start = out.len();
     out.extend_from_slice(value);
@@ -131,14 +130,14 @@ mod tests {
     const KEPT: ReplyTo = ReplyTo { version: Version::Http11, keep_alive: true, head: false };
     const JSON: Field = ("Content-Type", Cow::Borrowed("application/json"));
 
-    /// Every head begins with it; what the tests show is told without.
+    /// The first header of every final response.
     const DATE: &str = "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\n";
 
     fn date() -> Date {
         Date::at(std::time::UNIX_EPOCH + std::time::Duration::from_secs(784_111_777))
     }
 
-    /// What was written, less the date, which stands right behind the status line.
+    /// Returns the encoded response without its `Date`, which must follow the status line.
     fn dated(write: impl FnOnce(&mut Vec<u8>)) -> String {
         let text = written(write);
         let (status_line, rest) = text.split_once("\r\n").unwrap();

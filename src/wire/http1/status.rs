@@ -1,6 +1,6 @@
-//! Status codes that are sent, with their reason phrases (RFC 9110 §15).
+//! HTTP status codes and reason phrases (RFC 9110 §15).
 
-/// The reason phrase of a status code; empty for codes that are not sent.
+/// Returns a status code's reason phrase, or an empty string for a code that is not listed.
 #[must_use]
 pub fn reason(status: u16) -> &'static str {
     match status {
@@ -33,7 +33,7 @@ pub fn reason(status: u16) -> &'static str {
     }
 }
 
-/// Whether a response of this status has neither content nor `Content-Length` (RFC 9110 §6.4.1, §8.6).
+/// Returns whether a status allows neither a body nor `Content-Length` (RFC 9110 §6.4.1, §8.6).
 #[must_use]
 pub fn is_without_content(status: u16) -> bool {
     matches!(status, 100..=199 | 204 | 304)

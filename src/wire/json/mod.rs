@@ -1,15 +1,11 @@
-//! JSON as bytes the relay hands on: a strict check of a whole text, and spans of what stands in it.
+//! Validates, navigates and writes JSON as text, without building a tree.
 //!
-//! Owns: the grammar of RFC 8259 with the contract's bounds (§2: no byte order mark, no NUL, valid UTF-8, nesting up to
-//! [`JSON_DEPTH_MAX`](crate::limits::JSON_DEPTH_MAX), one value and white space around it), walking over checked text,
-//! string escapes, the removal of white space between tokens, and objects and arrays written value by value.
+//! Validation follows RFC 8259, requires UTF-8 without a byte order mark, and limits nesting to
+//! [`JSON_DEPTH_MAX`](crate::limits::JSON_DEPTH_MAX). Values are slices of the source, so numbers are forwarded with
+//! their exact digits.
 //!
-//! Does not know: what any member means. It builds no tree and reads no number: whoever asks gets the exact source
-//! text, so digits can never change on the way.
-//!
-//! Invariants: a [`Value`] spans exactly the bytes of one JSON value of checked text; `start + text.len()` is its end
-//! in the source; every offset fits `u32` ([`scan()`] refuses longer texts). Walking text that was not checked yields
-//! nonsense or nothing, but never panics. Nothing here recurses.
+//! Invariants: a [`Value`] spans exactly one value of validated text. Every offset fits in `u32`, because [`scan()`]
+//! rejects longer texts. Navigating unvalidated text gives meaningless results, but never panics. Nothing recurses.
 
 mod object;
 mod scan;
@@ -26,7 +22,7 @@ pub use text::{
 
 use text::value_end;
 
-/// What a JSON value is.
+/// The type of a JSON value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// `{…}`
@@ -46,7 +42,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The kind of the value that begins with this byte, if any does.
+    /// Returns the type of a value that begins with the byte `first`, if any can.
     #[must_use]
     pub fn of(first: u8) -> Option<Self> {
         Some(match first {
@@ -62,18 +58,18 @@ impl Kind {
     }
 }
 
-/// One value in checked JSON text.
+/// One value in validated JSON text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Value<'a> {
-    /// What it is.
+    /// The value's type.
     pub kind: Kind,
-    /// Exactly its source text, quotes and brackets included.
+    /// The exact source text, including quotes and brackets.
     pub text: &'a str,
-    /// Where it begins in the source, bytes.
+    /// The byte offset in the source.
     pub start: usize,
 }
 
-/// The value that begins at `start` of checked text.
+/// Returns the value at offset `start` of validated text.
 #[must_use]
 pub fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
     let kind = Kind::of(*text.as_bytes().get(start)?)?;
@@ -82,13 +78,13 @@ pub fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
 }
 
 impl<'a> Value<'a> {
-    /// Where it stands in the source, bytes.
+    /// Returns the value's byte range in the source.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.start..self.start + self.text.len()
     }
 
-    /// The inside of a string, escapes untouched; nothing for any other kind.
+    /// Returns a string's content without unescaping it, or `None` for any other type.
     #[must_use]
     pub fn raw_string(&self) -> Option<&'a str> {
         match self.kind {
@@ -104,13 +100,13 @@ impl<'a> Value<'a> {
         integer(number).or_else(rounded)
     }
 
-    /// Members of an object in source order, repeated ones included; none for any other kind.
+    /// Iterates over an object's members in source order, including duplicates. Empty for any other type.
     #[must_use]
     pub fn members(&self) -> Members<'a> {
         Members { walk: Walk::inside(self, Kind::Object) }
     }
 
-    /// Elements of an array in order; none for any other kind.
+    /// Iterates over an array's elements. Empty for any other type.
     #[must_use]
     pub fn elements(&self) -> Elements<'a> {
         Elements { walk: Walk::inside(self, Kind::Array) }
@@ -120,16 +116,16 @@ impl<'a> Value<'a> {
 /// A member of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member<'a> {
-    /// Its name as written, without quotes and with its escapes; compare after [`unescape`].
+    /// The name without quotes, still escaped. Call [`unescape`] before comparing it.
     pub name: &'a str,
-    /// Where `name` begins in the source, behind the opening quote, bytes.
+    /// The byte offset of `name` in the source, after the opening quote.
     pub name_start: usize,
-    /// Its value.
+    /// The member's value.
     pub value: Value<'a>,
 }
 
 impl Member<'_> {
-    /// From the opening quote of the name to the end of the value, in the source, bytes.
+    /// Returns the byte range in the source, from the name's opening quote to the end of the value.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.name_start.saturating_sub(1)..self.value.range().end
@@ -175,11 +171,11 @@ impl<'a> Iterator for Elements<'a> {
 /// A position inside a container's text.
 #[derive(Debug, Clone)]
 struct Walk<'a> {
-    /// The container, or nothing for a value that is none.
+    /// The container's text, or empty if the value has the wrong type.
     text: &'a str,
-    /// Where the container begins in the source.
+    /// The container's offset in the source.
     origin: usize,
-    /// Next byte to look at; `at ≤ text.len() + 1`.
+    /// The next offset in `text`, at most `text.len() + 1`.
     at: usize,
 }
 
@@ -189,7 +185,7 @@ impl<'a> Walk<'a> {
         Self { text, origin: value.start, at: 0 }
     }
 
-    /// Steps over the opening bracket or a comma, to the first byte of what follows; nothing at the closing bracket.
+    /// Skips the opening bracket or a comma, and any whitespace. Returns `None` at the closing bracket.
     fn separator(&mut self) -> Option<()> {
         let bytes = self.text.as_bytes();
         self.at = skip_white_space(bytes, self.at);
@@ -200,7 +196,7 @@ impl<'a> Walk<'a> {
         (!matches!(bytes.get(self.at)?, b'}' | b']')).then_some(())
     }
 
-    /// The value at `at`, white space before it skipped; moves behind it.
+    /// Returns the next value, and advances past it.
     fn value(&mut self) -> Option<Value<'a>> {
         let bytes = self.text.as_bytes();
         let start = skip_white_space(bytes, self.at);

@@ -1,6 +1,4 @@
-//! Members of JSON objects, read by name and written one after the other; and arrays of values that are written.
-//!
-//! Invariants: of repeated members the first counts; what is written is one value, provided that raw ones are JSON.
+//! Looks up the members of JSON objects, and writes objects and arrays.
 
 use std::borrow::Cow;
 
@@ -9,26 +7,26 @@ use crate::wire::digits::push_decimal;
 use super::{Kind, Value, unescape, write_string};
 
 impl<'a> Value<'a> {
-    /// The first member of that name; nothing of any other kind.
+    /// Returns the first member named `name`, or `None` if it is missing or this is not an object.
     #[must_use]
     pub fn member(self, name: &str) -> Option<Self> {
         self.members().find(|member| unescape(member.name).is_ok_and(|found| found == name)).map(|m| m.value)
     }
 
-    /// The first member of that name, unless it is null.
+    /// Returns the first member named `name`, unless it is null.
     #[must_use]
     pub fn present(self, name: &str) -> Option<Self> {
         self.member(name).filter(|value| value.kind != Kind::Null)
     }
 
-    /// A string's characters; nothing for any other kind, or a lone surrogate.
+    /// Returns an unescaped string, or `None` for any other type or a lone surrogate.
     #[must_use]
     pub fn string(self) -> Option<Cow<'a, str>> {
         unescape(self.raw_string()?).ok()
     }
 }
 
-/// An object being written, member by member.
+/// A builder for a serialized JSON object.
 #[derive(Debug)]
 pub struct ObjectWriter(Vec<u8>);
 
@@ -39,7 +37,7 @@ impl Default for ObjectWriter {
 }
 
 impl ObjectWriter {
-    /// An object without members, in a buffer with room for so many bytes.
+    /// Starts an empty object in a buffer with the given capacity.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         let mut out = Vec::with_capacity(bytes);
@@ -55,20 +53,20 @@ impl ObjectWriter {
         self.0.push(b':');
     }
 
-    /// A string.
+    /// Adds a string member.
     pub fn string(&mut self, name: &str, value: &str) {
         self.name(name);
         write_string(&mut self.0, value);
     }
 
-    /// A string, if there is one.
+    /// Adds a string member, or nothing for `None`.
     pub fn optional(&mut self, name: &str, value: Option<&str>) {
         if let Some(value) = value {
             self.string(name, value);
         }
     }
 
-    /// A string, or null.
+    /// Adds a string member, or `null` for `None`.
     pub fn nullable(&mut self, name: &str, value: Option<&str>) {
         match value {
             Some(value) => self.string(name, value),
@@ -76,33 +74,33 @@ impl ObjectWriter {
         }
     }
 
-    /// A number.
+    /// Adds an integer member.
     pub fn number(&mut self, name: &str, value: u64) {
         self.name(name);
         push_decimal(&mut self.0, value);
     }
 
-    /// A value that is JSON already, or its beginning (see [`ObjectWriter::unfinished`]).
+    /// Adds a member whose value is valid serialized JSON, or its beginning (see [`ObjectWriter::unfinished`]).
     pub fn raw(&mut self, name: &str, value: &[u8]) {
         self.name(name);
         self.0.extend_from_slice(value);
     }
 
-    /// The whole object.
+    /// Closes the object, and returns its bytes.
     #[must_use]
     pub fn finish(mut self) -> Vec<u8> {
         self.0.push(b'}');
         self.0
     }
 
-    /// What is written so far: for a last member too large to be copied once more, whose end closes the object.
+    /// Returns the bytes without the closing brace, so that a large last value can be sent after them without a copy.
     #[must_use]
     pub fn unfinished(self) -> Vec<u8> {
         self.0
     }
 }
 
-/// An array of values that are JSON already.
+/// Joins serialized JSON values into an array.
 #[must_use]
 pub fn array(values: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = vec![b'['];

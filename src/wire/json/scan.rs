@@ -1,12 +1,11 @@
-//! The strict check of one whole JSON text, in one pass and without recursion; at once, or sliced ([`SlicedScan`])
-//! where the text is so large that a pass would hold up everybody else.
+//! Validates a JSON text in one pass without recursion. [`SlicedScan`] does so incrementally, for texts large enough to
+//! block the event loop.
 //!
-//! Every byte that is published goes through here, so it is written for speed: UTF-8 is checked ahead by `simdutf8`,
-//! strings are skipped eight bytes at a time, and the open containers are bits of one `u128`, which is why the depth
-//! bound is 128 and cannot be exceeded by construction.
+//! Every published byte passes through here, so speed matters. `simdutf8` checks UTF-8 first, and strings are skipped
+//! eight bytes at a time. The stack of open containers is the bits of one `u128`, which limits the depth to 128.
 //!
-//! Strict means RFC 8259 to the letter, and beyond it: no byte order mark, at most 128 levels. Lone surrogate *escapes*
-//! are legal JSON and pass; whoever unescapes decides.
+//! The grammar is exactly RFC 8259, without a byte order mark. Escaped lone surrogates are valid JSON and pass; they
+//! fail only when unescaped.
 
 mod sliced;
 
@@ -20,40 +19,40 @@ use crate::limits::JSON_DEPTH_MAX;
 
 const _: () = assert!(JSON_DEPTH_MAX == u128::BITS as usize, "the open containers are bits of a u128");
 
-/// A text that is one JSON value.
+/// A validated JSON text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Document<'a> {
-    /// Its value; white space around it is not part of it.
+    /// The top-level value, without surrounding whitespace.
     pub root: Value<'a>,
 }
 
-/// Why a text is not the JSON the relay takes.
+/// A JSON validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JsonFault {
-    /// The rule that is broken.
+    /// The cause.
     pub kind: JsonFaultKind,
-    /// Where, in bytes from the start of the text.
+    /// The byte offset in the text.
     pub at: usize,
 }
 
-/// The rules of [`JsonFault`].
+/// The cause of a [`JsonFault`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JsonFaultKind {
-    /// Nothing but white space.
+    /// The text is empty or only whitespace.
     Empty,
-    /// U+FEFF in front of a value.
+    /// A byte order mark (U+FEFF) outside a string.
     ByteOrderMark,
     /// A raw NUL byte.
     Nul,
-    /// Not UTF-8.
+    /// Invalid UTF-8.
     InvalidUtf8,
     /// More than [`JSON_DEPTH_MAX`] levels.
     TooDeep,
-    /// The grammar; the text says what was expected or what may not stand here.
+    /// A syntax error, with its description.
     Syntax(&'static str),
-    /// Something other than white space behind the value.
+    /// Data after the top-level value.
     Trailing,
-    /// Longer than offsets of 32 bits reach.
+    /// The text is too long for 32-bit offsets.
     TooLong,
 }
 
@@ -77,18 +76,18 @@ impl fmt::Display for JsonFault {
 
 impl std::error::Error for JsonFault {}
 
-/// Where one member of the outermost object stands in the source: what a single pass can tell for free.
+/// The byte offsets of a top-level object member, recorded during validation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberSpan {
-    /// First byte of the name, behind its quote.
+    /// The name's first byte, after the opening quote.
     pub name_start: u32,
-    /// End of the name, at its closing quote.
+    /// The name's closing quote.
     pub name_end: u32,
-    /// First byte of the value.
+    /// The value's first byte.
     pub value_start: u32,
-    /// End of the value.
+    /// The offset after the value's last byte.
     pub value_end: u32,
-    /// What the value is.
+    /// The value's type.
     pub kind: Kind,
     /// Whether the name holds escapes.
     pub name_escaped: bool,
@@ -96,19 +95,18 @@ pub struct MemberSpan {
     pub value_escaped: bool,
 }
 
-/// Checks one whole text.
+/// Validates a complete JSON text.
 ///
 /// # Errors
-/// The first fault found; bytes that are no UTF-8 are found before any other.
+/// Returns the first error, except that invalid UTF-8 takes precedence over syntax errors.
 pub fn scan(text: &[u8]) -> Result<Document<'_>, JsonFault> {
     scan_members(text, |_| {})
 }
 
-/// Like [`scan()`], telling of every member of the outermost object on the way. `on_member` may have been called before
-/// a fault is found.
+/// Validates like [`scan()`], and calls `on_member` for each member of the top-level object.
 ///
 /// # Errors
-/// As [`scan()`].
+/// As for [`scan()`]. `on_member` may already have been called.
 pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Document<'_>, JsonFault> {
     if u32::try_from(text.len()).is_err() {
         return Err(JsonFault { kind: JsonFaultKind::TooLong, at: u32::MAX as usize });
@@ -122,15 +120,15 @@ pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Do
     let (kind, start, end) = match scanner.document() {
         Ok(document) => document,
         Err(Halt::Fault(fault)) => return Err(fault),
-        // Only a slice has an end.
+        // Unreachable: only a sliced scan pauses.
         Err(Halt::Pause) => return Err(scanner.fault_at(JsonFaultKind::Empty)),
     };
-    // Both ends lie beside ASCII bytes, so the slice exists.
+    // Both ends are next to ASCII bytes, so they are character boundaries.
     let text = utf8.get(start..end).unwrap_or_default();
     Ok(Document { root: Value { kind, text, start } })
 }
 
-/// The slow second look that finds the place.
+/// Locates invalid UTF-8 with a slower second pass.
 #[cold]
 fn invalid_utf8(text: &[u8]) -> JsonFault {
     let at = std::str::from_utf8(text).err().map_or(0, |fault| fault.valid_up_to());
@@ -150,20 +148,20 @@ const NO_MEMBER: MemberSpan = MemberSpan {
 /// Why a scanner stops.
 enum Halt {
     Fault(JsonFault),
-    /// The slice is used up; the scan is to go on from the last token boundary.
+    /// The slice is exhausted. The scan will resume from the last token boundary.
     Pause,
 }
 
-/// How far a scan has come.
+/// A scanner's position and nesting state.
 #[derive(Debug, Clone, Copy)]
 struct ScanPlace {
-    /// Next byte to look at; at most the end of the text.
+    /// The next offset, at most the text's length.
     at: usize,
     /// Open containers, at most [`JSON_DEPTH_MAX`].
     depth: usize,
-    /// Bit 0: whether the innermost open container is an object; bit 1: the one around it; and so on.
+    /// A stack with one bit per open container, set for an object. Bit 0 is the innermost.
     objects: u128,
-    /// The member of the outermost object that is being read.
+    /// The top-level member being read.
     member: MemberSpan,
 }
 
@@ -171,7 +169,7 @@ impl ScanPlace {
     const BEGINNING: Self = Self { at: 0, depth: 0, objects: 0, member: NO_MEMBER };
 }
 
-/// One pass over a text. `SLICED` ones may pause, the others pay nothing for it.
+/// One pass over a text. Only a `SLICED` scanner can pause, so the other has no overhead for pausing.
 struct Scanner<'a, F, const SLICED: bool> {
     bytes: &'a [u8],
     place: ScanPlace,
@@ -181,7 +179,7 @@ struct Scanner<'a, F, const SLICED: bool> {
 
 // Every method is inlined. One call that took `self` would move the scanner's state from registers to memory.
 impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
-    /// One value with white space around it; answers its kind, start and end.
+    /// Scans one value and its surrounding whitespace. Returns the value's type, start and end.
     #[inline(always)]
     fn document(&mut self) -> Result<(Kind, usize, usize), Halt> {
         let (kind, start) = self.begin()?;
@@ -191,7 +189,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok((kind, start, end))
     }
 
-    /// Up to the first byte of the value.
+    /// Skips to the top-level value. Returns its type and offset.
     #[inline(always)]
     fn begin(&mut self) -> Result<(Kind, usize), Halt> {
         self.skip_white_space()?;
@@ -201,7 +199,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok((Kind::of(self.peek()).unwrap_or(Kind::Null), self.place.at))
     }
 
-    /// Nothing but white space follows the value.
+    /// Checks that only whitespace remains.
     #[inline(always)]
     fn end(&mut self) -> Result<(), Halt> {
         self.skip_white_space()?;
@@ -212,7 +210,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         }
     }
 
-    /// Reads a scalar or an empty container whole, or steps into a container. Answers whether a value comes next.
+    /// Scans a scalar or an empty container, or enters a container. Returns whether a value comes next.
     #[inline(always)]
     fn value(&mut self) -> Result<bool, Halt> {
         let first = self.peek();
@@ -239,7 +237,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(false)
     }
 
-    /// Steps into a container, or over it if it is empty.
+    /// Enters a container, or skips it if it is empty. Returns whether a value comes next.
     #[inline(always)]
     fn open(&mut self, close: u8) -> Result<bool, Halt> {
         if self.place.depth == JSON_DEPTH_MAX {
@@ -260,7 +258,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(true)
     }
 
-    /// Behind a value: closes every container that ends here. Answers whether a value comes next.
+    /// Closes every container that ends after a value. Returns whether a value comes next.
     #[inline(always)]
     fn after_value(&mut self) -> Result<bool, Halt> {
         while self.place.depth > 0 {
@@ -272,7 +270,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(false)
     }
 
-    /// Behind a value: if it is that of an outermost member, that member is read.
+    /// Calls `on_member` if the value just scanned belongs to a top-level member.
     #[inline(always)]
     fn tell(&mut self) {
         if self.place.depth == 1 && self.place.objects & 1 == 1 {
@@ -281,7 +279,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         }
     }
 
-    /// A comma with what belongs to it, or the end of the innermost container. Answers whether a value comes next.
+    /// Scans a comma and any member name after it, or a closing bracket. Returns whether a value comes next.
     #[inline(always)]
     fn separator(&mut self) -> Result<bool, Halt> {
         let object = self.place.objects & 1 == 1;
@@ -306,7 +304,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         }
     }
 
-    /// A member's name and colon, up to the first byte of its value.
+    /// Scans a member's name and colon, up to its value.
     #[inline(always)]
     fn name(&mut self, expected: &'static str) -> Result<(), Halt> {
         if self.peek() != b'"' {
@@ -328,7 +326,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(())
     }
 
-    /// A string from its opening quote to behind its closing one. Answers whether it holds escapes.
+    /// Scans a string, including its quotes. Returns whether it contains escapes.
     #[inline(always)]
     fn string(&mut self) -> Result<bool, Halt> {
         let start = self.place.at;
@@ -354,7 +352,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         }
     }
 
-    /// An escape sequence, from its backslash.
+    /// Scans an escape sequence from its backslash.
     #[inline(always)]
     fn escape(&mut self) -> Result<(), Halt> {
         self.place.at += 1;
@@ -374,7 +372,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(())
     }
 
-    /// A number of any length; its value is never computed.
+    /// Scans a number of any length without computing its value.
     #[inline(always)]
     fn number(&mut self) -> Result<(), Halt> {
         if self.peek() == b'-' {
@@ -426,7 +424,8 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         Ok(())
     }
 
-    /// The next byte; 0, which no rule expects, at the end. [`Scanner::unexpected`] tells the two apart.
+    /// Returns the next byte, or 0 at the end. No rule accepts 0, and [`Scanner::unexpected`] distinguishes it from
+    /// NUL.
     #[inline(always)]
     fn peek(&self) -> u8 {
         self.bytes.get(self.place.at).copied().unwrap_or(0)
@@ -435,7 +434,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     #[inline(always)]
     fn skip_white_space(&mut self) -> Result<(), Halt> {
         let start = self.place.at;
-        // The run that begins with this byte: a string or a number has one of its own.
+        // Resume only if whitespace starts here. Otherwise a run saved at this offset is a string's or a number's.
         if SLICED && matches!(self.peek(), b' ' | b'\t' | b'\n' | b'\r') {
             (self.place.at, _) = self.slice.come_to(start).unwrap_or((start, false));
         }
@@ -443,14 +442,14 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         self.pause_in(start, false)
     }
 
-    /// The text, up to where this slice goes.
+    /// Returns the text up to the end of the current slice.
     #[inline(always)]
     fn within_slice(&self) -> &[u8] {
         if SLICED { self.bytes.get(..self.slice.stop).unwrap_or(self.bytes) } else { self.bytes }
     }
 
-    /// Pauses if the slice ended in a run of bytes that began at `start`. A long one is noted, so that it is not walked
-    /// again when the scan goes on from the token boundary before it.
+    /// Pauses if the slice ended within the run that began at `start`. Saves the progress through a long run, so that
+    /// resuming does not rescan it.
     #[inline(always)]
     fn pause_in(&mut self, start: usize, escaped: bool) -> Result<(), Halt> {
         if SLICED {
@@ -493,20 +492,21 @@ fn fault_kind(bytes: &[u8], at: usize, rule: &'static str) -> JsonFaultKind {
     }
 }
 
-/// Runs shorter than this are walked again after a pause rather than noted.
+/// Shorter runs are rescanned after a pause instead of being saved.
 const NOTED_BYTES_MIN: usize = if cfg!(test) { 3 } else { 256 };
 
-/// Up to where a scan may go now, and the long runs it has walked since the last token boundary.
+/// The end of the current slice, and the long runs of whitespace, digits or string content scanned since the last token
+/// boundary.
 #[derive(Debug, Default)]
 struct ScanSlice {
     stop: usize,
-    /// Where a run begins, up to where it is known, and whether it holds escapes. At most a handful: what may stand
-    /// between two boundaries is white space, a name, a colon and a value.
+    /// Each run's start, the offset reached, and whether it contains escapes. There are few, because only whitespace, a
+    /// name, a colon and a value fit between two boundaries.
     runs: Vec<(usize, usize, bool)>,
 }
 
 impl ScanSlice {
-    /// How far the run that begins at `start` was walked.
+    /// Returns the offset reached in the run that begins at `start`, and whether it contains escapes.
     fn come_to(&self, start: usize) -> Option<(usize, bool)> {
         self.runs.iter().find(|(begun, ..)| *begun == start).map(|(_, at, escaped)| (*at, *escaped))
     }

@@ -1,6 +1,6 @@
-//! Strings, numbers and white space of JSON text: the small operations everything else is made of.
+//! Low-level operations on JSON strings, numbers and whitespace.
 //!
-//! The `skip_*` and `*_end` functions take positions in checked text and stay inside it whatever they meet.
+//! The `skip_*` and `*_end` functions expect validated text, but stay in bounds on any input.
 
 use std::borrow::Cow;
 
@@ -8,20 +8,20 @@ use memchr::{memchr, memchr2};
 
 use crate::wire::digits::push_decimal;
 
-/// Eight bytes of the same value.
+/// Repeats a byte eight times.
 const fn splat(byte: u8) -> u64 {
     u64::from_ne_bytes([byte; 8])
 }
 
 const HIGH_BITS: u64 = splat(0x80);
 
-/// Marks the high bit of every byte that is zero; above the first one, marks may be false.
+/// Sets the high bit of every zero byte. Bytes above the lowest zero byte may be false positives.
 const fn zero_bytes(word: u64) -> u64 {
     word.wrapping_sub(splat(0x01)) & !word & HIGH_BITS
 }
 
-/// The first position from `at` on whose byte may not stand for itself in a string: a quote, a backslash or a control
-/// character; the end of `bytes` if there is none.
+/// Returns the offset of the first quote, backslash or control character from `at` on, or the length of `bytes` if
+/// there is none.
 #[inline]
 pub(super) fn skip_plain(bytes: &[u8], mut at: usize) -> usize {
     let long_from = at + WIDE;
@@ -44,14 +44,13 @@ pub(super) fn skip_plain(bytes: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// Bytes that are looked at together in a long string.
+/// The block size in bytes for scanning long strings.
 const WIDE: usize = 64;
 
-/// The same by so many bytes at a time, to the first of these that do not all stand for themselves. Most strings are
-/// shorter than this is worth.
+/// Skips whole blocks that contain no special byte. Kept separate because most strings are too short to benefit.
 #[inline(never)]
 fn skip_plain_widely(bytes: &[u8], mut at: usize) -> usize {
-    // Without a way out in the middle, and with marks of a byte, the compiler compares with vectors.
+    // Byte-sized flags and no early exit let the compiler vectorize this.
     let marks = |byte: u8| u8::from(byte == b'"') | u8::from(byte == b'\\') | u8::from(byte < 0x20);
     let is_plain = |chunk: &[u8; WIDE]| chunk.iter().fold(0, |special, &byte| special | marks(byte)) == 0;
     while bytes.get(at..).and_then(<[u8]>::first_chunk).is_some_and(is_plain) {
@@ -60,7 +59,7 @@ fn skip_plain_widely(bytes: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// The first position from `at` on that holds no white space.
+/// Returns the first offset from `at` on that is not whitespace.
 #[inline]
 #[must_use]
 pub fn skip_white_space(bytes: &[u8], mut at: usize) -> usize {
@@ -70,7 +69,7 @@ pub fn skip_white_space(bytes: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// Behind the closing quote of the string whose inside begins at `at`.
+/// Returns the offset after the closing quote of the string whose content begins at `at`.
 #[inline]
 #[must_use]
 pub fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
@@ -84,13 +83,13 @@ pub fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// The end of the value that begins at `at`.
+/// Returns the end of the value that begins at `at`.
 pub(super) fn value_end(bytes: &[u8], at: usize) -> Option<usize> {
     let mut walk = ValueWalk::from(at);
     walk.go_on(bytes, usize::MAX).then_some(walk.at)
 }
 
-/// A walk over one value of checked text, in slices.
+/// An incremental search for the end of one value in validated text.
 #[derive(Debug, Clone, Copy)]
 pub struct ValueWalk {
     at: usize,
@@ -98,20 +97,21 @@ pub struct ValueWalk {
 }
 
 impl ValueWalk {
-    /// Of the value that begins at `at`.
+    /// Starts at the value that begins at `at`.
     #[must_use]
     pub const fn from(at: usize) -> Self {
         Self { at, depth: 0 }
     }
 
-    /// How far it has come; in the end, where the value ends.
+    /// Returns the current offset, which is the value's end once the walk is complete.
     #[must_use]
     pub const fn at(&self) -> usize {
         self.at
     }
 
-    /// Walks on for some `bytes`, and to the end of a string that it comes to. Whether the value has ended; where there
-    /// is none, it never does, and the text is at its end.
+    /// Advances by about `bytes` bytes, always finishing a token that it starts. Returns whether the value has ended.
+    ///
+    /// If there is no value, the walk stops at the end of the text and keeps returning false.
     pub fn go_on(&mut self, text: &[u8], bytes: usize) -> bool {
         let stop = self.at.saturating_add(bytes);
         while self.at < stop {
@@ -141,7 +141,7 @@ impl ValueWalk {
     }
 }
 
-/// The end of the number or literal that `at` stands in.
+/// Returns the end of the number or literal that contains `at`.
 fn scalar_end(bytes: &[u8], mut at: usize) -> usize {
     while bytes.get(at).is_some_and(|byte| {
         !matches!(byte, b',' | b':' | b'}' | b']' | b'"' | b'{' | b'[' | b' ' | b'\t' | b'\n' | b'\r')
@@ -151,14 +151,14 @@ fn scalar_end(bytes: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// Half of a surrogate pair stands alone in an escape: legal JSON, but no text.
+/// An escape for half of a surrogate pair, which is valid JSON but not valid Unicode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoneSurrogate;
 
-/// The text a string stands for, from its inside as written. Borrows unless there are escapes.
+/// Unescapes a string's content. Borrows it if there are no escapes.
 ///
 /// # Errors
-/// [`LoneSurrogate`], which no Rust string can hold.
+/// [`LoneSurrogate`], which a Rust string cannot hold.
 pub fn unescape(raw: &str) -> Result<Cow<'_, str>, LoneSurrogate> {
     if memchr(b'\\', raw.as_bytes()).is_none() {
         return Ok(Cow::Borrowed(raw));
@@ -168,10 +168,10 @@ pub fn unescape(raw: &str) -> Result<Cow<'_, str>, LoneSurrogate> {
     Ok(Cow::Owned(text))
 }
 
-/// Like [`unescape`], appending to `out`. On an error `out` may have grown by a part.
+/// Unescapes like [`unescape`], appending to `out`.
 ///
 /// # Errors
-/// As [`unescape`].
+/// As for [`unescape`]. `out` may then hold partial output.
 pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
     let mut rest = raw;
     while let Some((plain, escape)) = rest.split_once('\\') {
@@ -189,7 +189,7 @@ pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
                 rest = behind;
                 continue;
             }
-            // Quote, backslash and slash stand for themselves; checked text holds no other.
+            // In validated text, this is a quote, a backslash or a slash.
             Some(other) => other,
             None => break,
         };
@@ -200,7 +200,7 @@ pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
     Ok(())
 }
 
-/// The character of a `\u` escape, from its first digit, with the second half of a pair; and what follows.
+/// Decodes a `\u` escape or surrogate pair from its first digit. Returns the character and the remaining text.
 fn code_point(digits: &str) -> Result<(char, &str), LoneSurrogate> {
     let (first, rest) = code_unit(digits).ok_or(LoneSurrogate)?;
     if let Some(character) = char::from_u32(first) {
@@ -219,19 +219,18 @@ fn code_unit(digits: &str) -> Option<(u32, &str)> {
     Some((u32::from_str_radix(unit, 16).ok()?, rest))
 }
 
-/// A number's exact value, if it is written without fraction and exponent and lies in −2^63 … 2^63−1. The text is that
-/// of a checked number, which has no plus sign and no leading zero.
+/// Parses a validated number that has no fraction or exponent and fits in `i64`.
 #[must_use]
 pub fn integer(text: &str) -> Option<i64> {
     text.parse().ok()
 }
 
-/// Appends a whole number.
+/// Appends an integer.
 pub fn write_number(out: &mut Vec<u8>, value: u64) {
     push_decimal(out, value);
 }
 
-/// A string with its quotes, as [`write_string`] writes it.
+/// Returns `text` as a quoted and escaped JSON string.
 #[must_use]
 pub fn quoted(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + 2);
@@ -239,7 +238,7 @@ pub fn quoted(text: &str) -> Vec<u8> {
     out
 }
 
-/// Appends a string with its quotes, escaping what must be.
+/// Appends `text` as a quoted and escaped JSON string.
 pub fn write_string(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let mut rest = text.as_bytes();
@@ -267,19 +266,20 @@ pub fn write_string(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
 }
 
-/// Whether checked text holds a CR or LF. Strings cannot hold a raw one, so it stands between tokens.
+/// Returns whether validated text contains CR or LF, which can only be between tokens.
 #[must_use]
 pub fn has_line_break(text: &[u8]) -> bool {
     memchr2(b'\r', b'\n', text).is_some()
 }
 
-/// Appends checked text without the white space between its tokens.
+/// Appends validated text without the whitespace between its tokens.
 pub fn compact(text: &[u8], out: &mut Vec<u8>) {
     compact_some(text, 0, usize::MAX, out);
 }
 
-/// Like [`compact`], from `at` on, which is 0 or an earlier answer, for some `bytes`, and to the end of a string that
-/// it comes to. Answers up to where.
+/// Compacts about `bytes` bytes like [`compact`], always finishing a string that it starts.
+///
+/// `at` must be 0 or the result of an earlier call. Returns the offset at which to continue.
 pub fn compact_some(text: &[u8], at: usize, bytes: usize, out: &mut Vec<u8>) -> usize {
     let some = text.get(..at.saturating_add(bytes)).unwrap_or(text);
     let mut kept = skip_white_space(some, at);
@@ -317,7 +317,7 @@ mod tests {
                 }
             }
         }
-        // What surrounds a special byte in value must not be taken for one.
+        // Bytes whose values are next to a special byte's must not be mistaken for it.
         let plain: Vec<u8> = (0x20..=0xFF).filter(|byte| !matches!(byte, b'"' | b'\\')).collect();
         assert_eq!(skip_plain(&plain, 0), plain.len());
     }

@@ -1,10 +1,10 @@
-//! A message being received in pieces: fragments, or one frame that spans reads. Joined bytes, not a list of pieces, so
-//! that tiny fragments cost what their payload costs.
+//! Reassembles a message that is fragmented or spans reads. One buffer holds it, so tiny fragments add no overhead.
 //!
-//! - `checked ≤ bytes.len()`: the text up to `checked` is whole, valid characters; behind it lie at most three bytes
-//!   that can still become one. A byte that can not is a fault at once.
-//! - Memory is at most twice what the peer really sent (plus [`GROWTH_MIN`]) and never over the message limit, whatever
-//!   lengths it announces. A compressed message is inflated as it arrives, so its inflated bytes count instead.
+//! - The bytes before `checked` are valid UTF-8. At most three bytes of an incomplete character follow. An invalid byte
+//!   fails at once.
+//! - Memory is at most twice the bytes actually received (plus [`GROWTH_MIN`]) and never above the message limit,
+//!   whatever lengths the peer declares. A compressed message is inflated as it arrives, so its inflated bytes count
+//!   instead.
 
 use std::panic::AssertUnwindSafe;
 
@@ -16,7 +16,7 @@ use super::close::Fault;
 const INFLATER_BYTES: usize = 48 << 10;
 const CORRUPT: Fault = Fault::utf8("the compressed message is corrupt");
 
-/// The smallest allocation for a message in pieces.
+/// The smallest allocation, in bytes.
 const GROWTH_MIN: usize = 64;
 
 pub(super) const NOT_UTF8: Fault = Fault::utf8("text is not UTF-8");
@@ -25,7 +25,7 @@ pub(super) const NOT_UTF8: Fault = Fault::utf8("text is not UTF-8");
 pub(super) struct Assembly {
     bytes: Vec<u8>,
     checked: usize,
-    /// Frames of the message begun so far.
+    /// The number of frames begun so far.
     fragments: u32,
     is_compressed: bool,
     /// Allocated for the first compressed bytes. The wrapper keeps the public `MessageDecoder` unwind safe.
@@ -72,23 +72,21 @@ impl Assembly {
         }
     }
 
-    /// Bytes received.
     pub(super) const fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Bytes of memory held.
     pub(super) const fn held_bytes(&self) -> usize {
         self.bytes.capacity() + if self.inflater.is_some() { INFLATER_BYTES } else { 0 }
     }
 
-    /// Counts a further frame and answers how many there are.
+    /// Counts another frame, and returns the total.
     pub(super) const fn count_fragment(&mut self) -> u32 {
         self.fragments = self.fragments.saturating_add(1);
         self.fragments
     }
 
-    /// Appends an unmasked piece. `bytes_max` is the most the message can still come to.
+    /// Appends an unmasked piece. `bytes_max` is the message's largest possible final size, and caps the allocation.
     pub(super) fn push(&mut self, piece: &[u8], bytes_max: usize) -> Result<(), Fault> {
         let needed = self.bytes.len() + piece.len();
         if needed > self.bytes.capacity() {
@@ -99,7 +97,7 @@ impl Assembly {
         self.check_text()
     }
 
-    /// The whole message.
+    /// Returns the message, unless it ends within a character.
     pub(super) fn finish(self) -> Result<Vec<u8>, Fault> {
         if self.checked < self.bytes.len() {
             return Err(NOT_UTF8);
@@ -111,7 +109,7 @@ impl Assembly {
         let unchecked = self.bytes.get(self.checked..).unwrap_or_default();
         match simdutf8::compat::from_utf8(unchecked) {
             Ok(text) => self.checked += text.len(),
-            // A length of the error means that no further byte can mend it.
+            // With an `error_len`, the sequence is invalid rather than incomplete.
             Err(error) if error.error_len().is_some() => return Err(NOT_UTF8),
             Err(error) => self.checked += error.valid_up_to(),
         }

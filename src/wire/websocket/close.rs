@@ -1,34 +1,33 @@
-//! Close codes (RFC 6455 §7.4 and the IANA registry): which exist, which may travel, and the body of a close frame.
+//! Close codes (RFC 6455 §7.4 and the IANA registry), protocol errors and the body of a close frame.
 //!
-//! A [`CloseCode`] can only be made from a number that may appear on the wire. So 1005, 1006 and 1015, which stand for
-//! "none was sent", "the connection broke" and "TLS failed" inside programs, can never leave the relay.
+//! A [`CloseCode`] holds only codes that are allowed on the wire, so the reserved 1005, 1006 and 1015 are never sent.
 
-/// A close code that may travel in a close frame.
+/// A status code that is allowed in a close frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CloseCode(u16);
 
 impl CloseCode {
-    /// The purpose has been fulfilled.
+    /// A normal close.
     pub const NORMAL: Self = Self(1000);
-    /// The server goes down, or the page was left.
+    /// The server is shutting down, or the browser left the page.
     pub const GOING_AWAY: Self = Self(1001);
     /// The peer broke the framing rules.
     pub const PROTOCOL_ERROR: Self = Self(1002);
-    /// A kind of data that is not taken here: binary messages.
+    /// An unsupported message type. The relay accepts no binary messages.
     pub const UNSUPPORTED_DATA: Self = Self(1003);
-    /// Data that contradicts its kind: text that is not UTF-8.
+    /// An invalid payload, such as text that is not UTF-8.
     pub const INVALID_PAYLOAD: Self = Self(1007);
-    /// The peer broke a rule that has no code of its own.
+    /// A violation that has no more specific code.
     pub const POLICY_VIOLATION: Self = Self(1008);
-    /// A message over the limit.
+    /// A message exceeds the size limit.
     pub const MESSAGE_TOO_BIG: Self = Self(1009);
-    /// The server met a condition that keeps it from going on.
+    /// An unexpected server error.
     pub const INTERNAL_ERROR: Self = Self(1011);
-    /// The peer may come back in a while.
+    /// A temporary condition. The client may reconnect later.
     pub const TRY_AGAIN_LATER: Self = Self(1013);
 
-    /// The code of that number, if it may travel: registered ones but for the three that never do, and the ranges for
-    /// libraries (3000–3999) and private use (4000–4999).
+    /// Validates a code. Accepts the registered codes that may be sent, and the ranges for libraries (3000–3999) and
+    /// private use (4000–4999).
     #[must_use]
     pub const fn from_wire(code: u16) -> Option<Self> {
         match code {
@@ -37,19 +36,19 @@ impl CloseCode {
         }
     }
 
-    /// The number on the wire.
+    /// Returns the numeric code.
     #[must_use]
     pub const fn value(self) -> u16 {
         self.0
     }
 }
 
-/// How a peer broke RFC 6455, with the code the connection is closed with.
+/// A peer's protocol error, which closes the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    /// The close code the RFC gives it.
+    /// The close code to send.
     pub code: CloseCode,
-    /// The rule at fault, fit for a close reason.
+    /// The close reason to send.
     pub reason: &'static str,
 }
 
@@ -71,8 +70,8 @@ impl Fault {
     }
 }
 
-/// The code in the unmasked body of a close frame; `None` for an empty body (§5.5.1). Its reason is checked and
-/// dropped: it is for people, and a peer's text does not belong in our log.
+/// Returns the code in an unmasked close frame body, or `None` if the body is empty (§5.5.1). The reason is validated
+/// and discarded, to keep a peer's text out of the log.
 pub(super) fn decode_close(body: &[u8]) -> Result<Option<CloseCode>, Fault> {
     let Some((code, reason)) = body.split_first_chunk::<2>() else {
         return if body.is_empty() { Ok(None) } else { Err(Fault::protocol("truncated close code")) };

@@ -1,12 +1,12 @@
-//! Frames (RFC 6455 §5): heads of client frames in, whole server frames out.
+//! Decodes the headers of client frames, and encodes server frames (RFC 6455 §5).
 //!
-//! The relay queues every message as one unmasked, unfragmented frame, so a frame is also the unit at which a queue may
-//! be cut: [`frame_len`] finds its end. What a decoded head means inside a message is `message.rs`'s business.
+//! The relay queues every message as one unmasked, unfragmented frame, so a write queue can be truncated at any frame
+//! boundary ([`frame_len`]). `message.rs` reassembles incoming messages.
 
 use super::close::{CloseCode, Fault};
 use crate::wire::Decoded;
 
-/// The longest head: two bytes, a 64-bit length, a mask.
+/// The longest frame header: two bytes, a 64-bit length and a mask.
 pub const HEAD_BYTES_MAX: usize = 14;
 /// The longest payload of a control frame (§5.5).
 pub const CONTROL_BYTES_MAX: usize = 125;
@@ -18,24 +18,24 @@ const COMPRESSED: u8 = 0x40;
 const OPCODE: u8 = 0x0f;
 const MASKED: u8 = 0x80;
 const LENGTH: u8 = 0x7f;
-/// Lengths in the second byte that announce two or eight further bytes.
+/// This 7-bit length announces a 16-bit length, and `LENGTH_64` a 64-bit one.
 const LENGTH_16: u8 = 126;
 const LENGTH_64: u8 = 127;
 
-/// What a frame is.
+/// A frame's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opcode {
-    /// A further piece of a fragmented message.
+    /// A later fragment of a message.
     Continuation = 0x0,
-    /// The first or only piece of a text message.
+    /// The first or only frame of a text message.
     Text = 0x1,
-    /// The first or only piece of a binary message.
+    /// The first or only frame of a binary message.
     Binary = 0x2,
-    /// Control: the peer closes.
+    /// Starts or confirms the closing handshake.
     Close = 0x8,
-    /// Control: the peer wants a pong.
+    /// Requests a pong.
     Ping = 0x9,
-    /// Control: the answer to a ping, or unasked.
+    /// A reply to a ping, or an unsolicited heartbeat.
     Pong = 0xa,
 }
 
@@ -52,30 +52,31 @@ impl Opcode {
         })
     }
 
-    /// Control frames may come between the fragments of a message.
+    /// Returns whether this is a control frame, which may appear between the fragments of a message.
     #[must_use]
     pub const fn is_control(self) -> bool {
         matches!(self, Self::Close | Self::Ping | Self::Pong)
     }
 }
 
-/// The head of a client frame.
+/// The header of a client frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHead {
     /// Whether the frame ends its message.
     pub fin: bool,
-    /// What it is.
+    /// The frame's type.
     pub opcode: Opcode,
-    /// Its mask.
+    /// The masking key.
     pub mask: [u8; 4],
-    /// Bytes of payload that follow, below 2^63; at most [`CONTROL_BYTES_MAX`] in a control frame.
+    /// The payload length: below 2^63, and at most [`CONTROL_BYTES_MAX`] for a control frame.
     pub payload_bytes: u64,
 }
 
-/// Decodes the head of a client frame. `admit` says whether a frame of that opcode may come now and announce so many
-/// bytes: it is asked about the opcode alone as soon as that is known (with 0 bytes), and again with the length, so
-/// that every fault, its own or one for close code 1002, is found with the first byte that shows it and none waits for
-/// the mask.
+/// Decodes the header of a client frame.
+///
+/// `admit` checks the opcode and the payload length. It is called with length 0 as soon as the opcode is known, and
+/// again with the real length. Every error is thus reported at the earliest possible byte, without waiting for the
+/// mask.
 #[must_use]
 pub fn decode_head<E: From<Fault>>(
     bytes: &[u8],
@@ -90,7 +91,7 @@ pub(super) fn begins_compressed(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|&first| first & COMPRESSED != 0 && is_data(first))
 }
 
-/// Decodes a head like [`decode_head`], and allows the compression bit if `is_compressed`.
+/// Decodes a header like [`decode_head`], and expects the compression bit if `is_compressed`.
 #[inline]
 pub(super) fn decode_marked_head<E: From<Fault>>(
     bytes: &[u8],
@@ -134,8 +135,8 @@ pub(super) fn decode_marked_head<E: From<Fault>>(
     }
 }
 
-/// The whole length, head included, of the server frame that begins at `bytes[0]`; `None` while its head is not all
-/// there. Only for bytes that this module encoded.
+/// Returns the length, including its header, of the frame that `bytes` begin with. Works only for frames that this
+/// module encoded, and returns `None` without a complete header.
 #[must_use]
 pub fn frame_len(bytes: &[u8]) -> Option<usize> {
     let (&second, rest) = bytes.get(1..)?.split_first()?;
@@ -146,7 +147,7 @@ pub fn frame_len(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-/// Returns the length of the head of the server frame that `bytes` begin with.
+/// Returns the header length of the server frame that `bytes` begin with.
 pub(crate) fn head_len(bytes: &[u8]) -> usize {
     match bytes.get(1).map(|second| second & LENGTH) {
         Some(LENGTH_16) => 4,
@@ -173,7 +174,7 @@ pub fn encode_text(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-/// Appends the head of a text frame whose `payload_bytes` follow.
+/// Appends the header of a text frame. The caller must append `payload_bytes` bytes.
 pub fn encode_text_head(out: &mut Vec<u8>, payload_bytes: usize) {
     encode_head(out, Opcode::Text, payload_bytes);
 }
@@ -183,13 +184,13 @@ pub fn encode_ping(out: &mut Vec<u8>, payload: &[u8]) {
     encode_control(out, Opcode::Ping, payload);
 }
 
-/// Appends a pong; `payload` is that of the ping it answers.
+/// Appends a pong. `payload` must be the ping's.
 pub fn encode_pong(out: &mut Vec<u8>, payload: &[u8]) {
     encode_control(out, Opcode::Pong, payload);
 }
 
-/// Appends a close frame. Without a code its body is empty, which is also how an empty one is answered (§5.5.1). A
-/// reason that is too long is cut at a character.
+/// Appends a close frame, truncating a long reason at a character boundary. Without a code the body is empty, as in the
+/// reply to an empty close frame (§5.5.1).
 pub fn encode_close(out: &mut Vec<u8>, code: Option<CloseCode>, reason: &str) {
     let Some(code) = code else { return encode_control(out, Opcode::Close, &[]) };
     let code = code.value().to_be_bytes();
@@ -219,7 +220,7 @@ fn encode_head(out: &mut Vec<u8>, opcode: Opcode, payload_bytes: usize) {
     }
 }
 
-/// The payload length that `short` and the bytes behind it tell, and how many of those it took (§5.2).
+/// Decodes the payload length from its 7-bit field `short` and any extended length in `rest` (§5.2).
 fn decode_length(short: u8, rest: &[u8]) -> Decoded<u64, &'static str> {
     let (length, consumed, least) = match short {
         LENGTH_16 => match rest.first_chunk() {

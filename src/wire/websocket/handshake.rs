@@ -1,7 +1,6 @@
-//! The upgrade request (RFC 6455 §4.2.1): accepted, or refused with the reason that the answer needs.
+//! Validates a WebSocket upgrade request (RFC 6455 §4.2.1).
 //!
-//! `Origin` is the gateway's to check, for it knows the allowed ones; subprotocols are ignored (§6).
-//! `wire/deflate/offer.rs` reads the offered extensions.
+//! The gateway checks `Origin` and selects a subprotocol. `wire/deflate/offer.rs` reads the offered extensions.
 
 use base64::Engine as _;
 use base64::alphabet;
@@ -11,29 +10,29 @@ use sha1::{Digest as _, Sha1};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::{Framing, Version};
 
-/// What the server appends to the key before it is hashed (§1.3).
+/// The GUID that is appended to the key before hashing (§1.3).
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// Some clients draw 24 characters instead of 16 bytes, which leaves bits over behind the last byte; nothing depends on
-/// them.
+/// A base64 decoder that allows nonzero trailing bits, because some clients pick random characters instead of encoding
+/// 16 random bytes.
 const KEY: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
-/// What a request for a WebSocket comes to.
+/// The result of validating an upgrade request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Handshake {
     /// The value of `Sec-WebSocket-Accept`.
     Accept([u8; 28]),
-    /// No request to upgrade to WebSocket: 426 with `Upgrade: websocket`.
+    /// 426 with `Upgrade: websocket`: the request is not a WebSocket upgrade.
     NotAnUpgrade,
-    /// Another version than 13, or none: 426 with `Sec-WebSocket-Version: 13`.
+    /// 426 with `Sec-WebSocket-Version: 13`: the version is missing or not 13.
     BadVersion,
-    /// 400; what is wrong with `Sec-WebSocket-Key`.
+    /// 400: `Sec-WebSocket-Key` is invalid, for this reason.
     BadKey(&'static str),
 }
 
 impl Handshake {
-    /// Judges a request head. A request with content is no upgrade: its content would be read as frames.
+    /// Validates a request. One with a body is not an upgrade, because the body would be read as frames.
     #[must_use]
     pub fn of(head: &RequestHead<'_>) -> Self {
         let asks = head.method == "GET"
@@ -58,21 +57,21 @@ impl Handshake {
     }
 }
 
-/// Whether a field, which may come several times, lists that token in any case.
+/// Returns whether any header named `name` lists `token`, ignoring case.
 fn lists(head: &RequestHead<'_>, name: &str, token: &[u8]) -> bool {
     head.fields_named(name)
         .flat_map(|value| value.split(|byte| *byte == b','))
         .any(|listed| listed.trim_ascii().eq_ignore_ascii_case(token))
 }
 
-/// The value of a field that comes exactly once.
+/// Returns a header's value if it occurs exactly once.
 fn only<'a>(head: &RequestHead<'a>, name: &str) -> Option<&'a [u8]> {
     let mut values = head.fields_named(name);
     values.next().filter(|_| values.next().is_none())
 }
 
 fn is_key(key: &[u8]) -> bool {
-    // One byte of room more than a key decodes to, because the decoder may want it for the padding it estimates.
+    // The decoder may need 18 bytes of space, because its length estimate counts the padding.
     let mut nonce = [0; 18];
     key.len() == 24 && KEY.decode_slice(key, &mut nonce) == Ok(16)
 }

@@ -1,9 +1,9 @@
-//! The masking of client frames (RFC 6455 §5.3), undone in place.
+//! Unmasks client frames in place (RFC 6455 §5.3).
 
-/// Wide enough for the compiler to use whatever vector registers the machine has.
+/// The block size in bytes, which is wide enough for the compiler to vectorize.
 const BLOCK: usize = 32;
 
-/// Unmasks (or masks: it is the same) a piece of a payload that begins `offset` bytes into its frame.
+/// Unmasks, or masks, a piece that begins `offset` bytes into its frame's payload.
 pub fn unmask(payload: &mut [u8], mask: [u8; 4], offset: usize) {
     let mut key = mask;
     key.rotate_left(offset % mask.len());

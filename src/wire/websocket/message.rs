@@ -1,20 +1,18 @@
-//! The bytes of a client → messages and control frames, incrementally (RFC 6455 §5.4–§5.6, §8.1).
+//! Incrementally decodes a client's bytes into messages and control frames (RFC 6455 §5.4–§5.6, §8.1).
 //!
-//! A message that lies whole and unfragmented in the input is unmasked where it lies and lent out; only what is cut, by
-//! fragments or by reads, is gathered. So a decoder whose peer is between messages holds no memory.
+//! An unfragmented message that is complete in the input is unmasked in place and borrowed. Only messages that are
+//! fragmented, compressed or split across reads are copied, so a decoder holds no memory between messages.
 //!
-//! It knows neither the connection's state nor what a message means. No protocol here takes binary messages, so the
-//! first byte of one is a fault. The first message may have a bound of its own, lower than the others': over it comes
-//! [`Incoming::TooLarge`] and not a fault, so that whoever set the bound can say so in his protocol's words.
+//! No protocol accepts binary messages, so they are errors. The first message may have a lower size limit. Exceeding it
+//! yields [`Incoming::TooLarge`] instead of an error, so that the protocol can reply in its own format.
 //!
-//! - Every byte given is taken, unless a whole [`Incoming`] comes back before it: no input needs to be kept for the
-//!   decoder. The exception is a decoder that accepts compressed messages: inflating is costly, so it pauses after a
-//!   limited amount of work, and the caller must present the rest of the input again.
-//! - The outcome does not depend on how the input is cut, and each fault is reported with the first byte that shows it.
-//! - `partial` is some exactly while a head, a frame or a message is open; its bytes are bounded by `message_bytes_max`
-//!   and one control frame.
-//! - Once messages are read past, none is gathered and none comes any more, only control frames do.
-//! - Nothing is decoded behind a [`Incoming::Fault`] (the framing is lost) or a [`Incoming::Close`] (§5.5.1).
+//! - A call consumes all input unless it returns an [`Incoming`] first. The exception is compressed input: inflating is
+//!   costly, so the decoder pauses after a limited amount of work, and the caller must pass the rest again.
+//! - The result does not depend on how the input is split, and each error is reported at the earliest possible byte.
+//! - `partial` is `Some` exactly while a header, frame or message is incomplete. It holds at most `message_bytes_max`
+//!   bytes and one control frame.
+//! - Once the decoder discards messages, it returns only control frames.
+//! - Nothing is decoded after [`Incoming::Fault`], which loses the framing, or after [`Incoming::Close`] (§5.5.1).
 
 use std::ops::{Deref, DerefMut, Range};
 
@@ -32,7 +30,7 @@ const PAUSE_WORK: u32 = 128 << 10;
 /// The work of setting up the decompressor for a message.
 const MESSAGE_WORK: u32 = 1 << 10;
 
-/// What a client sent.
+/// A decoded message, control frame or error.
 #[derive(Debug)]
 pub enum Incoming<'a> {
     /// A text message, valid UTF-8.
@@ -41,25 +39,25 @@ pub enum Incoming<'a> {
     Ping(Payload<'a>),
     /// A pong.
     Pong,
-    /// The first message is over its bound, as what came or is announced shows. It and all further ones are read past.
+    /// The first message's actual or declared size exceeds its limit. This and all later messages are discarded.
     TooLarge,
-    /// The peer closes, with the code to echo. Its last word.
+    /// A close frame, with the code to echo.
     Close(Option<CloseCode>),
-    /// The peer broke the RFC. Nothing that follows can be understood.
+    /// A protocol error. No further input can be decoded.
     Fault(Fault),
 }
 
-/// The bytes of a message: lent from the input, or joined from pieces. Either may be overwritten.
+/// A message's bytes, borrowed or owned. The receiver may overwrite them.
 #[derive(Debug)]
 pub enum Payload<'a> {
-    /// Lies in the input.
+    /// Borrowed from the input.
     Lent(&'a mut [u8]),
-    /// Was gathered.
+    /// Reassembled in a separate buffer.
     Joined(Vec<u8>),
 }
 
 impl Payload<'_> {
-    /// The bytes as one's own: copied if they were lent.
+    /// Returns the bytes as a vector, copying them only if they are borrowed.
     #[must_use]
     pub fn into_vec(self) -> Vec<u8> {
         match self {
@@ -89,10 +87,10 @@ impl DerefMut for Payload<'_> {
     }
 }
 
-/// See the module.
+/// The decoder for one WebSocket's input.
 #[derive(Debug)]
 pub struct MessageDecoder {
-    /// Bytes of one message, and of the next one: less as long as that is the first.
+    /// The general size limit. `next_bytes_max` applies to the next message, and may be lower for the first.
     message_bytes_max: u32,
     next_bytes_max: u32,
     fragments_max: u32,
@@ -104,35 +102,35 @@ pub struct MessageDecoder {
     is_memory_scarce: bool,
     /// The work of inflating since the last pause.
     inflate_work: u32,
-    /// Boxed, because most connections have nothing open most of the time.
+    /// Boxed, because most connections are between messages most of the time.
     partial: Option<Box<Partial>>,
 }
 
-/// What is open between two inputs.
+/// The incomplete input that is kept between calls.
 #[derive(Debug, Default)]
 struct Partial {
     head: PartialHead,
     frame: Option<OpenFrame>,
-    /// The message whose end has not come: fragmented, or unfragmented in a frame that is cut.
+    /// A message that is fragmented, compressed or split across reads.
     message: Option<Assembly>,
-    /// Unmasked payload of a control frame that is cut.
+    /// The unmasked payload of an incomplete control frame.
     control: Vec<u8>,
 }
 
-/// The first bytes of a head that is cut.
+/// The bytes of an incomplete frame header.
 #[derive(Debug, Default)]
 struct PartialHead {
     bytes: [u8; HEAD_BYTES_MAX],
     len: usize,
 }
 
-/// A frame whose head was decoded.
+/// A frame whose payload is being read.
 #[derive(Debug, Clone, Copy)]
 struct OpenFrame {
     opcode: Opcode,
     fin: bool,
     mask: [u8; 4],
-    /// Bytes of payload that were taken, and that are missing.
+    /// The payload bytes consumed. `left` counts the remaining ones.
     taken: usize,
     left: usize,
 }
@@ -155,7 +153,7 @@ enum FramePlace {
     Own(Vec<u8>),
 }
 
-/// Why the bytes are not decoded on as they were.
+/// Why decoding cannot continue normally.
 enum DecodeStop {
     Fault(Fault),
     TooLarge,
@@ -167,26 +165,26 @@ impl From<Fault> for DecodeStop {
     }
 }
 
-/// What the next frame may be.
+/// The state and limits that the next frame is checked against.
 #[derive(Debug, Clone, Copy)]
 struct Rules {
     reads_past: bool,
     accepts_compressed: bool,
-    /// The message that is open: its bytes so far, and whether it is compressed.
+    /// The incomplete message's size so far, and whether it is compressed.
     open: Option<(usize, bool)>,
     message_bytes_max: u32,
     next_bytes_max: u32,
 }
 
-/// The unread rest of the input.
+/// The input buffer and the read position.
 struct Input<'a> {
     bytes: &'a mut [u8],
     at: usize,
 }
 
 impl MessageDecoder {
-    /// A decoder for messages of at most so many bytes and frames; over either the fault is 1009. The first message of
-    /// a connection has the bound `first_bytes_max`, if that is less: over it comes [`Incoming::TooLarge`].
+    /// Creates a decoder. A message above `message_bytes_max` bytes or `fragments_max` frames is an error with close
+    /// code 1009. A first message above only `first_bytes_max` yields [`Incoming::TooLarge`].
     #[must_use]
     pub fn new(message_bytes_max: usize, first_bytes_max: usize, fragments_max: usize) -> Self {
         let bound = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -223,7 +221,7 @@ impl MessageDecoder {
         self.open_message().is_some_and(Assembly::is_compressed)
     }
 
-    /// From now on the content of messages is thrown away, that of an open one included.
+    /// Discards the incomplete message and all later ones. Control frames are still decoded.
     pub fn read_past_messages(&mut self) {
         self.reads_past = true;
         if let Some(partial) = &mut self.partial {
@@ -232,8 +230,10 @@ impl MessageDecoder {
         self.forget_empty();
     }
 
-    /// Takes input up to the end of the next message or control frame, and answers how much it took. Without one, and
-    /// after the end, that is all of it.
+    /// Decodes the next message or control frame, if it is complete. Also returns the number of bytes consumed.
+    ///
+    /// Without a result, all input is consumed unless inflating has paused. Input after a close or an error is
+    /// discarded.
     pub fn decode<'a>(&mut self, input: &'a mut [u8]) -> (usize, Option<Incoming<'a>>) {
         if self.ended {
             return (input.len(), None);
@@ -252,7 +252,7 @@ impl MessageDecoder {
         };
         match &incoming {
             Some(Incoming::Text(_)) => self.next_bytes_max = self.message_bytes_max,
-            // Its head may have been looked at without being taken: it is decoded again, and then read past.
+            // The frame's header may not have been consumed. If so, it is decoded again and the frame is skipped.
             Some(Incoming::TooLarge) => self.read_past_messages(),
             Some(Incoming::Close(_) | Incoming::Fault(_)) => {
                 self.ended = true;
@@ -267,19 +267,19 @@ impl MessageDecoder {
         }
     }
 
-    /// Whether a head, a frame or a message has begun and not ended.
+    /// Returns whether a header, frame or message is incomplete.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         self.partial.is_some()
     }
 
-    /// Bytes of the open message that have come; what frames and control frames around it cost is not among them.
+    /// Returns the payload bytes received of the incomplete message, excluding framing and control frames.
     #[must_use]
     pub fn message_bytes(&self) -> usize {
         self.open_message().map_or(0, Assembly::len)
     }
 
-    /// Bytes of memory that an open message or control frame holds.
+    /// Returns the memory held for an incomplete message and control frame, in bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.partial
@@ -323,7 +323,7 @@ impl MessageDecoder {
         Ok(None)
     }
 
-    /// The frame that is open, or the one that begins here; `None` when the input has nothing of its payload.
+    /// Returns the current frame, decoding a header if necessary. Returns `None` if more input is needed.
     fn open_frame(&mut self, input: &mut Input<'_>) -> Result<Option<OpenFrame>, DecodeStop> {
         let open = self.partial.as_mut().and_then(|partial| partial.frame.take());
         let frame = match open {
@@ -340,7 +340,7 @@ impl MessageDecoder {
         Ok(Some(frame))
     }
 
-    /// Returns the next head, and whether it begins a compressed message.
+    /// Returns the next header, and whether it begins a compressed message.
     fn take_head(&mut self, input: &mut Input<'_>) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
         let rules = self.rules();
         let kept = self.partial.as_mut().map(|partial| &mut partial.head).filter(|head| head.len > 0);
@@ -358,7 +358,7 @@ impl MessageDecoder {
         }
     }
 
-    /// The frame of a head that was admitted.
+    /// Starts a frame whose header has passed [`Rules::admit`].
     fn begin(&mut self, head: &FrameHead, is_compressed: bool) -> Result<OpenFrame, DecodeStop> {
         if is_compressed && !self.reads_past {
             self.partial_mut().message = Some(Assembly::compressed());
@@ -478,7 +478,7 @@ fn deliver(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
 }
 
 impl Rules {
-    /// Decodes and checks a head. The value also tells whether the frame begins a compressed message.
+    /// Decodes and checks a header. Also returns whether the frame begins a compressed message.
     #[inline]
     fn decode_head(self, bytes: &[u8]) -> Decoded<(FrameHead, bool), DecodeStop> {
         let is_compressed = self.accepts_compressed && begins_compressed(bytes);
@@ -520,7 +520,7 @@ impl Partial {
 }
 
 impl PartialHead {
-    /// Adds input byte by byte until the head is whole, or wrong: at most [`HEAD_BYTES_MAX`] steps.
+    /// Adds input byte by byte until the header is complete or invalid, in at most [`HEAD_BYTES_MAX`] steps.
     fn complete(&mut self, input: &mut Input<'_>, rules: Rules) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
         while let Some(&byte) = input.rest().first() {
             let Some(free) = self.bytes.get_mut(self.len) else { break };
@@ -543,7 +543,7 @@ impl PartialHead {
 }
 
 impl OpenFrame {
-    /// Takes what the input has of the payload, unmasks it there and answers where it lies.
+    /// Consumes the available payload and unmasks it in place. Returns its range in the input.
     fn take(&mut self, input: &mut Input<'_>) -> Range<usize> {
         self.take_up_to(input, usize::MAX)
     }

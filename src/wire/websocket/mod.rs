@@ -1,9 +1,10 @@
-//! WebSocket of the server's side (RFC 6455): the upgrade request checked, messages in, frames out. Sans-IO (§6).
+//! Server-side WebSocket (RFC 6455) without I/O.
 //!
-//! Reading order: [`handshake`] (one request head → accept or refusal), [`frame`] (heads of frames, and everything the
-//! relay sends), [`message`] (frames joined to messages). [`close`] is the one table of close codes and the shape of a
-//! fault. A reserved bit is a fault, except for the one that marks a compressed message once permessage-deflate is
-//! negotiated (`wire/deflate.rs`). The engine decides what to do about a fault, and when a peer has timed out.
+//! [`handshake`] validates the upgrade request. [`frame`] decodes frame headers and encodes outgoing frames.
+//! [`message`] reassembles messages, and [`close`] defines close codes and errors.
+//!
+//! Reserved bits are errors, except the compression bit once permessage-deflate is negotiated (`wire/deflate.rs`). The
+//! engine handles errors and timeouts.
 
 pub mod close;
 pub mod frame;

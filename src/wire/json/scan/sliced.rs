@@ -1,21 +1,20 @@
-//! The strict check of one JSON text in slices: what [`scan_members`](super::scan_members) does in one go, for a text
-//! so large that this would hold up everybody else.
+//! Validates a JSON text incrementally, so that a large text does not block the event loop.
 //!
-//! It goes on from the last token boundary; a long run of white space, digits or a string's inside that was cut is
-//! noted ([`ScanSlice`]), so that no byte is walked twice but a few.
+//! Each call resumes at the last token boundary. Progress through long runs of whitespace, digits or string content is
+//! saved ([`ScanSlice`]), so few bytes are scanned twice.
 //!
-//! Invariants: the outcome does not depend on the slices; a walk looks at no more bytes than its budget, but for the
-//! token at its end and bytes checked to be UTF-8, of which [`UTF8_BYTES_PER_COST`] count as one.
+//! Invariants: the result does not depend on the budgets. A call scans at most its budget plus the last token. In the
+//! UTF-8 check, [`UTF8_BYTES_PER_COST`] bytes count as one.
 
 use std::ops::Range;
 
 use super::{Document, Halt, JsonFault, JsonFaultKind, MemberSpan, ScanPlace, ScanSlice, Scanner, invalid_utf8};
 use crate::wire::json::{Kind, Value};
 
-/// What comes next in a [`SlicedScan`].
+/// The next step of a [`SlicedScan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NextPart {
-    /// Bytes that have not been found to be UTF-8, from here on.
+    /// Check UTF-8 from this offset.
     Utf8(usize),
     Beginning,
     Value,
@@ -25,14 +24,13 @@ enum NextPart {
     Nothing,
 }
 
-/// [`scan_members`](super::scan_members) in slices: the same answer, whatever the budgets. The text is to be the same
-/// each time.
+/// An incremental [`scan_members`](super::scan_members). Every call must pass the same text.
 #[derive(Debug)]
 pub struct SlicedScan {
     next: NextPart,
     place: ScanPlace,
     pub(super) slice: ScanSlice,
-    /// Members of the outermost object so far.
+    /// The top-level members found so far.
     members: Vec<MemberSpan>,
     kind: Kind,
     start: usize,
@@ -54,10 +52,10 @@ impl Default for SlicedScan {
 }
 
 impl SlicedScan {
-    /// Scans on, `budget` bytes at most, of which what was looked at is taken. Answers whether the text is through.
+    /// Scans about `budget` more bytes, and subtracts the work done from it. Returns whether the scan is complete.
     ///
     /// # Errors
-    /// As [`scan()`](super::scan()).
+    /// As for [`scan()`](super::scan()).
     pub fn walk(&mut self, text: &[u8], budget: &mut usize) -> Result<bool, JsonFault> {
         if u32::try_from(text.len()).is_err() {
             return Err(JsonFault { kind: JsonFaultKind::TooLong, at: u32::MAX as usize });
@@ -126,28 +124,28 @@ impl SlicedScan {
         result
     }
 
-    /// How many members of the outermost object have come.
+    /// Returns the number of top-level members found so far.
     #[must_use]
     pub fn members(&self) -> usize {
         self.members.len()
     }
 
-    /// What the value of a text that is through is.
+    /// Returns the top-level value's type, once the scan is complete.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// Where the value of a text that is through stands.
+    /// Returns the top-level value's byte range, once the scan is complete.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.start..self.end
     }
 
-    /// What a text was found to be that is through, and its outermost members.
+    /// Returns the document and its top-level members, once the scan is complete.
     ///
     /// # Errors
-    /// The text is another: it is no UTF-8.
+    /// The value is invalid UTF-8, which is possible only if `text` is not the scanned text.
     pub fn finish<'a>(&self, text: &'a [u8]) -> Result<(Document<'a>, &[MemberSpan]), JsonFault> {
         let value = text.get(self.start..self.end).unwrap_or_default();
         let Ok(text) = simdutf8::basic::from_utf8(value) else { return Err(invalid_utf8(text)) };
@@ -155,10 +153,10 @@ impl SlicedScan {
     }
 }
 
-/// Checks a piece from `from` on, which ends with a character.
+/// Checks the UTF-8 of the next piece, which starts at `from` and ends on a character boundary.
 fn check_utf8(text: &[u8], from: usize, budget: &mut usize) -> Result<NextPart, JsonFault> {
     let mut end = from.saturating_add(budget.saturating_mul(UTF8_BYTES_PER_COST)).min(text.len());
-    // Not inside a character, which has at most three bytes behind its first.
+    // Back up to a character boundary. A character has at most three continuation bytes.
     for _ in 0..3 {
         if text.get(end).is_some_and(|byte| byte & 0xC0 == 0x80) && end > from + 1 {
             end -= 1;
@@ -172,5 +170,5 @@ fn check_utf8(text: &[u8], from: usize, budget: &mut usize) -> Result<NextPart, 
     Ok(if end == text.len() { NextPart::Beginning } else { NextPart::Utf8(end) })
 }
 
-/// Bytes checked to be UTF-8 at the price of one that is scanned.
+/// The number of bytes whose UTF-8 check costs as much as scanning one byte.
 const UTF8_BYTES_PER_COST: usize = 8;

@@ -1,4 +1,4 @@
-//! Tests of the scanner, in one go and in slices.
+//! Tests of the one-pass and incremental JSON scanners.
 
 use super::*;
 use proptest::prelude::*;
@@ -129,7 +129,7 @@ fn depth_is_bounded_at_128_for_arrays_and_objects() {
 
 #[test]
 fn closing_brackets_match_their_own_at_every_depth() {
-    // The stack of open containers is a shifted bit set: alternate kinds up to the bound.
+    // The container stack is a shifted bit set, so alternate arrays and objects up to the depth limit.
     let open: String = (0..64).map(|_| "[{\"a\":").collect();
     let close: String = (0..64).map(|_| "}]").collect();
     assert!(scan(format!("{open}1{close}").as_bytes()).is_ok());
@@ -165,7 +165,7 @@ fn every_cut_of_a_document_is_refused() {
     }
 }
 
-/// JSON-like noise: random bytes rarely get past the first token.
+/// Generates JSON-like token sequences, because random bytes rarely get past the first token.
 fn noise() -> impl Strategy<Value = Vec<u8>> {
     let token = prop::sample::select(vec![
         "{", "}", "[", "]", ",", ":", "\"", "\"a\"", "\"a\":", "\\", "\\u", "\\ud83d", "\\u0041", "0", "1", "-", ".",
@@ -175,9 +175,8 @@ fn noise() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    /// `IgnoredAny` checks the grammar without reading numbers or bounding depth. On purpose we refuse more: deeper
-    /// nesting, which this noise cannot reach, and invalid UTF-8 in skipped strings, which it does not hold. Byte
-    /// order marks and raw NUL are no JSON for it either.
+    /// `IgnoredAny` checks the grammar without parsing numbers or limiting depth. Our scanner also rejects deep nesting
+    /// and invalid UTF-8 in skipped strings, but `noise` generates neither.
     #[test]
     fn agrees_with_serde_json(text in noise()) {
         let theirs = serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok();

@@ -1,4 +1,4 @@
-//! Tests of the message decoder: illegal frames by RFC section, cuts at every byte, clients we did not write.
+//! Tests of the message decoder: invalid frames by RFC section, input split at every byte, and a third-party client.
 
 use std::io::{self, Read, Write};
 
@@ -19,7 +19,7 @@ const PING: u8 = 0x89;
 const PONG: u8 = 0x8a;
 const FIN: u8 = 0x80;
 
-/// A client frame, written without the code under test.
+/// Encodes a client frame independently of the code under test.
 fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![first];
     match payload.len() {
@@ -38,7 +38,7 @@ fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// What came out, owned.
+/// An owned copy of an [`Incoming`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Heard {
     Text(Vec<u8>),
@@ -89,7 +89,7 @@ fn text(text: &str) -> Heard {
     Heard::Text(text.into())
 }
 
-/// Every kind of frame and length form, fragments, control frames between them, and a close.
+/// Returns a stream with each frame type, fragments with control frames between them and a close, and its decoding.
 fn mixed_stream() -> (Vec<u8>, Vec<Heard>) {
     let long = "€".repeat(60);
     let frames = [
@@ -176,7 +176,7 @@ fn illegal_frames_and_the_code_the_rfc_gives() {
         ("10.4 too big", vec![client_frame(FIN | TEXT, &vec![b'a'; LIMIT + 1])], 1009),
     ];
     for (section, frames, code) in cases {
-        // Whatever comes behind a fault is thrown away, and nothing of the message is delivered.
+        // Input after an error is discarded, and no part of the message is delivered.
         let stream = [frames.concat(), client_frame(FIN | TEXT, b"behind")].concat();
         let came: Vec<_> = decoded(&stream).into_iter().filter(|heard| *heard != text("")).collect();
         assert_eq!(came, [Heard::Fault(code)], "{section}");
@@ -323,7 +323,7 @@ fn a_first_message_over_its_own_bound_is_told_at_once_and_read_past() {
     };
     let long = |len| "a".repeat(len);
     for size in [1, 7, 5_000] {
-        // At the bound it passes, and the next one has the other bound.
+        // A first message at its limit passes, and the general limit applies to the next.
         let fits = [client_frame(FIN | TEXT, long(300).as_bytes()), client_frame(FIN | TEXT, long(1_000).as_bytes())];
         assert_eq!(first(&fits, size, 1_000), [text(&long(300)), text(&long(1_000))]);
         let too_large = [
@@ -341,10 +341,10 @@ fn a_first_message_over_its_own_bound_is_told_at_once_and_read_past() {
         let expected = [Heard::TooLarge, Heard::Close(None)];
         let announced = [client_frame(FIN | TEXT, long(301).as_bytes()), client_frame(CLOSE, b"")];
         assert_eq!(first(&announced, size, 0), expected, "pieces of {size}");
-        // Over the bound of all messages the RFC has the word.
+        // Exceeding the general limit is a protocol error.
         assert_eq!(first(&[client_frame(FIN | TEXT, long(1_001).as_bytes())], size, 0), [Heard::Fault(1009)]);
     }
-    // Its head shows it, before the mask.
+    // The declared length is enough, even before the mask has arrived.
     assert_eq!(first(&[b"\x81\xfe\x01\x2d".to_vec()], 4, 0), [Heard::TooLarge]);
 }
 
@@ -429,7 +429,7 @@ fn our_frames_are_understood_by_a_client_we_did_not_write() {
     assert_eq!((u16::from(close.code), close.reason.as_str()), (1001, "shutting down"));
 }
 
-/// A socket in memory.
+/// An in-memory socket.
 #[derive(Debug, Default)]
 struct Wire {
     received: Vec<u8>,
@@ -456,7 +456,7 @@ impl Write for Wire {
     }
 }
 
-/// Frames that are mostly legal, in an order that often is.
+/// Generates mostly valid frames, often in a valid order.
 fn frames() -> impl Strategy<Value = Vec<u8>> {
     let first = prop_oneof![
         6 => Just(FIN | TEXT),
@@ -494,7 +494,7 @@ proptest! {
             pieces.push(piece);
             rest = behind;
         }
-        // A fault inside a cut message may be found before the end of its frame, never anything else.
+        // Splitting may reveal an error before its frame ends, but never changes the outcome.
         prop_assert_eq!(decoded_in(pieces), whole);
     }
 
