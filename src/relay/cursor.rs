@@ -26,7 +26,7 @@ const WIDTH_MAX: usize = 7;
 /// How many earlier processes a snapshot remembers. A cursor from an older one gets a gap notice.
 const PREDECESSORS_MAX: usize = 64;
 
-/// What a cursor parameter may be.
+/// The error detail for a malformed `cursor` parameter.
 pub(crate) const CURSOR_RULE: &str = "cursor: must be now, start, or a cursor from an earlier stream or /history";
 
 /// Where a cursor subscription begins.
@@ -81,7 +81,7 @@ impl StreamCursor {
         text.into_iter().map(char::from).collect()
     }
 
-    /// Returns the bytes of its entries.
+    /// Returns the size of the entries in bytes.
     pub(crate) fn footprint(&self) -> usize {
         size_of_val(&*self.arrivals)
     }

@@ -1,7 +1,7 @@
-//! The relay's paths, and what requests of them ask for (contract §4).
+//! The activity relay's HTTP routes and request validation (protocol §4).
 //!
-//! Owns the checks of a request whose path, method and token are in order: version, type, size, parameters, handshake.
-//! What is taken goes to the rest of the relay.
+//! The gateway has already checked the path, method and token. This module checks the protocol version, content type,
+//! body size, query parameters and WebSocket handshake.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::relay::reader::consumers::Wanted;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
 use crate::relay::stream::AskBounds;
 
-/// What a request is for.
+/// An HTTP endpoint of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActivityEndpoint {
     /// `GET /events`, `GET /.well-known/aep`
@@ -82,7 +82,7 @@ pub(super) const EXTRA_PATHS: &[Path<ExtraEndpoint>] = &[Path {
     methods: &[("GET", Auth::Token, ExtraEndpoint::History)],
 }];
 
-/// Returns the refusal for a scoped token that has no use for the endpoint. Events are checked later, one by one.
+/// Refuses a scoped token that lacks the grant for an endpoint. Published events are checked later, one by one.
 pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -> Option<AccessRefusal> {
     let grants = ActivityGrants::of(principal);
     match endpoint {
@@ -95,7 +95,7 @@ pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -
     }
 }
 
-/// `POST /events`: version, type, size; then the body, which comes with the tag of its kind.
+/// Checks the version, content type and size of `POST /events`, and asks the engine to read the body.
 pub(super) fn publish(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
     if !head.field("aep-version").is_none_or(is_known_version) {
         return Verdict::Respond(json_response(426, Vec::new(), &b"{\"versions\":[\"0.1\"]}"[..]));
@@ -109,7 +109,7 @@ pub(super) fn publish(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
     }
 }
 
-/// `GET /stream`: what the parameters ask for, or the answer to who may not have it.
+/// Builds the subscription for `GET /stream`, restricted to the token's grants, or the response that refuses it.
 pub(super) fn subscription(
     shared: &Shared,
     now: Now,
@@ -131,7 +131,7 @@ pub(super) fn subscription(
     Ok(wanted)
 }
 
-/// What `/socket` is bound to.
+/// Returns the limits and timeouts for `/socket` connections.
 pub(super) fn websocket_rules(limits: &Limits) -> WebSocketRules {
     WebSocketRules {
         message_bytes_max: limits.body_bytes_max,
@@ -143,13 +143,13 @@ pub(super) fn websocket_rules(limits: &Limits) -> WebSocketRules {
     }
 }
 
-/// `GET /socket`
+/// Validates the WebSocket handshake of `GET /socket`.
 pub(super) fn upgrade(rules: &Arc<WebSocketRules>, request: &Request<'_>) -> Result<WebSocketUpgrade, Response> {
     let accept = accept_websocket(request)?;
     Ok(WebSocketUpgrade { group: ACTIVITY.group, accept, rules: Arc::clone(rules) })
 }
 
-/// `0.` and digits.
+/// Returns whether `version` is `0.` followed by digits.
 fn is_known_version(version: &[u8]) -> bool {
     version.strip_prefix(b"0.").is_some_and(|minor| !minor.is_empty() && minor.iter().all(u8::is_ascii_digit))
 }

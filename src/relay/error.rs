@@ -1,50 +1,48 @@
-//! The codes of what only the activity relay refuses (contract §4, §6, §7); those of HTTP itself are the floor's
-//! (`protocol/refusal.rs`).
+//! The activity relay's error codes (protocol §4, §6, §7). General HTTP errors are in `protocol/refusal.rs`.
 //!
-//! A refusal over HTTP becomes one JSON body; on a WebSocket the same codes travel in `error` frames
-//! (`frames/message.rs`). Adding a code means adding a row to the table.
+//! A code is sent in a JSON response body, or in a WebSocket `error` frame (`frames/message.rs`).
 
 use crate::ops::metrics::RejectionCode;
 use crate::protocol::refusal::WireCode;
 
-/// Every code the relay answers with.
+/// An error code of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Code {
-    /// Token wrong or missing; on a WebSocket also: not this role, or control without a token.
+    /// The client's token or role does not permit the request, or commands are disabled.
     Unauthorized,
     /// An event that the scoped token may not publish.
     NotGranted,
-    /// A command by POST.
+    /// A command was sent by POST.
     ControlRequiresDuplex,
-    /// Batch over its limit.
+    /// A batch has more events than `AEP_MAX_BATCH`.
     TooManyEvents,
     /// An event that does not fit in a message of the cluster's NATS server.
     EventTooLarge,
-    /// Not JSON.
+    /// The input is not valid JSON.
     InvalidJson,
-    /// JSON, but no event.
+    /// The JSON is not a valid event.
     InvalidEvent,
-    /// No filter, or on a WebSocket any fault of a `subscribe`.
+    /// The filter is invalid. On a WebSocket, also any other malformed `subscribe`.
     InvalidFilter,
-    /// No resume position.
+    /// The resume position or cursor is invalid.
     InvalidFrom,
     /// A named limit is exceeded.
     LimitExceeded,
-    /// The first message was no hello, or none came.
+    /// The first message was not a hello, or did not arrive in time.
     HelloRequired,
     /// No common protocol version.
     VersionUnsupported,
-    /// A hello that breaks its rules.
+    /// The hello is too large.
     InvalidHello,
-    /// No live claimant.
+    /// No connected agent claims the command's session.
     NoRoute,
-    /// Several claimants.
+    /// Several agents claim the command's session.
     Ambiguous,
     /// The claimant does not accept the command.
     Unsupported,
 }
 
-/// As which an event, or a batch, that was not taken is counted.
+/// Maps a code to its label in the metric of rejected events.
 impl From<Code> for RejectionCode {
     fn from(code: Code) -> Self {
         match code {
@@ -81,7 +79,7 @@ impl WireCode for Code {
 }
 
 impl Code {
-    /// The word on the wire.
+    /// Returns the code as it is sent to clients.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.row().0

@@ -1,8 +1,9 @@
-//! The messages between roles, of this core and others: sends them in order, takes them in within the budget of a turn,
-//! acts on them, and answers the clients that wait for them.
+//! Sends and dispatches the messages between the relay's components, on this core and across cores.
 //!
-//! Invariants: what is for the reader keeps its order ([`RelayMail::is_for_reader`]), however many turns it takes; a
-//! parked WebSocket is read on only after its answer was queued.
+//! Invariants:
+//! - Messages for the reader ([`RelayMail::is_for_reader`]) are handled in order, even if that takes several event loop
+//!   iterations.
+//! - A WebSocket that waits for a reply is resumed only after the reply has been queued.
 
 pub(crate) mod cluster;
 
@@ -17,11 +18,11 @@ use crate::relay::ingest::session_cap::{Answer, CapStep, Settlement};
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::reader::fanout::Delivery;
 
-/// Settlements gone on with in one go before the turn moves on to its flush.
+/// Maximum evictions and responses per event loop iteration for the session limit.
 const SETTLEMENTS_PER_TURN: usize = 512;
 
 impl Relay {
-    /// Sends what the roles of this core have for others; to this core itself at once.
+    /// Sends all queued outgoing messages in order. A message to this core is received at once.
     pub(super) fn carry(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((to, mut mail)) = self.sent.pop_front() {
             if self.cluster.is_some() {
@@ -31,7 +32,7 @@ impl Relay {
             match &mail {
                 _ if to == self.core => self.take(out, to, mail),
                 RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
-                // An answer, or what a connection has at most one of under way.
+                // A reply, or a request of which a connection has at most one in flight, needs no capacity check.
                 RelayMail::Owner(_) => out.mail_ingest_reserved(to, mail),
                 answer if answer.is_answer() => out.mail_fanout_reserved(to, mail),
                 _ => out.mail_fanout(to, mail),
@@ -39,7 +40,7 @@ impl Relay {
         }
     }
 
-    /// Sends what WebSockets have published.
+    /// Sends the events that WebSocket clients have published to their owners.
     pub(super) fn flush_live(&mut self, out: &mut dyn Post<RelayMail>) {
         let (sent, mut bytes) = (&mut self.sent, 0);
         self.ingest.flush_live(&self.shared, &mut |to, input| {
@@ -53,7 +54,7 @@ impl Relay {
         self.carry(out);
     }
 
-    /// Takes mail of another core, or of this one.
+    /// Receives a message from any core. A message for the reader is queued after earlier ones.
     pub(super) fn take(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
         if mail.is_for_reader() {
             self.inflow.push(from, mail);
@@ -63,7 +64,7 @@ impl Relay {
         }
     }
 
-    /// Acts on what waits for the reader, as far as this turn may go.
+    /// Handles queued messages for the reader until this iteration's budget is spent.
     pub(super) fn take_in(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((from, mail, slice)) = self.inflow.take() {
             let bytes = mail.weight();
@@ -97,7 +98,7 @@ impl Relay {
             RelayMail::Owner(input) => self.owner.push(from, input),
             RelayMail::Fanout(_) => debug_assert!(false, "taken in slice by slice"),
             RelayMail::Admitted { receipt, owed } => match self.ingest.admitted(from, receipt, owed) {
-                // Who created nothing over the cap waits for nobody else's evictions.
+                // A POST that requires no eviction does not wait for the evictions of others.
                 Some(Settlement { owed: 0, answer: Some(answer) }) => self.answer(out.outbox(), answer),
                 Some(settlement) => self.session_cap.push(settlement),
                 None => {}
@@ -143,7 +144,7 @@ impl Relay {
         }
     }
 
-    /// Evicts what this core's admitted events owe, and answers who waited for that.
+    /// Evicts sessions to enforce `AEP_MAX_SESSIONS`, and sends the responses that waited for those evictions.
     pub(super) fn settle_sessions(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some(settlement) = self.ingest.take_live_settlement() {
             self.session_cap.push(settlement);
@@ -173,14 +174,14 @@ impl Relay {
         }
     }
 
-    /// The answer to a WebSocket's message is out: it is read on.
+    /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued.
     fn answered(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if self.parties.answered(conn) {
             out.resume(conn);
         }
     }
 
-    /// Answers the clients of subscriptions that every owner knows now, and lets them begin.
+    /// Confirms the subscriptions that all owners have registered, and starts delivery.
     fn answer_registered(&mut self, out: &mut dyn Outbox) {
         while let Some(sub) = self.reader.take_registered() {
             let Some(subscription) = self.reader.subscriptions().get(sub) else { continue };

@@ -131,7 +131,7 @@ fn bad_request(detail: &'static str) -> Response {
     Refusal::new(HttpCode::BadRequest, detail).response(Vec::new())
 }
 
-/// A request whose queries are with the owners.
+/// A request whose queries have been sent to the owners.
 #[derive(Debug)]
 struct RunningRequest {
     conn: ConnId,
@@ -160,7 +160,7 @@ impl HistoryRequests {
         self.waiting.is_empty() && self.running.is_empty()
     }
 
-    /// Returns whether [`HistoryRequests::start`] has something to do.
+    /// Returns whether a waiting request can be started.
     pub(super) fn can_start(&self) -> bool {
         !self.waiting.is_empty() && self.running.len() < RUNNING_MAX
     }

@@ -71,7 +71,7 @@ use crate::relay::ingest::allowance::Allowances;
 use crate::relay::ingest::session_cap::{SessionCap, Settlement};
 use crate::relay::ingest::{Ingest, Parsed};
 pub use crate::relay::mail::RelayMail;
-// Measured by itself (`benches/buffer.rs`).
+// Exported for `benches/buffer.rs`.
 use crate::relay::mail::Sent;
 use crate::relay::owner::Owner;
 #[doc(hidden)]
@@ -92,7 +92,7 @@ pub struct Relay {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     websocket_rules: Arc<WebSocketRules>,
-    /// Validates incoming events as `AEP_VALIDATE` says.
+    /// Validates incoming events according to `AEP_VALIDATE`.
     parser: Parser,
     /// Reads buffered events. It is always lenient, because they may predate a switch to strict validation.
     replay_parser: Parser,
@@ -108,21 +108,21 @@ pub struct Relay {
     lists: ConnectionLists,
     histories: HistoryRequests,
     sent: Sent,
-    /// Commands of this turn, to be sent behind the mail that had come before they were read: what their senders have
-    /// seen of other connections, claims above all, is then with the owners.
+    /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
+    /// arrived, so that the owners know of every claim that the senders can have seen.
     commands: Sent,
-    /// Large messages of WebSockets, first to last.
+    /// Large WebSocket messages, and throttled events that are now due, in the order in which they will be parsed.
     messages: VecDeque<LargeMessage>,
-    /// Events that wait for their principal's rate, at most one per WebSocket.
+    /// Events that wait for their principal's rate limit, at most one per WebSocket.
     throttled: BTreeMap<ConnId, LargeMessage>,
-    /// WebSockets not read on until there is room for events again.
+    /// WebSockets that are not being read because of backpressure.
     parked: Vec<ConnId>,
-    /// `None` for a lone relay.
+    /// `None` outside a cluster.
     cluster: Option<Box<CoreCluster>>,
 }
 
 impl Relay {
-    /// The relay of `core`.
+    /// Creates the relay for `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let pace = Pace { looks_per_turn: shared.budgets.looks, large_bytes: shared.budgets.large_bytes };
@@ -152,7 +152,7 @@ impl Relay {
         }
     }
 
-    /// Its sessions' owner, to be given what an earlier process had, and to leave its own to the next.
+    /// Returns this core's session owner, to restore or save a snapshot.
     pub fn owner_mut(&mut self) -> &mut Owner {
         &mut self.owner
     }
@@ -166,7 +166,7 @@ impl Relay {
         self.shared = shared;
     }
 
-    /// Parses what has been posted, and answers what is refused.
+    /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
     fn parse(&mut self, out: &mut dyn Outbox) {
         let Parsed { refused, empty, largest } = self.ingest.parse(&self.shared, &mut self.parser);
         self.inflow.deal(largest);
@@ -195,7 +195,7 @@ fn serve(
             Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
         }
         ActivityEndpoint::Publish => endpoints::publish(relay.shared.limits.body_bytes_max, request.head),
-        // Answered once every owner knows the subscription.
+        // The response begins once every owner has registered the subscription.
         ActivityEndpoint::Stream => match endpoints::subscription(&relay.shared, out.out().now(), request, principal) {
             Ok(wanted) => {
                 relay.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
@@ -216,7 +216,7 @@ fn serve(
             }
             Err(response) => Verdict::Respond(response),
         },
-        // Answered once every core has told its part.
+        // The response is sent once every core has listed its connections.
         ActivityEndpoint::Connections => {
             relay.lists.ask(conn, Asker::Connections, None);
             Verdict::Later
@@ -228,7 +228,7 @@ impl Protocol for Relay {
     type Mail = RelayMail;
     type Endpoint = ActivityEndpoint;
 
-    // ── what the gateway asks ──
+    // ── Called by the gateway ──
 
     fn paths(&self) -> &'static [Path<ActivityEndpoint>] {
         endpoints::PATHS
@@ -334,13 +334,13 @@ impl Protocol for Relay {
         let shared = Arc::new(self.shared.reloaded(limits, control));
         self.websocket_rules = Arc::new(endpoints::websocket_rules(limits));
         self.parser = Parser::with_strictness(shared.fingerprinter.clone(), limits.strict_validation);
-        // Sessions over a lower cap are owed now. Each core says so: one that goes by the former cap for a while counts
-        // none that it creates.
+        // A lower session limit requires evictions now. Every core schedules them, because a core that still uses the
+        // old limit schedules none for the sessions that it creates.
         self.session_cap.push(Settlement { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
         self.set_shared(shared);
     }
 
-    // ── what the engine tells ──
+    // ── Called by the engine ──
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
         self.ingest.begin(&self.shared, conn, BodyKind::of_tag(tag), body, self.principals.get(conn).cloned());
@@ -445,7 +445,7 @@ impl Protocol for Relay {
         if feeds_on || reads_on || roles_go_on || self.lists.has_work() || !self.parties.is_idle() {
             return Work::Left;
         }
-        // Who waits for room is woken when there is more than there was.
+        // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
         let waits = self.ingest.has_ready() || !self.parked.is_empty();
         if waits && self.room(out) == Admits::Everything { Work::Left } else { Work::Idle }
     }
@@ -475,7 +475,7 @@ impl Protocol for Relay {
         self.owner.end();
     }
 
-    /// Streams and WebSockets are told some at a time.
+    /// Closes streams and WebSockets for shutdown, a limited number per call.
     fn on_goodbye(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         if self.reader.say_goodbye(out.outbox()) == Work::Left {
             return Work::Left;
@@ -495,7 +495,7 @@ impl Relay {
         self.reader.check_invariants();
     }
 
-    /// Everybody has gone: nothing of them may be left.
+    /// Asserts that no state remains after all clients have disconnected.
     fn check_empty(&self) {
         assert!(self.is_quiescent(), "something waits for an answer");
         assert!(self.shared.remembers_nothing(), "subscriptions or claims are counted that nobody has");

@@ -1,7 +1,7 @@
-//! What the relays of all cores share: bounds, keys, and a handful of atomics.
+//! Settings, hash keys and atomic counters that the relays of all cores share.
 //!
-//! Among these are the recency tick, the number of sessions, and each owner's oldest tick, with which the session cap
-//! is kept exactly without a lock or a scan (`ingest/session_cap.rs`).
+//! The counters include the session count and each owner's oldest recency tick. With them, the cores enforce the
+//! session limit exactly, without a lock or a scan (`ingest/session_cap.rs`).
 
 pub mod budgets;
 
@@ -24,60 +24,59 @@ use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use budgets::Budgets;
 
-/// A published oldest tick that stands for "no session here".
+/// The oldest tick of a core that has no sessions.
 const NO_SESSION: u64 = u64::MAX;
 
-/// What the relays of all cores share: each has its own of these, which differ in nothing once a reload has come to all
-/// of them.
+/// State shared by the relays of all cores. On a reload, each core makes its own copy with the new settings.
 #[derive(Debug, Clone)]
 pub struct Shared {
-    /// Every bound that can be set.
+    /// The configurable limits.
     pub limits: Limits,
-    /// What one turn may do of each kind of work.
+    /// The limits on work per event loop iteration.
     pub budgets: Budgets,
-    /// Whether a token is configured, without which control is refused (§7).
+    /// Whether commands are enabled, which requires a configured token (§7).
     pub control: bool,
-    /// Names this process in its hello, hexadecimal.
+    /// The hexadecimal id of this process, sent in the relay's hello.
     pub instance: String,
-    /// The keys of all fingerprints.
+    /// The keyed hash for event fingerprints.
     pub fingerprinter: Fingerprinter,
-    /// The bytes of all replay buffers together.
+    /// The memory budget of all replay buffers.
     pub replay_budget: Arc<PoolBudget>,
-    /// Who owns a session, or an agent's live events.
+    /// Assigns sessions, and the agents of events without a session, to cores.
     pub owners: Owners,
-    /// What all cores count.
+    /// The process-wide counters.
     pub counts: Arc<Counts>,
 }
 
-/// What the relays of all cores count together.
+/// Process-wide counters, updated by all cores.
 #[derive(Debug)]
 pub struct Counts {
-    /// SSE streams and WebSocket subscriptions, all cores.
+    /// The number of SSE streams and WebSocket subscriptions.
     pub subscribers: AtomicUsize,
     /// The SSE streams among `subscribers`.
     pub(crate) streams: AtomicUsize,
-    /// WebSocket parties that have said hello, all cores.
+    /// The number of WebSocket clients that have sent a hello.
     pub parties: AtomicUsize,
-    /// Positions waiting to be judged against the first event of their session (`reader/replay.rs`).
+    /// The number of gap checks that wait for a session's next event (`reader/replay.rs`).
     pub judgements: AtomicUsize,
-    /// Bytes of what connections say of themselves, subscribe to and claim, all cores.
+    /// The memory used for hellos, subscriptions and claims, limited by `AEP_SUBSCRIPTION_BYTES`.
     remembered_bytes: AtomicUsize,
-    /// Subscriptions refused for these.
+    /// Throttles the warning that this limit is reached.
     refusals: Seldom,
     tick: AtomicU64,
-    /// Sessions held, less the evictions claimed and not made yet. Below 0 for a moment if the byte budget takes what
-    /// was claimed.
+    /// The number of sessions minus the reserved evictions. It is briefly negative if the memory budget evicts a
+    /// session whose eviction was already reserved.
     sessions: AtomicIsize,
     oldest: Vec<AtomicU64>,
     pub(crate) lapsed_claims: LapsedClaims,
 }
 
-/// What a subscription is told that [`Shared::refuses_to_remember`] for.
+/// The error detail for a request that [`Shared::refuses_to_remember`] rejects.
 pub const REMEMBERS_TOO_MUCH: &str =
     "AEP_SUBSCRIPTION_BYTES: the relay's memory for subscriptions is full; try again later";
 
 impl Shared {
-    /// What `cores` relays share under `limits`.
+    /// Creates the shared state for `cores` cores.
     #[must_use]
     pub fn new(limits: Limits, cores: usize, control: bool) -> Self {
         Self {
@@ -103,14 +102,14 @@ impl Shared {
         }
     }
 
-    /// The same with other bounds, and control possible or not.
+    /// Returns a copy with new settings that shares the same counters.
     #[must_use]
     pub fn reloaded(&self, limits: &Limits, control: bool) -> Self {
         Self { limits: limits.clone(), control, ..self.clone() }
     }
 
-    /// What some connection says of itself, subscribes to or claims takes `after` bytes instead of `before`, on the
-    /// core whose metrics are given.
+    /// Records that a hello, subscription or claim now uses `after` bytes instead of `before`. `metrics` belongs to the
+    /// connection's core.
     pub fn remember(&self, metrics: &CoreMetrics, before: usize, after: usize) {
         metrics.remembered_bytes.raise(after.saturating_sub(before) as u64);
         metrics.remembered_bytes.lower(before.saturating_sub(after) as u64);
@@ -121,13 +120,14 @@ impl Shared {
         }
     }
 
-    /// Whether so many bytes more would be too much for all connections together.
+    /// Returns whether `more` additional bytes would exceed `AEP_SUBSCRIPTION_BYTES`.
     #[must_use]
     pub fn remembers_too_much(&self, more: usize) -> bool {
         self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more) > self.limits.remembered_bytes_max
     }
 
-    /// Whether a subscription or hello of so many bytes is refused for that; the log tells once a minute.
+    /// Checks [`Shared::remembers_too_much`] for a new subscription or hello. If the limit is exceeded, logs a warning
+    /// at most once a minute.
     #[must_use]
     pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
         let refuses = self.remembers_too_much(more);
@@ -141,18 +141,17 @@ impl Shared {
         refuses
     }
 
-    /// Whether nothing is remembered for anybody.
     #[cfg(test)]
     pub(in crate::relay) fn remembers_nothing(&self) -> bool {
         self.counts.remembered_bytes.load(Ordering::Relaxed) == 0
     }
 
-    /// Takes `events` consecutive recency ticks; answers the first.
+    /// Reserves `events` consecutive recency ticks and returns the first. Ticks order writes across all cores.
     pub fn take_ticks(&self, events: usize) -> u64 {
         self.counts.tick.fetch_add(events as u64, Ordering::Relaxed)
     }
 
-    /// Sessions held by all cores, without those whose eviction is claimed.
+    /// Returns the number of sessions on all cores, excluding those whose eviction is reserved.
     #[must_use]
     pub fn sessions(&self) -> usize {
         usize::try_from(self.counts.sessions.load(Ordering::Relaxed)).unwrap_or(0)
@@ -165,20 +164,20 @@ impl Shared {
         members.number("connections", self.counts.parties.load(Ordering::Relaxed) as u64);
     }
 
-    /// Counts a session that was created; whether it is over the cap, so that an eviction is owed for it.
+    /// Counts a new session. Returns whether it exceeds the session limit, so that an eviction must follow.
     #[must_use]
     pub fn session_created(&self) -> bool {
         let before = self.counts.sessions.fetch_add(1, Ordering::AcqRel);
         usize::try_from(before).is_ok_and(|before| before >= self.limits.sessions_max)
     }
 
-    /// Counts a session that went for its bytes.
+    /// Counts a session that was evicted to free memory.
     pub fn session_evicted(&self) {
         self.counts.sessions.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Claims the eviction of one session if there are more than the cap allows. In the same step that session counts
-    /// as gone, so that no other core claims it, too.
+    /// Reserves one eviction if the session limit is exceeded. The count drops in the same atomic step, so that two
+    /// cores cannot evict for the same excess.
     #[must_use]
     pub fn claim_eviction(&self) -> bool {
         let one_less = |sessions: isize| {
@@ -188,25 +187,25 @@ impl Shared {
         self.counts.sessions.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_less).is_ok()
     }
 
-    /// Gives a claimed eviction back: it was not made.
+    /// Cancels a reserved eviction that did not take place.
     pub fn release_eviction(&self) {
         self.counts.sessions.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Tells the other cores the tick of this core's least recently written session.
+    /// Publishes the tick of a core's least recently written session to the other cores.
     pub fn publish_oldest(&self, core: CoreId, tick: Option<u64>) {
         if let Some(slot) = self.counts.oldest.get(usize::from(core.0)) {
             slot.store(tick.unwrap_or(NO_SESSION), Ordering::Release);
         }
     }
 
-    /// The core whose oldest session is the least recently written, and its tick.
+    /// Returns the core that has the least recently written session, and that session's tick.
     #[must_use]
     pub fn oldest(&self) -> Option<(CoreId, u64)> {
         self.oldest_of(|_| true)
     }
 
-    /// Like [`Shared::oldest`], of the cores other than `except`.
+    /// Returns the core and tick of the least recently written session on any core but `except`.
     #[must_use]
     pub fn oldest_elsewhere(&self, except: CoreId) -> Option<(CoreId, u64)> {
         self.oldest_of(|core| core != except)

@@ -1,7 +1,6 @@
-//! `GET /stream`: parameters in, a subscription out (contract §4).
+//! Parses the query parameters of `GET /stream` into a subscription (protocol §4).
 //!
-//! The query has been split and form-decoded by `wire/url.rs`; this file knows what the parameters mean. Resume
-//! positions share their grammar with `subscribe` frames ([`positions`]).
+//! WebSocket `subscribe` frames use the same parsers for filters and resume positions ([`positions`]).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -22,17 +21,16 @@ use crate::relay::mail::page::Asked;
 use crate::relay::reader::consumers::{REASON_SHUTDOWN, Wanted, retry_ms};
 use crate::relay::reader::subscription::From;
 
-/// The bounds that apply to what a subscription asks for.
+/// Limits on the size of a subscription request.
 #[derive(Debug, Clone, Copy)]
 pub struct AskBounds {
-    /// Scalars in a filter.
+    /// Maximum values in a filter.
     pub filter_scalars_max: usize,
-    /// Resume positions.
+    /// Maximum resume positions.
     pub from_positions_max: usize,
 }
 
 impl AskBounds {
-    /// Those that are set.
     #[must_use]
     pub fn of(limits: &Limits) -> Self {
         Self { filter_scalars_max: limits.filter_scalars_max, from_positions_max: limits.from_positions_max }
@@ -96,7 +94,7 @@ fn has_session_string(filter: &str) -> bool {
     session.is_some_and(|session| session.kind == Kind::String)
 }
 
-/// A filter, or why it is none.
+/// Parses a filter.
 ///
 /// # Errors
 /// `invalid-filter`, or `limit-exceeded` naming the limit.
@@ -115,7 +113,7 @@ pub fn capture(level: &str) -> Capture {
     level.parse().unwrap_or(Capture::None)
 }
 
-/// The `from` parameter: the word `all`, or positions.
+/// Parses the `from` parameter: the word `all`, or a JSON array of positions.
 fn from(text: &str, bounds: AskBounds) -> Result<From, Refusal<Code>> {
     if text == "all" {
         return Ok(From::All);
@@ -123,7 +121,7 @@ fn from(text: &str, bounds: AskBounds) -> Result<From, Refusal<Code>> {
     let document = json::scan(text.as_bytes()).map_err(|fault| {
         let detail: Cow<'static, str> = match text.trim_ascii_start().bytes().next() {
             Some(b'[' | b'{') | None => format!("from: {fault}").into(),
-            // Something else altogether, such as the form of `Last-Event-ID`; where its JSON breaks off helps nobody.
+            // The text is not meant as JSON (it may be a `Last-Event-ID`), so a syntax error would not help.
             Some(_) => FROM_RULE.into(),
         };
         Refusal::new(Code::InvalidFrom, detail)
@@ -131,7 +129,7 @@ fn from(text: &str, bounds: AskBounds) -> Result<From, Refusal<Code>> {
     positions(document.root, bounds)
 }
 
-/// Resume positions: an array of `{session, epoch, seq}`. A session named twice means its lower position.
+/// Parses an array of `{session, epoch, seq}`. If a session is named twice, the lower position applies.
 ///
 /// # Errors
 /// `invalid-from` naming the rule, or `limit-exceeded` naming `AEP_MAX_FROM`.
@@ -179,12 +177,12 @@ const RETRY_SPREAD_MS: u64 = 2000;
 pub const CURSOR_WITH_FROM: &str = "cursor: cannot be combined with from";
 const LAST_EVENT_ID_RULE: &str = "Last-Event-ID: must be an id from an earlier stream with the cursor parameter";
 
-/// What `from` may be.
+/// The error detail for a malformed `from`.
 pub const FROM_RULE: &str = "from: must be the word all, or a JSON array of objects with session and seq";
 const SEQ_RULE: &str = "from: seq must be a number; use -1 to replay from the start";
 const EPOCH_RULE: &str = "from: epoch must be a number";
 
-/// `Last-Event-ID`: `{session}:{epoch}:{seq}`, split from the right; a malformed one is nothing.
+/// Parses a `Last-Event-ID` of the form `{session}:{epoch}:{seq}`. The session name may contain colons.
 fn position_of(field: &[u8]) -> Option<Asked> {
     // Browsers send UTF-8. The HTTP clients of Python and Node send Latin-1.
     let latin1 = |_| field.iter().copied().map(char::from).collect();

@@ -1,8 +1,8 @@
 //! One core's part in a cluster.
 //!
-//! Events, claims and commands go to the cluster thread instead of their session's owner. The owner admits events when
-//! they come back from the stream, so every relay sees one order. A replay begins once every core has caught up
-//! with the stream. Without a cluster, these functions do what a lone relay does, or nothing.
+//! Events, claims and commands go to the cluster thread instead of their session's owner. The owner buffers events when
+//! they come back from the stream, so every relay sees one order. A replay begins once every core has caught up with
+//! the stream. Outside a cluster, these functions fall back to local handling or do nothing.
 
 #![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread attaches a core"))]
 
@@ -35,7 +35,7 @@ use crate::relay::reader::subscription;
 use crate::relay::shared::Shared;
 use crate::relay::{Relay, stream};
 
-/// How often a core with waiting publishers checks whether the cluster's queue has room again.
+/// How often a core with waiting publishers checks whether the cluster's queue has capacity again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The keys of the hash that assigns sessions to cores. All relays use the same, so that each can tell which entry of
@@ -63,12 +63,12 @@ pub(in crate::relay) struct CoreCluster {
     dismissing: Option<ByteCharge>,
     is_draining: bool,
     recheck_at: Option<Deadline>,
-    /// Whether the queue was short of room during this turn. Otherwise no timer is needed for `recheck_at`.
+    /// Whether the queue caused backpressure in this iteration. Otherwise no timer is needed for `recheck_at`.
     was_short: Cell<bool>,
 }
 
 impl CoreCluster {
-    /// Returns which publishers the cluster's queue has room for.
+    /// Returns which publishers the cluster's queue has capacity for.
     pub(in crate::relay) fn room(&self) -> Admits {
         let room = Admits::of(self.link.queued.get(), self.link.queued_bytes_max);
         self.was_short.set(self.was_short.get() || room != Admits::Everything);
@@ -87,7 +87,7 @@ impl CoreCluster {
         self.recheck_at.filter(|_| self.was_short.get())
     }
 
-    /// Stops admitting events. Other relays keep publishing, so the drain would otherwise never end.
+    /// Stops buffering events from the stream. Other relays keep publishing, so the drain would otherwise never end.
     pub(in crate::relay) fn on_drain(&mut self) {
         self.is_draining = true;
     }
@@ -285,7 +285,7 @@ pub(super) fn on_mail(relay: &mut Relay, out: &mut dyn Outbox, mail: ClusterMail
                 relay.reader.dismiss(out, conn);
             }
         }
-        // It also wakes the core for `on_turn`.
+        // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
         ClusterMail::Unavailable => {
             let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
             for (_, post, _charge) in posts.extract_if(.., |(core, ..)| *core == relay.core) {
@@ -346,7 +346,7 @@ pub(in crate::relay) fn on_turn(relay: &mut Relay, out: &mut dyn Post<RelayMail>
     work
 }
 
-/// Ends a turn's worth of streams and WebSockets, telling them to reconnect.
+/// Closes a limited number of streams and WebSockets, telling them to reconnect.
 fn dismiss_some(relay: &mut Relay, out: &mut dyn Outbox) -> Work {
     relay.reader.settle_all(out);
     let all = relay.reader.subscriptions();
@@ -364,7 +364,7 @@ fn dismiss_some(relay: &mut Relay, out: &mut dyn Outbox) -> Work {
     work
 }
 
-/// Passes items to the owner, at the pace that a heavy publisher would be allowed.
+/// Passes items from the stream to the owner, under the same backpressure as a high-volume publisher.
 fn apply_feed(relay: &mut Relay, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
     while let Some((item, _)) = cluster.feed.front() {
         match item {

@@ -1,10 +1,11 @@
-//! Who publishes little, and need not wait for those who publish much (contract §9).
+//! Lets low-volume publishers continue during backpressure (protocol §9).
 //!
-//! Each publisher, that is each connection, has an allowance: [`ALLOWANCE_BYTES`] a second, and as much at once. It is
-//! drawn on only while not everything is admitted ([`Admits::Little`]): what it covers goes on then, the rest waits.
+//! Each connection has an *allowance*: a token bucket with a rate and a burst of [`ALLOWANCE_BYTES`]. The bucket is
+//! charged only during backpressure. Under [`Admits::Little`], input that the allowance covers continues, and other
+//! input waits.
 //!
-//! Invariants: whoever is not in the table has a whole allowance, so it holds nobody but those who drew on theirs
-//! within the last moments, and is swept when it has doubled; what one item overdraws is at most another allowance.
+//! A connection that is not in the table has a full bucket, so full buckets are removed whenever the table has doubled.
+//! One item is charged at most one full allowance.
 //!
 //! [`ALLOWANCE_BYTES`]: crate::limits::ALLOWANCE_BYTES
 
@@ -14,42 +15,40 @@ use crate::base::time::{Deadline, Now};
 use crate::base::token_bucket::{TokenBucket, TokenRate};
 use crate::engine::service::{Admits, ConnId};
 
-/// Entries that are not worth a sweep.
+/// The smallest table from which full buckets are removed.
 const SWEEP_MIN: usize = 64;
 
 /// The allowances of the publishers of one core.
 #[derive(Debug)]
 pub struct Allowances {
-    /// Bytes per second, and as many at once.
+    /// The rate in bytes per second, and the burst size.
     bytes: u32,
     drawn: HashMap<ConnId, TokenBucket>,
-    /// Entries at which the whole ones are dropped.
+    /// The table size at which full buckets are next removed.
     sweep_at: usize,
-    /// When somebody who was refused in this turn has something of an allowance again.
     next_at: Option<Deadline>,
 }
 
 impl Allowances {
-    /// Every publisher has so many bytes a second.
+    /// Gives every publisher `bytes` bytes per second.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         Self { bytes, drawn: HashMap::new(), sweep_at: SWEEP_MIN, next_at: None }
     }
 
-    /// Whoever waits is about to ask again.
+    /// Clears the retry deadline. Publishers that are still blocked set it again in this iteration.
     pub fn begin_turn(&mut self) {
         self.next_at = None;
     }
 
-    /// When somebody who was refused in this turn has something of an allowance again.
+    /// Returns the earliest time at which a publisher blocked in this iteration has some allowance again.
     #[must_use]
     pub const fn next_at(&self) -> Option<Deadline> {
         self.next_at
     }
 
-    /// Whether the connection may go on with an item of so many bytes, which has not gone yet and draws on its
-    /// allowance.
+    /// Returns whether a connection may send an item of `bytes` bytes now, and charges its allowance if needed.
     pub fn passes(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         match admits {
             Admits::Everything => true,
@@ -64,7 +63,7 @@ impl Allowances {
         }
     }
 
-    /// Whether the connection may go on behind an item of so many bytes that has gone already.
+    /// Charges for an item that has already been accepted. Returns whether the connection may keep publishing.
     pub fn goes_on(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         if admits != Admits::Everything {
             self.draw(conn, bytes, now);
@@ -72,7 +71,7 @@ impl Allowances {
         self.may_publish(admits, conn, now)
     }
 
-    /// Whether the connection may publish something, of whatever size.
+    /// Returns whether the connection may publish another item, of any size.
     pub fn may_publish(&mut self, admits: Admits, conn: ConnId, now: Now) -> bool {
         match admits {
             Admits::Everything => true,
@@ -81,7 +80,7 @@ impl Allowances {
         }
     }
 
-    /// Whether something is left of the connection's allowance.
+    /// Returns whether the connection has some allowance left. If not, updates the retry deadline.
     fn is_left(&mut self, conn: ConnId, now: Now) -> bool {
         let Some(bucket) = self.drawn.get(&conn) else { return true };
         let is_empty = bucket.is_empty(self.rate(), now);

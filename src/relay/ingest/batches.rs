@@ -1,8 +1,8 @@
-//! Events on their way to the owners of their sessions (contract §3): in batches by owner, first to last.
+//! Groups events into batches for the cores that own their sessions (protocol §3).
 //!
-//! Invariants: batches of one owner stay in the order of their events; a batch holds no more events
-//! than the budgets say, and more than [`BATCH_BYTES`] (or a stage, if that is less) only if it holds one; what is
-//! handed over is sealed.
+//! Invariants: an owner's batches keep the order of their events. A batch has at most `Budgets::batch_events` events.
+//! Only a batch of one event may exceed [`BATCH_BYTES`] or `Limits::stage_bytes`. Batches are sealed before they are
+//! sent.
 
 use std::collections::VecDeque;
 
@@ -12,10 +12,10 @@ use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, Receipt};
 use crate::relay::shared::Shared;
 
-/// Bytes after which a batch is closed.
+/// Maximum bytes in a batch of several events.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// Events of one publication, or of one turn, by owner.
+/// The events of one POST, or the unsent events of all WebSockets, by owner.
 #[derive(Debug)]
 pub(super) struct Batches {
     by_owner: Vec<VecDeque<Box<OwnedBatch>>>,
@@ -24,31 +24,29 @@ pub(super) struct Batches {
 }
 
 impl Batches {
-    /// None yet, for that many owners.
     #[must_use]
     pub(super) fn new(cores: usize) -> Self {
         Self { by_owner: (0..cores).map(|_| VecDeque::new()).collect(), events: 0, bytes: 0 }
     }
 
-    /// How many events were taken.
+    /// Returns the number of events added since the last drain.
     #[must_use]
     pub(super) fn events(&self) -> u32 {
         self.events
     }
 
-    /// Their bytes.
+    /// Returns the bytes of the events added since the last drain.
     #[must_use]
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether every batch is handed over.
     #[must_use]
     pub(super) fn is_empty(&self) -> bool {
         self.by_owner.iter().all(VecDeque::is_empty)
     }
 
-    /// Takes an event; `claim` comes with its index filled in.
+    /// Adds an event to its owner's last batch, and sets the event index in `claim`.
     pub(super) fn push(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
         let owner = shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()));
         let Some(batches) = self.by_owner.get_mut(usize::from(owner.0)) else { return };
@@ -63,8 +61,7 @@ impl Batches {
         self.bytes += bytes;
     }
 
-    /// Gives every event its tick, and every batch whom to tell that it is admitted. Returns how many batches there
-    /// are.
+    /// Assigns recency ticks to the events and `receipt` to the batches. Returns the number of batches.
     pub(super) fn seal(&mut self, shared: &Shared, receipt: Receipt) -> usize {
         let first_tick = shared.take_ticks(self.events as usize);
         let mut sealed = 0;
@@ -76,7 +73,7 @@ impl Batches {
         sealed
     }
 
-    /// Offers the next batch of each owner; what is given back keeps its place. Whether any was taken.
+    /// Offers each owner's next batch, and keeps those that `offer` returns. Returns whether any was accepted.
     pub(super) fn offer_each(
         &mut self,
         mut offer: impl FnMut(CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>>,
@@ -93,7 +90,7 @@ impl Batches {
         taken
     }
 
-    /// Takes every batch out, owner by owner, and begins anew.
+    /// Removes all batches, owner by owner, and resets the counts.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = (CoreId, Box<OwnedBatch>)> {
         (self.events, self.bytes) = (0, 0);
         let owners = (0u16..).map(CoreId).zip(&mut self.by_owner);
@@ -101,7 +98,7 @@ impl Batches {
     }
 }
 
-/// The last batch, or a new one if that is full.
+/// Returns the last batch, after appending a new one if the event would not fit.
 fn open_batch<'a>(
     shared: &Shared,
     batches: &'a mut VecDeque<Box<OwnedBatch>>,

@@ -1,18 +1,18 @@
-//! Events in: whole POST bodies, all or nothing, and single events of WebSockets, grouped by the core that owns their
-//! session (contract §3, §4).
+//! Validates published events and groups them into batches for the cores that own their sessions (protocol §3, §4).
 //!
-//! A POST is a [`Job`]: first its lines are counted (`wire/ndjson.rs`), then every line is parsed, slice by slice and
-//! each job in its turn, so that a large body stalls nobody; only then is it [`Ready`] and handed over, batch by batch
-//! and again each in its turn, as fast as owners and consumers take it from its publisher. The 202 follows the
-//! acknowledgement of every batch, and the evictions that these owe (`session_cap.rs`). A WebSocket's events are
-//! collected during a turn and handed over at its end, or before the next message of any connection that must not
-//! overtake them.
+//! A POST is accepted or refused as a whole:
 //!
-//! A POST counts its own batches, for they go one by one as there is room, and nothing is evicted for it before the
-//! last is in. Events of WebSockets need no such count: who waits for them waits for all before, by [`Barrier`].
+//! 1. As a [`Job`], its lines are counted and then parsed. Jobs are parsed in slices, round-robin, so that a large body
+//!    does not block other clients.
+//! 2. Once it is [`Ready`], its batches are sent to the owners, also round-robin, as backpressure allows.
+//! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
+//!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
 //!
-//! Invariants: a job hands over nothing before its last line is valid; a POST once begun is admitted and settled to its
-//! end, whether or not its connection is still there.
+//! WebSocket events are collected and sent once per event loop iteration, or earlier if a message must not overtake
+//! them. A client that waits for them waits for all batches sent so far ([`Barrier`]).
+//!
+//! Invariants: no event of a POST is sent before its last line is validated. A POST runs to completion even if its
+//! connection closes.
 
 pub mod allowance;
 mod batches;
@@ -40,14 +40,15 @@ use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt};
 use crate::relay::shared::Shared;
 
-/// Bytes of bodies parsed per turn; counting them and passing over blank lines has its share of that.
+/// Bytes of request bodies parsed per event loop iteration, including the cost of counting lines and skipping blank
+/// ones.
 pub(in crate::relay) const PARSE_BYTES_PER_TURN: usize = 256 << 10;
-/// Bytes of a body parsed before it is another one's turn.
+/// Bytes of one body parsed before moving on to the next body.
 const PARSE_BYTES_PER_JOB: usize = 32 << 10;
-/// Jobs offered to their owners per turn, one batch for each owner at a time.
+/// Maximum send attempts per event loop iteration. Each offers one POST's next batch for every owner.
 const OFFERS_PER_TURN: usize = 1024;
 
-/// Takes a publisher's batch for an owner, or gives it back.
+/// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that.
 pub type Offer<'a> = dyn FnMut(ConnId, CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>> + 'a;
 
 /// A POST being parsed.
@@ -62,12 +63,12 @@ struct Job {
     /// The number of events in the body, if it exceeds `AEP_MAX_BATCH`.
     excess_count: Option<usize>,
     event_bytes_max: usize,
-    /// The line being parsed, if that is a large one.
+    /// The parser state for the current line, if that line is large.
     large: Option<SlicedParse>,
     batches: Batches,
 }
 
-/// A POST on its way to the owners.
+/// A validated POST with batches left to send.
 #[derive(Debug)]
 struct Ready {
     conn: ConnId,
@@ -83,35 +84,34 @@ struct WaitingPost {
     owed: usize,
 }
 
-/// What a turn of parsing came to.
+/// The outcome of one call to [`Ingest::parse`].
 #[derive(Debug)]
 pub struct Parsed {
-    /// Answers to what is refused.
+    /// The error responses for invalid bodies.
     pub refused: Vec<(ConnId, Code, Response)>,
     /// Connections whose NDJSON body contained no event.
     pub empty: Vec<ConnId>,
-    /// Bytes of the largest line.
+    /// The size of the largest line in bytes.
     pub largest: usize,
 }
 
-/// The ingest of one core.
+/// The events that one core has received and that their owners have not acknowledged yet.
 #[derive(Debug)]
 pub struct Ingest {
     jobs: VecDeque<Job>,
     ready: VecDeque<Ready>,
     next_job: u64,
-    /// By the number of the job.
+    /// By job number.
     waiting: HashMap<u64, WaitingPost>,
-    /// This turn's events of WebSockets.
+    /// WebSocket events that have not been sent yet.
     live: Batches,
-    /// The events of WebSockets handed over before.
+    /// Tracks the unacknowledged batches of WebSocket events.
     barrier: Barrier<Settlement>,
-    /// The largest event that the cluster can store. A lone relay has no such limit.
+    /// The largest event that the cluster can store. Unlimited outside a cluster.
     event_bytes_max: usize,
 }
 
 impl Ingest {
-    /// The ingest of a core among `cores`.
     #[must_use]
     pub fn new(cores: usize) -> Self {
         Self {
@@ -125,7 +125,7 @@ impl Ingest {
         }
     }
 
-    /// Whether everything taken in is admitted.
+    /// Returns whether the owners have acknowledged all received events.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.jobs.is_empty()
@@ -135,19 +135,19 @@ impl Ingest {
             && self.barrier.is_idle()
     }
 
-    /// Whether there is something to parse.
+    /// Returns whether a body remains to be parsed.
     #[must_use]
     pub fn has_jobs(&self) -> bool {
         !self.jobs.is_empty()
     }
 
-    /// Whether there is something to hand over, were there room.
+    /// Returns whether a validated POST has batches left to send.
     #[must_use]
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Bytes of this turn's events of WebSockets.
+    /// Returns the bytes of the WebSocket events that have not been sent yet.
     #[must_use]
     pub fn live_bytes(&self) -> usize {
         self.live.bytes()
@@ -162,21 +162,21 @@ impl Ingest {
         self.event_bytes_max = bytes_max;
     }
 
-    /// Gives up one unanswered POST and returns its connection. Batches already handed over may still be admitted.
+    /// Abandons one unanswered POST and returns its connection. Batches already sent may still be buffered.
     pub(in crate::relay) fn abandon_post(&mut self, job: u64) -> Option<ConnId> {
         let conn = self.waiting.remove(&job)?.conn;
         self.ready.retain(|ready| ready.conn != conn);
         Some(conn)
     }
 
-    /// Gives up every unanswered POST and returns its connection. Batches already handed over may still be admitted.
+    /// Abandons every unanswered POST and returns their connections. Batches already sent may still be buffered.
     pub(in crate::relay) fn abandon_posts(&mut self) -> impl Iterator<Item = ConnId> {
         self.ready.clear();
         let waiting = std::mem::take(&mut self.waiting).into_values();
         self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
     }
 
-    /// Takes a body in.
+    /// Queues a POST body for parsing.
     pub fn begin(
         &mut self,
         shared: &Shared,
@@ -200,7 +200,7 @@ impl Ingest {
         });
     }
 
-    /// Parses a turn's worth of bodies.
+    /// Parses queued bodies until this iteration's budget is spent.
     pub fn parse(&mut self, shared: &Shared, parser: &mut Parser) -> Parsed {
         let mut budget = PARSE_BYTES_PER_TURN;
         let (mut refused, mut empty, mut largest) = (Vec::new(), Vec::new(), 0);
@@ -213,12 +213,12 @@ impl Ingest {
                 taken += bytes;
                 largest = largest.max(bytes);
             });
-            // The last line may be longer than what was left.
+            // The last line may exceed the remaining budget.
             budget = budget.saturating_sub((given - left).max(taken));
             match parsed {
                 Ok(Some(waiting)) if waiting.accepted == 0 => empty.push(job.conn),
                 Ok(Some(waiting)) => {
-                    // Before anything is handed over: the first owner may acknowledge before the last one is reached.
+                    // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
                     self.waiting.insert(job.number, waiting);
                     self.ready.push_back(Ready { conn: job.conn, batches: job.batches });
                 }
@@ -234,8 +234,8 @@ impl Ingest {
         Parsed { refused, empty, largest }
     }
 
-    /// Offers batches to their owners, round after round, until none is taken in a whole one. `offer` is handed the
-    /// publisher, the owner and the batch; what it gives back keeps its place.
+    /// Offers batches round-robin, until none is accepted in a full round or the budget is spent. A batch that `offer`
+    /// returns stays first in its queue.
     pub fn hand_over(&mut self, offer: &mut Offer<'_>) {
         let mut refused = 0;
         for _ in 0..OFFERS_PER_TURN {
@@ -251,8 +251,8 @@ impl Ingest {
         }
     }
 
-    /// An owner has admitted a batch, and created so many sessions over the cap. With the last batch of a POST, what it
-    /// leaves to do.
+    /// Handles an owner's acknowledgement of a batch that created `owed` sessions above the limit. After a POST's last
+    /// batch, returns the evictions and the response that are due.
     pub fn admitted(&mut self, owner: CoreId, receipt: Receipt, owed: usize) -> Option<Settlement> {
         let Receipt::Post(job) = receipt else {
             self.barrier.acknowledged(usize::from(owner.0));
@@ -269,8 +269,8 @@ impl Ingest {
         Some(Settlement { owed, answer: Some(Answer::Response(conn, accepted_response(accepted))) })
     }
 
-    /// Evictions are owed, to be made when everything handed over so far is admitted. Beside one waiting connection
-    /// each there are at most two more that wait for evictions alone.
+    /// Schedules `owed` evictions for when all WebSocket events sent so far are buffered. Merging keeps the barrier
+    /// small: besides one entry per waiting connection, there are at most two with evictions only.
     fn owe(&mut self, owed: usize) {
         if owed == 0 {
             return;
@@ -287,27 +287,27 @@ impl Ingest {
         }
     }
 
-    /// A command has created so many sessions over the cap.
+    /// Schedules the evictions for a command that created `owed` sessions above the limit.
     pub fn command_admitted(&mut self, owed: usize) {
         self.owe(owed);
     }
 
-    /// A WebSocket gets this frame when all that was handed over before is admitted and settled.
+    /// Schedules a frame for when all WebSocket events sent so far are buffered and their evictions are done.
     pub fn answer_behind_live(&mut self, conn: ConnId, frame: Vec<u8>) {
         self.barrier.wait(Settlement { owed: 0, answer: Some(Answer::Frame(conn, frame)) });
     }
 
-    /// What admitted events of WebSockets leave to do.
+    /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
     pub fn take_live_settlement(&mut self) -> Option<Settlement> {
         self.barrier.take()
     }
 
-    /// Takes one event of a WebSocket; `claim` comes with its index filled in.
+    /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
     pub fn push_live(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
         self.live.push(shared, event, claim);
     }
 
-    /// Hands over what WebSockets have sent this turn.
+    /// Passes the batches of WebSocket events to `take`.
     pub fn flush_live(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
         if self.live.is_empty() {
             return;
@@ -338,7 +338,7 @@ impl Job {
         }
     }
 
-    /// Parses on and tells the bytes of each line; with the last line, returns what the answer waits for.
+    /// Continues parsing, and reports each line's size to `took`. Returns `Some` once the last line is validated.
     fn parse(
         &mut self,
         shared: &Shared,
@@ -387,7 +387,7 @@ impl Job {
         Ok(self.lines.line().is_none().then(|| self.seal(shared)))
     }
 
-    /// Every line is valid: what the answer waits for.
+    /// Frees the body and seals the batches after the last line is validated.
     fn seal(&mut self, shared: &Shared) -> WaitingPost {
         self.lines = BodyLines::new(BodyKind::Single, Vec::new());
         let missing = self.batches.seal(shared, Receipt::Post(self.number));
@@ -414,7 +414,7 @@ fn is_unicode_blank(line: &[u8]) -> bool {
         && std::str::from_utf8(line).is_ok_and(|line| line.chars().all(|c| c.is_whitespace() || c == '\u{feff}'))
 }
 
-/// What parsing a line of white space comes to.
+/// The parser's error for a blank line.
 const BLANK: EventFault = EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, at: 0 });
 
 fn refusal_of(fault: &EventFault, line: u64) -> Refusal<Code> {

@@ -1,11 +1,11 @@
-//! Which publishers go on and which wait (contract §9).
+//! Applies backpressure to publishers (protocol §9).
 //!
-//! Everything from a socket to a write queue has a bound, and of every bound the first half is anybody's and the second
-//! is kept for those who publish little ([`Admits::of`], `allowance.rs`). The engine judges
-//! (`engine/connections/pacing.rs`), and is told here what this core's owner and its reader have before them. A POST
-//! waits as a job, batch by batch; a WebSocket is not read on.
+//! Every queue between a publisher's socket and a consumer's write queue has a limit. Its second half is reserved for
+//! low-volume publishers ([`Admits::of`], `allowance.rs`). The engine decides who may publish
+//! (`engine/connections/pacing.rs`), using the backlog that this module reports. A blocked POST keeps its unsent
+//! batches, and a blocked WebSocket is not read.
 //!
-//! Invariant: who waits is looked at again each turn, in another order each time, so that nobody is always the last.
+//! Blocked publishers are checked in every event loop iteration, in rotating order so that none starves.
 
 use crate::engine::service::{Admits, Outbox, Post, Undone};
 use crate::protocol::inflow::Inflow;
@@ -16,12 +16,12 @@ use crate::relay::owner::Owner;
 use crate::relay::{Relay, RelayMail};
 
 impl Relay {
-    /// Tells what this core was sent and has not dealt with: events before its owner, and mail before its reader.
+    /// Reports the bytes that wait for this core's owner and reader to the engine.
     pub(in crate::relay) fn tell_undone(&self, out: &mut dyn Outbox) {
         out.tell_undone(ACTIVITY.group, undone(&self.owner, self.ingest.live_bytes(), &self.inflow));
     }
 
-    /// Hands over what bodies hold, as far as owners and consumers take it.
+    /// Sends the batches of validated POSTs to their owners, as far as backpressure allows.
     pub(in crate::relay) fn hand_over(&mut self, out: &mut dyn Post<RelayMail>) {
         if !self.ingest.has_ready() {
             return;
@@ -50,7 +50,7 @@ impl Relay {
         });
     }
 
-    /// What WebSockets may send: every owner has room for it, and no consumer that reads is behind.
+    /// Returns which WebSockets may publish. Their next events may be for any owner, so the fullest queue decides.
     pub(in crate::relay) fn room(&self, out: &dyn Post<RelayMail>) -> Admits {
         if let Some(cluster) = &self.cluster {
             return cluster.room().min(out.out().admits(ACTIVITY.group));
@@ -59,14 +59,14 @@ impl Relay {
         rooms.fold(out.out().admits(ACTIVITY.group), Admits::min)
     }
 
-    /// Reads on from parked WebSockets as far as there is room.
+    /// Resumes the parked WebSockets that may publish again.
     pub(in crate::relay) fn release(&mut self, out: &mut dyn Post<RelayMail>) {
         if self.parked.is_empty() {
             return;
         }
         let room = self.room(out);
         let (allowances, now) = (&mut self.allowances, out.out().now());
-        // The first that is read on may take all the room there is: another one each time.
+        // The first connection resumed may use all capacity, so rotate the order.
         self.parked.rotate_left(1);
         self.parked.retain(|conn| {
             let goes_on = allowances.may_publish(room, *conn, now);
@@ -78,7 +78,7 @@ impl Relay {
     }
 }
 
-/// Events before the owner, `live_bytes` that are still to be handed over to one, and what waits for the reader.
+/// Returns the backlog of the owner, plus `live_bytes` of unsent WebSocket events, and the backlog of the reader.
 fn undone(owner: &Owner, live_bytes: usize, inflow: &Inflow<RelayMail>) -> Undone {
     Undone { ingest: owner.undone_bytes() + live_bytes, fanout: inflow.bytes() }
 }

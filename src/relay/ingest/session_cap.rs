@@ -1,31 +1,28 @@
-//! The session cap, kept by the core that took the events in (contract §3).
+//! Enforces the session limit, `AEP_MAX_SESSIONS`, on the core that received the events (protocol §3).
 //!
-//! A batch's events reach several owners, and one owner may create a session before another has refreshed the session
-//! that was the least recently written one when the batch began. So owners evict nothing for the cap: they count what
-//! they create ([`Shared::session_created`]) and tell the receiving core how many of it were over the cap. That core
-//! settles when *every* owner has admitted its part: only then does the order of the batch stand in the recency of all
-//! sessions, and only then is the batch answered. Until then sessions may be more than the cap by what batches under
-//! way have created. Those kept in the end are the same as if each had been evicted at once, except that a session
-//! written again in the same batch keeps its history.
+//! A POST's events go to several owners. One owner may create a session before another has refreshed the oldest
+//! session, so owners do not evict for this limit on their own. They count new sessions ([`Shared::session_created`])
+//! and report how many exceeded the limit. The receiving core evicts, and then responds, once *every* owner has
+//! buffered its part. Until then, the limit may be exceeded by the sessions that batches in flight have created. The
+//! same sessions remain as with immediate eviction, except that a session written again in the same batch keeps its
+//! history.
 //!
 //! ```text
-//! cap 2, held: x (oldest), y. One batch: an event of the new session z, one of x.
+//! Limit 2; sessions x (oldest) and y. One POST has an event of the new session z and one of x.
 //!
-//! owner of z     creates z, one over the cap: counts it, evicts nothing ─┐
-//! owner of x     x is written again: y is the oldest now                ─┤
-//! receiving core                                      both have admitted ┴─▶ evicts y ─▶ 202
+//! owner of z     creates z, counts one above the limit ─┐
+//! owner of x     writes x, so y is now the oldest      ─┤
+//! receiving core                     both acknowledged ─┴─▶ evicts y ─▶ 202
 //! ```
 //!
-//! An eviction is first claimed ([`Shared::claim_eviction`]), which counts the session as gone; two cores that settle
-//! at once cannot both evict for the same excess. The victim is the session with the lowest of the published oldest
-//! ticks, and its owner evicts it only if it still bears that tick; otherwise the claim is given back and all begins
-//! anew, as the excess may have gone with what changed.
+//! Each eviction is first reserved ([`Shared::claim_eviction`]), so that two cores cannot evict for the same excess.
+//! The victim is the session with the lowest published tick. Its owner evicts it only if that tick is still its oldest.
+//! Otherwise the reservation is cancelled and the check repeats, since the excess may be gone.
 //!
-//! Knows no owner and no connection: it says what to do next ([`SessionCap::step`]) and hears what became of it.
-//!
-//! Invariants: at most one eviction of a core is claimed at a time, and only while it is being asked for; the evictions
-//! owed by all cores are never fewer than the sessions over the cap, so with nothing owed the cap is kept; answers
-//! leave in the order of their settlements.
+//! Invariants:
+//! - A core reserves at most one eviction at a time, and only while the request is in flight.
+//! - The evictions owed by all cores are never fewer than the sessions above the limit.
+//! - Responses are sent in the order of their [`Settlement`]s.
 
 use std::collections::VecDeque;
 
@@ -33,62 +30,58 @@ use crate::engine::service::{ConnId, CoreId, Response};
 
 use crate::relay::shared::Shared;
 
-/// What a client gets that has waited for it.
+/// A deferred reply to a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The answer to a request.
+    /// An HTTP response.
     Response(ConnId, Response),
-    /// A frame of a WebSocket, which is then read on.
+    /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
 }
 
-/// What admitted events leave to do.
+/// The evictions that buffered events require, and the reply that waits for them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Settlement {
-    /// Sessions created over the cap.
+    /// The number of sessions created above the limit.
     pub owed: usize,
-    /// Who waits for their evictions.
     pub answer: Option<Answer>,
 }
 
-/// What comes next.
+/// The next action in enforcing the session limit.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CapStep {
-    /// Have this core evict its oldest session if it bears this tick; then tell [`SessionCap::evicted`].
+    /// Ask the core to evict its oldest session if that has this tick, then call [`SessionCap::evicted`].
     Evict(CoreId, u64),
-    /// Answer.
+    /// Send this reply.
     Answer(Answer),
 }
 
-/// The settlements of one core.
+/// One core's queue of evictions and of the replies that wait for them.
 #[derive(Debug, Default)]
 pub struct SessionCap {
-    /// Settled one after the other.
     due: VecDeque<Settlement>,
-    /// An eviction is claimed for the first of them and has been asked for.
+    /// Whether an eviction for the first entry is reserved and in flight.
     claimed: bool,
 }
 
 impl SessionCap {
-    /// Takes a settlement in.
     pub fn push(&mut self, settlement: Settlement) {
         self.due.push_back(settlement);
     }
 
-    /// Whether everything is settled.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.due.is_empty()
     }
 
-    /// Whether [`SessionCap::step`] could go on.
+    /// Returns whether [`SessionCap::step`] may make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.due.is_empty() && !self.claimed
     }
 
-    /// The next step. None: nothing is due, an eviction has been asked for, or another core is between an eviction and
-    /// its count, which the next turn will find done.
+    /// Returns the next action. Returns `None` if nothing is due, if an eviction is in flight, or if another core has
+    /// evicted a session but not yet counted it, in which case the next iteration retries.
     pub fn step(&mut self, shared: &Shared) -> Option<CapStep> {
         while !self.claimed {
             let first = self.due.front_mut()?;
@@ -100,8 +93,7 @@ impl SessionCap {
                 self.claimed = true;
                 return Some(CapStep::Evict(core, tick));
             }
-            // Nothing is owed any more, or the cap is kept already: sessions went for their bytes, or other cores have
-            // evicted for these.
+            // No eviction is owed, or the memory budget or other cores have already brought the count within the limit.
             if let Some(answer) = self.due.pop_front().and_then(|settlement| settlement.answer) {
                 return Some(CapStep::Answer(answer));
             }
@@ -109,7 +101,7 @@ impl SessionCap {
         None
     }
 
-    /// What became of the eviction asked for last.
+    /// Records whether the requested eviction took place.
     pub fn evicted(&mut self, shared: &Shared, done: bool) {
         debug_assert!(self.claimed, "only what was asked for is answered");
         self.claimed = false;
@@ -172,7 +164,7 @@ mod tests {
         assert_eq!(shared.sessions(), 2);
     }
 
-    /// One core holds two sessions where one may be, and has been asked to evict the older.
+    /// Sets up one core with two sessions and a limit of one, whose eviction request is in flight.
     fn asked_to_evict() -> (Shared, SessionCap) {
         let shared = shared(1, 1);
         assert_eq!((shared.session_created(), shared.session_created()), (false, true));
@@ -196,7 +188,7 @@ mod tests {
     #[test]
     fn what_went_for_its_bytes_is_not_evicted_for_again() {
         let (shared, mut cap) = asked_to_evict();
-        // Both go before the eviction is asked for; the count is below zero for that moment.
+        // The memory budget evicts both sessions before the request is handled, so the count is briefly negative.
         shared.session_evicted();
         shared.session_evicted();
         assert!(!shared.claim_eviction());
@@ -205,7 +197,7 @@ mod tests {
         assert_eq!(shared.sessions(), 0);
     }
 
-    /// Cores that create and settle at once, each its own sessions; the byte budget takes some in between.
+    /// Cores create and evict sessions concurrently, and the memory budget evicts some in between.
     #[test]
     fn cores_that_settle_at_once_leave_exactly_the_cap() {
         const CORES: u16 = 4;
@@ -213,7 +205,7 @@ mod tests {
         const ROUNDS: u64 = 2000;
         let shared = shared(MAX, usize::from(CORES));
         let held: Vec<Mutex<BTreeSet<u64>>> = (0..CORES).map(|_| Mutex::default()).collect();
-        // As an owner does it: change, publish, count.
+        // Like an owner, change the sessions and publish the oldest tick before counting.
         let evict = |core: CoreId, tick: u64| {
             let mut held = held[usize::from(core.0)].lock().unwrap();
             let done = held.first() == Some(&tick) && held.remove(&tick);
@@ -253,7 +245,7 @@ mod tests {
         });
         let left: usize = held.iter().map(|held| held.lock().unwrap().len()).sum();
         assert_eq!(left, shared.sessions());
-        // Who took the last bytes has created more than enough behind it.
+        // The last core to evict for memory creates more than enough sessions afterwards.
         assert_eq!(left, MAX);
     }
 }

@@ -1,9 +1,8 @@
-//! Claimants (§6.2): which connections emit for a session.
+//! The table that routes a session's commands to the connections that claim it (protocol §6.2).
 //!
-//! A claim is kept in two places, each of which owns one question. The connection's core keeps what the connection
-//! claims (`party/claimed.rs`: roster, `/connections`, the claim limit). The session's owner keeps the [`Claims`]
-//! table: who claims it, for routing. Changes ride with the events that cause them, through the FIFO lane to the owner,
-//! so a claim stands before its event reaches any consumer.
+//! A claim is stored twice: by connection on the client's core (`party/claimed.rs`), and here by session on the owner.
+//! Changes travel in the same batch as the events that cause them, so a claim takes effect before its event reaches any
+//! consumer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,16 +23,13 @@ pub struct Claims {
 /// How many claimants a session has.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Claimants<'a> {
-    /// Nobody.
     None,
-    /// One.
     Only(&'a Claimant),
-    /// Several.
     Several,
 }
 
 impl Claims {
-    /// Enters a claim; a second one of the same connection changes nothing.
+    /// Adds a claim, unless the connection already has it.
     pub fn begin(&mut self, session: &Arc<str>, claimant: Claimant) {
         if let Some(claimants) = self.by_session.get_mut(session) {
             if !claimants.contains(&claimant) {
@@ -44,7 +40,7 @@ impl Claims {
         }
     }
 
-    /// Enters a claim that a client had before it reconnected.
+    /// Adds a claim that a client had before it reconnected.
     pub(super) fn restore(&mut self, session: Arc<str>, claimant: Claimant) {
         self.restored.entry(session).or_default().push(claimant);
     }
@@ -62,7 +58,6 @@ impl Claims {
         }
     }
 
-    /// Who claims `session`.
     #[must_use]
     pub fn of(&self, session: &str) -> Claimants<'_> {
         match self.all(session) {
@@ -79,7 +74,6 @@ impl Claims {
         self.by_session.get(session).map(Vec::as_slice).or_else(restored).unwrap_or_default()
     }
 
-    /// Whether nobody claims anything.
     #[cfg(test)]
     pub(in crate::relay) fn is_empty(&self) -> bool {
         self.by_session.is_empty() && self.restored.is_empty()

@@ -1,10 +1,11 @@
-//! Commands on their way (contract §7), and the claims that they are routed by.
+//! Routes commands to the agent that claims their session (protocol §7).
 //!
-//! The owner of a command's session finds the only claimant, and has that client's core hand the command over. The
-//! command is admitted once that core reports it handed over. What the target answers comes behind this report, from
-//! the same core, so the history always has the command first.
+//! The owner finds the session's only claimant and asks that client's core to queue the command. The command is
+//! buffered once that core confirms. The agent's reply comes from the same core after the confirmation, so the history
+//! always has the command first.
 //!
-//! Invariant: every command is answered once: refused here, or admitted by the owner like any batch.
+//! Invariant: the sender's core gets exactly one answer per command, either a refusal from here or the owner's
+//! acknowledgement after buffering.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(crate) const NOT_ACCEPTED: &str =
     "the agent does not accept this command: its hello message does not list the command in control.accepts";
 pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the command could be sent";
 
-/// A command whose target's core has been asked to take it.
+/// A command that waits for the confirmation of its target's core.
 #[derive(Debug)]
 struct HandedOver {
     batch: Batch,
@@ -34,7 +35,7 @@ struct HandedOver {
     routed: Routed,
 }
 
-/// The claims on one owner's sessions, and the commands for these.
+/// The claims on one owner's sessions, and the commands in flight to their claimants.
 #[derive(Debug)]
 pub(super) struct Commands {
     claims: Claims,
@@ -48,12 +49,11 @@ impl Commands {
         Self { claims: Claims::default(), handed_over: HashMap::new(), next_token: 0, metrics }
     }
 
-    /// Whether no target is waited for.
     pub(super) fn is_idle(&self) -> bool {
         self.handed_over.is_empty()
     }
 
-    /// Makes or ends the claims that come with the event at `index` of a batch from that core.
+    /// Applies the claim changes that belong to the event at `index` of a batch from the core `from`.
     pub(super) fn claim(&mut self, from: CoreId, notes: &[ClaimNote], index: usize, event: &Event<'_>) {
         let Some(session) = event.session() else { return };
         let first = notes.partition_point(|note| (note.event as usize) < index);
@@ -70,19 +70,18 @@ impl Commands {
         sessions.into_iter().for_each(|session| self.claims.restore(session, claimant.clone()));
     }
 
-    /// Who claims that session.
     pub(super) fn claimants(&self, session: &str) -> &[Claimant] {
         self.claims.all(session)
     }
 
-    /// Ends claims of a connection.
+    /// Ends a connection's claims on `sessions`.
     pub(super) fn unclaim(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
         for session in sessions {
             self.claims.end(session, at);
         }
     }
 
-    /// Finds a command's only claimant and asks its core to take it.
+    /// Sends a command to the core of its session's only claimant, or refuses it.
     pub(super) fn route(&mut self, sent: &mut Sent, from: CoreId, command: Command) {
         let Command { batch, tick, sender } = command;
         if batch.is_empty() {
@@ -121,8 +120,7 @@ impl Commands {
         ));
     }
 
-    /// The target's queue has the command, or could not take it. Returns what is to be admitted now, as from the
-    /// target's core.
+    /// Handles the reply of the target's core. If the command was queued, returns that core and the batch to buffer.
     pub(super) fn handed_over(&mut self, sent: &mut Sent, token: u64, taken: bool) -> Option<(CoreId, OwnedBatch)> {
         let HandedOver { batch, tick, routed } = self.handed_over.remove(&token)?;
         if !taken {

@@ -17,7 +17,7 @@ use crate::relay::owner::visibility::{excludes_type, may_know, reveals};
 use crate::relay::shared::Shared;
 use crate::wire::json::ObjectWriter;
 
-/// What it costs to pass over an event or a session without parsing it, in bytes examined.
+/// The cost of skipping an event or a session without parsing it, in bytes examined.
 const PASS_COST: usize = 32;
 /// How many sessions a listing takes from the directory at a time.
 const QUEUE_SESSIONS: usize = if cfg!(test) { 3 } else { 256 };
@@ -104,7 +104,7 @@ impl HistoryReading<'_> {
         }
     }
 
-    /// Adds an item if the page has room for it. Returns whether it had.
+    /// Adds an item if it fits in the page. Returns whether it did.
     fn add(&mut self, rank: u64, item: Vec<u8>) -> bool {
         self.found.has_more = !self.found.items.is_empty() && self.found.bytes + item.len() > self.bytes_max;
         if !self.found.has_more {

@@ -1,17 +1,16 @@
-//! The owner of this core's sessions: the single writer of their buffers and the one place that orders their events
-//! (contract §3, §7).
+//! The owner of this core's sessions: the only writer of their buffers, which decides the order of their events
+//! (protocol §3, §7).
 //!
-//! Inputs wait in one FIFO, so what one connection sent is acted on in its order. An input either completes, or is
-//! *held*: the byte budget needs the eviction of a session that lives on another core. While one is held nothing behind
-//! it is acted on, but requests to evict a session of this core are answered at once, so two owners cannot deadlock.
-//! Exceeding the session cap never holds this queue: it is counted, and reported to the core that took the batch in
-//! (`ingest/session_cap.rs`).
+//! Inputs wait in one FIFO queue, which keeps each connection's messages in order. If the memory budget requires
+//! evicting a session on another core, the whole queue is blocked until that core replies. Eviction requests bypass the
+//! queue, so two owners cannot deadlock. Exceeding the session limit never blocks the queue: the owner only reports the
+//! excess to the core that received the batch (`ingest/session_cap.rs`).
 //!
-//! What it has for the cores, its own included, it writes into [`Sent`], in order. It knows no socket and no
-//! subscription, only cores and what they are interested in.
+//! The owner appends its output to [`Sent`]. It tracks which filters each core is interested in, not individual
+//! subscriptions.
 //!
-//! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the number of
-//! sessions, so whoever sees the new number also sees the tick.
+//! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
+//! count changes, so a core that sees the new count also sees the new tick.
 
 pub mod claims;
 pub(crate) mod cold;
@@ -52,26 +51,26 @@ use crate::relay::owner::resume::OwnerView;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
-/// Whether an input came to its end.
+/// Whether a batch was finished, or is blocked on an eviction by another core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwnerStep {
     Done,
     Held,
 }
 
-/// The owner has to wait until that core has evicted its oldest session, if it still bears that tick.
+/// A write must wait for this core to evict its oldest session, which has this tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Held(CoreId, u64);
 
-/// What one run has come to.
+/// The work done in one call to [`Owner::run`].
 #[derive(Debug, Default)]
 struct Spent {
     events: usize,
     bytes: usize,
     pages: usize,
-    /// Bytes of events looked at for pages.
+    /// Bytes of events examined for pages.
     scanned: usize,
-    /// Bytes of the largest batch or page.
+    /// The size of the largest batch, or the most bytes examined for one page.
     largest: usize,
 }
 
@@ -84,19 +83,19 @@ impl Spent {
     }
 }
 
-/// A batch being admitted.
+/// A batch whose events are being buffered.
 #[derive(Debug)]
 struct Current {
     from: CoreId,
     batch: Box<OwnedBatch>,
     next: usize,
-    /// Sessions it has created over the cap.
+    /// The number of sessions that the batch has created above the limit.
     owed: usize,
     notes: Vec<SessionNote>,
     interested: CoreMask,
 }
 
-/// The owner role of one core.
+/// Orders and buffers the events of one core's sessions.
 #[derive(Debug)]
 pub struct Owner {
     core: CoreId,
@@ -111,7 +110,7 @@ pub struct Owner {
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
     progress: u64,
-    /// What cursors say about the arrival numbers.
+    /// The timeline that the arrival numbers belong to.
     timeline: Arc<CursorTimeline>,
     metrics: Arc<CoreMetrics>,
     heir: Option<Sender<Directory>>,
@@ -119,7 +118,7 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// The owner role of `core`.
+    /// Creates the owner for `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         Self {
@@ -148,7 +147,7 @@ impl Owner {
         }
     }
 
-    /// Other bounds hold from now on.
+    /// Applies reloaded settings.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
         self.directory.keep_at_most(shared.limits.buffer_events_max);
@@ -163,30 +162,30 @@ impl Owner {
         self.timeline = timeline;
     }
 
-    /// Takes an input; it is acted on by [`Owner::run`].
+    /// Queues an input for [`Owner::run`].
     pub fn push(&mut self, from: CoreId, input: OwnerInput) {
         self.waiting_bytes += input.weight();
         self.inputs.push_back((from, input));
     }
 
-    /// Bytes of inputs that are not finished.
+    /// Returns the bytes of unfinished inputs.
     #[must_use]
     pub fn undone_bytes(&self) -> usize {
         self.waiting_bytes + self.current.as_ref().map_or(0, |current| current.batch.batch.weight())
     }
 
-    /// Whether nothing waits here: no input, no hold, no command under way.
+    /// Returns whether no input is unfinished and no command is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.inputs.is_empty() && self.current.is_none() && self.commands.is_idle()
     }
 
-    /// What it holds at its end goes there.
+    /// Sets the channel that receives the directory when the core stops, for the snapshot.
     pub fn leave_to(&mut self, heir: Sender<Directory>) {
         self.heir = Some(heir);
     }
 
-    /// The core is over.
+    /// Stops the owner, and sends its directory to the channel given to [`Owner::leave_to`], if any.
     pub fn end(mut self) {
         if let Some(heir) = self.heir {
             self.directory.set_ending(self.timeline, self.arrival);
@@ -194,30 +193,30 @@ impl Owner {
         }
     }
 
-    /// Tells of its sessions: see [`Protocol::sessions`](crate::protocol::Protocol::sessions).
+    /// Lists sessions for the admin API: see [`Protocol::sessions`](crate::protocol::Protocol::sessions).
     pub fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
         told::sessions(self.core, &self.directory, looks, take);
     }
 
-    /// Tells of one of them: see [`Protocol::session`](crate::protocol::Protocol::session).
+    /// Describes a session for the admin API: see [`Protocol::session`](crate::protocol::Protocol::session).
     #[must_use]
     pub fn session(&self, name: &str) -> Option<Vec<u8>> {
         told::session(self.core, &self.directory, self.commands.claimants(name), name)
     }
 
-    /// Enters the claims that a reconnected client had on sessions of this core.
+    /// Restores a reconnected client's claims on sessions of this core.
     pub(in crate::relay) fn restore_claims(&mut self, claimant: &Claimant, sessions: Vec<Arc<str>>) {
         self.commands.restore(claimant, sessions);
     }
 
-    /// Whether there is something that [`Owner::run`] could go on with.
+    /// Returns whether [`Owner::run`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.held && (self.current.is_some() || !self.inputs.is_empty())
     }
 
-    /// Acts on inputs until none is left, the budget of a turn is spent, or one is held. Returns the bytes of the
-    /// largest batch or page.
+    /// Handles inputs until none is left, the iteration's budget is spent, or the queue is blocked. Returns the bytes
+    /// of the largest batch or page.
     pub fn run(&mut self, parser: &mut Parser, sent: &mut Sent) -> usize {
         let mut spent = Spent::default();
         let bytes_max = self.shared.limits.stage_bytes();
@@ -260,7 +259,7 @@ impl Owner {
         spent.largest
     }
 
-    /// Goes on with a batch; it is finished, or kept until it is held no more.
+    /// Continues a batch, and either finishes it or keeps it until the queue is unblocked.
     fn admit_on(&mut self, sent: &mut Sent, mut current: Current, spent: &mut Spent) {
         let begun = current.next;
         let step = self.admit(sent, &mut current);
@@ -276,7 +275,7 @@ impl Owner {
         }
     }
 
-    /// Registers a subscription of that core, and what the core is interested in from now on.
+    /// Records a core's new interest, if any, and confirms the subscription with the current arrival number.
     fn register(&mut self, sent: &mut Sent, from: CoreId, sub: SubRef, interest: Option<&Filter>) {
         if let Some(filter) = interest
             && self.shared.owners.cores() > 1
@@ -363,7 +362,7 @@ impl Owner {
             Some(Current { from, batch, next: 0, owed: 0, notes: Vec::new(), interested: CoreMask::of(self.core) });
     }
 
-    /// Admits the rest of a batch, in order.
+    /// Buffers the remaining events of a batch, in order.
     fn admit(&mut self, sent: &mut Sent, current: &mut Current) -> OwnerStep {
         let judged = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
         let many = self.shared.owners.cores() > 1;
@@ -393,7 +392,7 @@ impl Owner {
                 self.metrics.events_nonconforming.increment();
             }
             if judged {
-                // Judging may have begun after this batch did.
+                // Earlier events have no note if the first gap check began in the middle of this batch.
                 notes.resize(index, SessionNote::default());
                 notes.push(session_note(&self.directory, written));
             }
@@ -403,7 +402,7 @@ impl Owner {
         OwnerStep::Done
     }
 
-    /// Writes one event into its session's buffer, evicting what must go for its bytes.
+    /// Writes an event to its session's buffer, evicting other events if the memory budget requires it.
     fn write(
         &mut self,
         session: &str,
@@ -422,7 +421,7 @@ impl Owner {
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,
                 Err(_) if self.make_room(session, event.raw().len())? => {}
-                // Nothing is left to evict: the event is larger than all there is. It is fanned out all the same.
+                // The event does not fit even after evicting everything. It is still delivered live.
                 Err(_) => break self.directory.write_unkept(session, &new, tick),
             }
         };
@@ -441,15 +440,15 @@ impl Owner {
         Ok(written.session)
     }
 
-    /// Tells the other cores and the metrics what is held now.
+    /// Updates the session metrics and publishes this core's oldest tick.
     fn publish(&self) {
         self.metrics.sessions.set(self.directory.sessions() as u64);
         self.metrics.replay_bytes.set(self.directory.held_bytes() as u64);
         self.shared.publish_oldest(self.core, self.directory.oldest().map(|(tick, _)| tick));
     }
 
-    /// Makes room in the byte budget: the least recently written sessions go whole; if only the writer's is left, its
-    /// lowest positions. Whether anything went.
+    /// Frees memory by evicting the least recently written session other than `writer`. If there is none, evicts the
+    /// lowest positions of `writer`. Returns whether anything was evicted.
     fn make_room(&mut self, writer: &str, needed: usize) -> Result<bool, Held> {
         let writer = self.directory.session(writer);
         let here = match writer {
@@ -463,8 +462,7 @@ impl Owner {
         Ok(writer.is_some_and(|writer| self.directory.trim_lowest(writer, needed) > 0))
     }
 
-    /// Of `here` and the other cores' oldest: `here` if it is the least recently written; otherwise that core is waited
-    /// for.
+    /// Returns the local session `here` if no other core has an older one. Otherwise returns the core to wait for.
     fn least_recent(&self, here: Option<(u64, SessionId)>) -> Result<Option<SessionId>, Held> {
         let elsewhere = self.shared.oldest_elsewhere(self.core);
         match (here, elsewhere) {
@@ -481,12 +479,12 @@ impl Owner {
         self.publish();
         match cause {
             EvictionCause::Bytes => self.shared.session_evicted(),
-            // Who claimed the eviction has counted the session as gone already.
+            // Reserving the eviction has already lowered the count.
             EvictionCause::Sessions => {}
         }
     }
 
-    /// Evicts the oldest session if it still bears `tick`; whether it did.
+    /// Evicts the oldest session if its tick is `tick`. Returns whether it was evicted.
     pub fn evict_oldest_if(&mut self, tick: u64, cause: EvictionCause) -> bool {
         match self.directory.oldest() {
             Some((oldest, session)) if oldest == tick => {
@@ -497,12 +495,12 @@ impl Owner {
         }
     }
 
-    /// The core we asked to evict for our bytes has answered; whichever way it went, we look again.
+    /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.
     pub fn on_evict_answered(&mut self) {
         self.held = false;
     }
 
-    /// A batch is admitted: fan it out, then acknowledge it.
+    /// Sends a buffered batch to the interested cores, then acknowledges it.
     fn finish(&self, sent: &mut Sent, current: Current) {
         let Current { from, batch, owed, notes, interested, .. } = current;
         let OwnedBatch { batch, acknowledge, routed, .. } = *batch;

@@ -1,19 +1,17 @@
-//! The owner's side of a replay: pages read from its sessions by cursor (contract §3, design "Replay is a cursor").
+//! The owner's side of a replay: reads pages of buffered events (protocol §3).
 //!
-//! An owner keeps no state of a replay. The reader sends its [`Cursor`] with every request and gets it back moved on;
-//! one page of a subscription is outstanding at a time. Phases of a cursor at one owner:
+//! The owner keeps no replay state. The reader sends its [`Cursor`] with each request and gets it back advanced, and a
+//! subscription has at most one request in flight. On each owner, a replay has two phases:
 //!
-//! - [`ReplayPhase::Positions`] / [`ReplayPhase::Everything`]: events that had arrived when the subscription was
-//!   registered (`snapshot`), session by session, ascending by position.
-//! - [`ReplayPhase::CatchingUp`]: events that arrived since, in rounds. A round serves what arrived in `(after,
-//!   until]`, each session's in the order of arrival. The replay ends with a round behind which nothing has arrived:
-//!   that page is answered through the same FIFO lane as live events, so what comes behind it is live and nothing falls
-//!   between.
+//! 1. [`ReplayPhase::Positions`] or [`ReplayPhase::Everything`] reads the events that were buffered at registration
+//!    (`snapshot`), session by session, in order of position.
+//! 2. [`ReplayPhase::CatchingUp`] reads later events in rounds. A round covers the arrival numbers in `(after, until]`,
+//!    each session's in order of arrival. The replay ends when no event has arrived since the last round. The last page
+//!    travels in the same FIFO queue as live events, so the switch to live delivery leaves no gap.
 //!
-//! Work of one page is bounded by what is looked at, not by what matches ([`PageRoom::scanned`]); all pages of a core's
-//! turn together are, too ([`crate::relay::owner`]), so that fifty replays that match nothing cost a turn no more than
-//! one. Sessions that the filter rules out by name are passed over: nothing of them is read, and none of their gaps is
-//! told.
+//! The work per page ([`PageRoom::scanned`]) and per event loop iteration is limited by the bytes examined, not by the
+//! bytes that match. Replays that match nothing therefore cannot block the core. Sessions that the filter excludes by
+//! name are skipped, and their gaps are not reported.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -29,15 +27,15 @@ use crate::relay::mail::page::{
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
 use crate::relay::owner::visibility::excludes_type;
 
-/// What an event or a session that is passed over costs, in bytes looked at.
+/// The cost of skipping an event or a session, in bytes examined.
 const PASS_COST: usize = 16;
 
-/// What one page may take, in bytes.
+/// The limits of one page.
 #[derive(Debug, Clone, Copy)]
 pub struct PageRoom {
-    /// Of what it says.
+    /// Bytes of output.
     pub said: usize,
-    /// Of events looked at, matching or not.
+    /// Bytes of events examined, whether or not they match.
     pub scanned: usize,
 }
 
@@ -68,7 +66,7 @@ pub fn read(
     reading.writer.into_page(sub, next.map(|phase| Cursor { snapshot, announce, live, source, phase }), arrival)
 }
 
-/// What is ahead of a walk: each session with how far it was read, if it was begun.
+/// Returns the sessions that a walk has yet to finish, each with its cursor if it is partly read.
 fn ahead<'a, C: Copy>(
     walk: &'a SessionWalk<C>,
     directory: &'a Directory,
@@ -82,15 +80,15 @@ fn ahead<'a, C: Copy>(
     directory.kept(from).map(move |(name, kept)| (name, kept, at(name)))
 }
 
-/// How far a phase or a round has come.
+/// The progress of a phase or round.
 enum ReadOn {
-    /// There is more of it.
+    /// Reading continues from this state.
     Ahead(ReplayPhase),
-    /// It is over; everything that had arrived up to that number is read.
+    /// The phase is finished, and has covered all events up to this arrival number.
     Through(u64),
 }
 
-/// One page being read.
+/// The state for reading one page.
 struct Reading<'a> {
     directory: &'a mut Directory,
     writer: Writer<'a>,
@@ -100,7 +98,7 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// Reads on in one session.
+    /// Reads from the phase's next unfinished session.
     fn read_on(&mut self, phase: ReplayPhase) -> ReadOn {
         let (ahead, behind) = match phase {
             ReplayPhase::Positions { asked, at } => {
@@ -185,7 +183,7 @@ impl Reading<'_> {
         }
     }
 
-    /// Reads on in the walk over all sessions; `None` if none is left.
+    /// Continues the walk over all sessions. Returns `None` if no session is left.
     fn everything(&mut self, walk: &SessionWalk<ReplayCursor>) -> Option<SessionWalk<ReplayCursor>> {
         let (name, session, at) = ahead(walk, self.directory).find_map(|(name, kept, at)| match kept {
             Kept::Held(session, _) => Some((Arc::clone(name), session, at)),
@@ -202,7 +200,7 @@ impl Reading<'_> {
         Some(SessionWalk::behind_page(name, &end))
     }
 
-    /// Reads on in a round of catching up; `None` at its end.
+    /// Continues a catch-up round. Returns `None` at its end.
     fn catch_up(
         &mut self,
         after: u64,
@@ -236,7 +234,7 @@ impl Reading<'_> {
         Some(SessionWalk::behind_page(name, &end))
     }
 
-    /// Writes what of a session is ahead of the cursor and arrived until then, as far as there is room.
+    /// Fills the page with a session's events after the cursor `at`, up to the arrival number `until`.
     fn page<C: PageCursor>(&mut self, session: SessionId, at: C, until: u64) -> Option<PageEnd<C>> {
         let writer = &mut self.writer;
         let end = self.directory.page(session, at, until, writer.room(), &mut |stored| writer.event(&stored));
@@ -249,13 +247,13 @@ impl Reading<'_> {
 pub(super) struct Writer<'a> {
     parser: &'a mut Parser,
     filter: &'a Filter,
-    /// Whether no event need be parsed to know that the filter takes it.
+    /// Whether the filter matches all events, so that none needs parsing.
     takes_everything: bool,
     items: Vec<PageItem>,
     bytes: Vec<u8>,
     room: PageRoom,
     scanned: usize,
-    /// Name of the session the last item belongs to.
+    /// The offset and length in `bytes` of the current session's name.
     named: Option<(u32, u32)>,
 }
 
@@ -277,13 +275,13 @@ impl<'a> Writer<'a> {
         self.bytes.len() >= self.room.said || self.scanned >= self.room.scanned
     }
 
-    /// Bytes it still takes: of what matches and of what is looked at.
+    /// Returns the bytes left until either limit of the page is reached.
     fn room(&self) -> usize {
         let PageRoom { said, scanned } = self.room;
         said.saturating_sub(self.bytes.len()).min(scanned.saturating_sub(self.scanned))
     }
 
-    /// Counts a session, and events of it that were passed over.
+    /// Charges for visiting a session and skipping `events` of its events.
     pub(super) fn pass(&mut self, events: usize) {
         self.scanned += PASS_COST * (1 + events);
     }
@@ -294,7 +292,7 @@ impl<'a> Writer<'a> {
         span
     }
 
-    /// Begins a session's items. A session that already stands is not named again.
+    /// Begins a session's items, unless it is already the current session.
     pub(super) fn session(&mut self, name: &str, note: SessionNote) {
         if let Some((start, len)) = self.named
             && self.bytes.get(start as usize..(start + len) as usize) == Some(name.as_bytes())
@@ -322,7 +320,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// A page holds at most a few pages' worth of bytes and one event of the largest size, far below 4 GiB.
+/// Converts an offset in a page. A page exceeds its limit by little more than one event, so it stays far below 4 GiB.
 fn offset(at: usize) -> u32 {
     debug_assert!(u32::try_from(at).is_ok(), "a page is far below 4 GiB");
     u32::try_from(at).unwrap_or(u32::MAX)

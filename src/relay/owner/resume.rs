@@ -47,7 +47,7 @@ impl<'a> OwnerView<'a> {
         .collect()
     }
 
-    /// Returns all held and evicted sessions in name order.
+    /// Returns all buffered and evicted sessions in name order.
     fn all(&self, from: Bound<&'a str>) -> KeptSessions<'a> {
         Box::new(self.directory.kept(from).map(|(name, kept)| (&**name, kept)))
     }
@@ -122,7 +122,7 @@ pub(super) fn read(
     live: bool,
 ) -> Option<ResumeWalk> {
     if matches!(&walk.round, ResumeRound::After(point) if point.range(view.core).1 > snapshot) {
-        // The cursor is ahead of this owner, so it says nothing about what the consumer has.
+        // The cursor is ahead of this owner, so it does not show which events the consumer has.
         walk.round = ResumeRound::Everything;
     }
     loop {
@@ -211,8 +211,8 @@ impl RoundReading<'_, '_> {
         let (order, has_lost) = match after {
             Some(after) => {
                 let after = progress.map_or(after, |at| at.last.arrival());
-                // A replay that ends at its snapshot does not want later events, but the marks cannot tell whether an
-                // earlier one went too.
+                // A replay that ends at its snapshot does not need later events, but the marks cannot show whether an
+                // earlier one was evicted too.
                 let is_wanted = self.live || after < self.snapshot;
                 (ScanOrder::ArrivedAfter(after), is_wanted && marks.evicted_arrival() > after.max(self.walk.reported))
             }

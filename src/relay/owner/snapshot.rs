@@ -1,22 +1,21 @@
-//! What the relay holds as lines of text, so that another process goes on with it: written when every core has ended,
-//! read before any has begun.
+//! The snapshot format, which carries replay buffers across a restart. It is written after all cores have stopped, and
+//! read before any starts.
 //!
 //! ```text
-//! {"arrival":9,"forgotten":0,"processes":[…]}   what cursors refer to (not in version 1)
+//! {"arrival":9,"forgotten":0,"processes":[…]}   the cursor timeline (not in version 1)
 //! {"session":"s1","marks":{…},"arrivals":[4,1]} a session, the least recently written first
 //! {"aep":"0.1","id":"e1",…}                     its events, in the order of arrival
 //! {"aep":"0.1","id":"e2",…}
 //!                                               an empty line after the last
 //! ```
 //!
-//! A session's marks remember its evicted events. `arrivals` has each event's arrival number minus that of the event
+//! A session's marks summarize its evicted events. `arrivals` has each event's arrival number minus that of the event
 //! before it. Restored events keep their numbers and new events get higher ones, so that cursors stay valid.
 //!
-//! Sessions of which only the marks are left have no event, and come first. Events are read through the code that
-//! admits any other, under the bounds of now: what does not fit any more is evicted as it would be, the oldest session
-//! first.
+//! Tombstones come first, as sessions without events. Events are restored through the normal write path under the
+//! current limits, so the oldest sessions are evicted if the snapshot no longer fits.
 //!
-//! Invariant: a resume is told the same of a session before and after, but for what the new bounds evict.
+//! Invariant: a resume has the same result before and after a restart, except for events that the new limits evict.
 
 use std::io::{self, BufRead, Write};
 use std::sync::Arc;
@@ -91,19 +90,18 @@ impl SavedTimeline {
     }
 }
 
-/// What was written or read.
+/// The size of a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SnapshotCounts {
     /// Sessions with events.
     pub sessions: usize,
-    /// Events.
     pub events: usize,
 }
 
 /// Writes the sessions of all cores.
 ///
 /// # Errors
-/// What the writer says.
+/// Writing to `out` failed.
 pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<SnapshotCounts> {
     out.write_all(&simd_json::to_vec(&SavedTimeline::of(directories)).map_err(io::Error::other)?)?;
     out.write_all(b"\n")?;
@@ -150,10 +148,10 @@ fn write_head(out: &mut dyn Write, name: &str, marks: &Marks, steps: &[u64]) -> 
     out.write_all(b"\n")
 }
 
-/// Restores a snapshot before any core begins. `has_timeline` is false for version 1.
+/// Restores a snapshot before any core starts. `has_timeline` is false for version 1.
 ///
 /// # Errors
-/// What the reader says, or a line that is none of ours.
+/// Reading from `source` failed, or a line is malformed.
 pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner], has_timeline: bool) -> io::Result<SnapshotCounts> {
     let mut line = Vec::new();
     let mut saved = SavedTimeline::default();
@@ -220,10 +218,11 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
     Ok(counts)
 }
 
-/// Admits an event of an earlier process. If the oldest session of some core has to go first: which, and its tick.
+/// Buffers a saved event. If another core must first evict its oldest session, returns that core and the session's
+/// tick.
 fn restore(owner: &mut Owner, session: &str, event: &Event<'_>, tick: u64, arrival: u64) -> Result<(), (CoreId, u64)> {
     owner.arrival = arrival - 1;
-    // Who is over the cap is found by who restores.
+    // The caller enforces the session limit.
     let mut owed = 0;
     owner.write(session, event, tick, &mut owed).map(|_| ()).map_err(|Held(core, oldest)| (core, oldest))
 }
@@ -232,7 +231,7 @@ fn fault(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }
 
-/// The line that begins here, without its end; whether there is one.
+/// Reads the next line without its newline. Returns false if no complete line is left.
 fn next_line(source: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     source.read_until(b'\n', line)?;

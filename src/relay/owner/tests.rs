@@ -1,4 +1,4 @@
-//! All replays of a core share what one turn may look at.
+//! Tests that all replays on a core share one scan budget per event loop iteration.
 
 use super::*;
 use crate::limits::Limits;
@@ -63,7 +63,7 @@ fn replays_that_match_nothing_share_what_a_turn_may_look_at() {
     while owner.has_work() {
         let pages = pages(&mut owner, &mut parser);
         let scanned: usize = pages.iter().map(|page| page.scanned).sum();
-        // The last page begun may take what one may, and one event more.
+        // The last page may add a full page budget and one more event.
         assert!(scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 500, "{scanned} bytes in one go");
         for page in pages {
             assert!(page.items.iter().all(|item| matches!(item, PageItem::Session { .. })));

@@ -1,4 +1,4 @@
-//! What who watches the process is told of an owner's sessions.
+//! Serializes this core's sessions as JSON for the admin API.
 
 use crate::engine::service::{ConnName, CoreId};
 use crate::wire::json::{ObjectWriter, array};
@@ -7,10 +7,10 @@ use crate::relay::buffer::{Marks, SessionBuffer};
 use crate::relay::mail::claim::Claimant;
 use crate::relay::owner::directory::Directory;
 
-/// Claimants of one session that are told of.
+/// Maximum claimants listed for one session.
 const CLAIMANTS_SHOWN: usize = 64;
 
-/// Of all, the newest first, until `take` wants no more, or after so many.
+/// Passes up to `looks` sessions to `take`, most recently written first, until it returns false.
 pub(super) fn sessions(
     core: CoreId,
     directory: &Directory,
@@ -24,7 +24,7 @@ pub(super) fn sessions(
     }
 }
 
-/// Of one in full: how much it has lost, and who claims it. Also if it is not held any more.
+/// Describes one session with its eviction count and claimants, even if the session has been evicted.
 pub(super) fn session(core: CoreId, directory: &Directory, claimants: &[Claimant], name: &str) -> Option<Vec<u8>> {
     let buffer = directory.session(name).and_then(|id| directory.buffer(id));
     let marks = buffer.map(SessionBuffer::marks).or_else(|| directory.tombstone(name));

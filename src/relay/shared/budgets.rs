@@ -1,33 +1,32 @@
-//! How much of its work each role of a relay does in one go, so that no turn of a core is long.
+//! Limits on the work that a core does per event loop iteration, which keep its latency low.
 //!
-//! Nobody need set these, so they are no part of `limits.rs`. They are values, not constants, because the simulation
-//! hands in tiny ones: it meets every edge between two turns while it runs the code that is shipped.
+//! They are not settings. They are fields rather than constants so that the simulation can use tiny values, and thereby
+//! interrupt the production code at every possible point.
 
-/// See the module.
+/// Limits on work per event loop iteration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budgets {
-    /// Looks at subscriptions served singly that one turn has for events.
+    /// Units of fan-out work. Each event, candidate class and individually checked subscription costs one.
     pub looks: usize,
-    /// Events from this size on, in bytes, have a turn of their own at each station.
+    /// The size in bytes from which an event gets a separate iteration for parsing, for buffering and for delivery.
     pub large_bytes: usize,
-    /// Bytes of a large event that are lowered in one turn.
+    /// Bytes of a large event that are stripped of sensitive content.
     pub lowered_bytes: usize,
-    /// Events of one batch from a core to an owner.
+    /// Maximum events in one batch to an owner.
     pub batch_events: usize,
-    /// Events an owner admits before the turn moves on to its flush.
+    /// Events after which an owner begins no further input.
     pub events: usize,
-    /// Page requests an owner serves in one go.
+    /// Page requests that an owner serves.
     pub pages: usize,
-    /// Bytes of events looked at for one page, matching or not.
+    /// Bytes of events examined for one page, whether or not they match.
     pub page_scan_bytes: usize,
-    /// Bytes of events looked at in one go for all page requests together, whoever they are from; those that are left
-    /// come first next time.
+    /// Bytes of events examined for all page requests together.
     pub scan_bytes: usize,
-    /// Looks at connections and claims that one turn has for lists of them.
+    /// Connections and claims examined for the roster and `GET /connections`.
     pub list_looks: usize,
-    /// Claims of connections that are over ended in one go.
+    /// Claims of disconnected clients that are withdrawn.
     pub claims_ended: usize,
-    /// Consumers told in one go that the process ends: a WebSocket's positions may be many.
+    /// Consumers that are closed during shutdown. A WebSocket's `closing` frame may list many positions.
     pub goodbyes: usize,
 }
 
@@ -51,7 +50,7 @@ impl Default for Budgets {
 
 #[cfg(test)]
 impl Budgets {
-    /// So little that the simulation's few and small events overstep all of it.
+    /// Returns budgets so small that the simulation's few, small events exceed them all.
     pub(in crate::relay) const fn tiny() -> Self {
         Self {
             looks: 24,

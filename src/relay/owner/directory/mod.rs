@@ -1,18 +1,17 @@
-//! The sessions that one core owns: names, recency, eviction, memory of the evicted (contract §3).
+//! The index of one core's sessions, by name and by recency, with tombstones for evicted ones (protocol §3).
 //!
-//! Plain data of the owner core; the arena's handle lives here too. The directory offers the steps of eviction and
-//! decides none of them: the session cap and the byte budget span all cores, so the owner's messages do. What it
-//! promises:
+//! The directory performs evictions but does not choose them, because the session limit and the memory budget span all
+//! cores.
 //!
-//! - [`Directory::write`] either admits or, with [`NoRoom`], leaves everything as it was. The caller then evicts the
-//!   least recently written session of the process ([`Directory::evict`]) and tries again; with only the
-//!   writer's left, its lowest events ([`Directory::trim_lowest`]); with none of these left,
-//!   [`Directory::write_unkept`], which cannot fail. Each step gives something back, so this ends.
-//! - Recency is that of the last *admitted* event: a duplicate refreshes nothing.
-//! - A [`SessionId`] is never given twice: after eviction it misses, also when the name comes back.
+//! - [`Directory::write`] either succeeds or returns [`NoRoom`] and changes nothing. The caller then evicts the
+//!   process's least recently written session ([`Directory::evict`]) and retries. If no other session is left, it
+//!   evicts the written session's lowest events ([`Directory::trim_lowest`]). The last resort is
+//!   [`Directory::write_unkept`], which cannot fail. Each step frees memory, so the loop ends.
+//! - A duplicate event does not refresh a session's recency.
+//! - A [`SessionId`] is never reused, even if a session with the same name is created again.
 //!
-//! Invariants: both maps of names, occupied slots and the recency list hold the same sessions, none of which has a
-//! tombstone. The pool's held bytes are the buffers' chunks and tables, the sessions' own bytes and the tombstones'.
+//! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
+//! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
 mod recency;
 mod tombstones;
@@ -28,13 +27,13 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::owner::directory::recency::Recency;
 use crate::relay::owner::directory::tombstones::Tombstones;
 
-/// A session beside its name and its buffer: its slot, its links, its map entries and the name's counters, with the
-/// slack that growing tables have.
+/// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
+/// counts, with the spare capacity of growing tables.
 const SESSION_BYTES: usize = 2 * (size_of::<Option<Session>>() + 2 * size_of::<(Arc<str>, SessionId)>() + 40) + 16;
-/// Scratch that is kept between pages; a larger event's is freed behind its page.
+/// The scratch capacity kept between pages. Any excess for a large event is freed after its page.
 const SCRATCH_KEPT_BYTES: usize = 256 << 10;
 
-/// A session of this core: a slot and the number of its birth, so that a stale id misses instead of hitting a stranger.
+/// Identifies a session on this core. The id of an evicted session never matches a later session in the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
     slot: u32,
@@ -48,30 +47,30 @@ impl SessionId {
     }
 }
 
-/// What became of a write.
+/// The outcome of writing an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
-    /// The session; `None` if it could not even be created ([`Directory::write_unkept`]).
+    /// The session, or `None` if there was no memory to create it ([`Directory::write_unkept`]).
     pub session: Option<SessionId>,
-    /// Whether this write created it.
+    /// Whether this write created the session.
     pub created: bool,
-    /// What became of the event.
+    /// Whether the event was placed or was a duplicate.
     pub admission: Admission,
 }
 
-/// What there is of a session.
+/// A session's buffer or tombstone.
 #[derive(Debug)]
 pub enum Kept<'a> {
-    /// It is held.
+    /// The session is in memory.
     Held(SessionId, &'a SessionBuffer),
-    /// It was evicted whole; this is remembered of it.
+    /// The session was evicted, and only its marks remain.
     Gone(&'a Marks),
 }
 
-/// What an eviction gave back.
+/// The amounts freed by evicting a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Evicted {
-    /// Events that were held.
+    /// The number of events.
     pub events: usize,
     /// Bytes of the session's segments and tables.
     pub bytes: usize,
@@ -92,7 +91,7 @@ pub struct Directory {
     names: HashMap<Arc<str>, SessionId>,
     slots: Vec<Option<Session>>,
     vacant: Vec<u32>,
-    /// The same in order, which walks need and writes do not.
+    /// The entries of `names` in sorted order, for replays. Writes use the faster hash map.
     by_name: BTreeMap<Arc<str>, SessionId>,
     born: u64,
     recency: Recency,
@@ -105,8 +104,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// A directory of no sessions, one of `cores` alike: each remembers its share of the evicted. A session keeps at
-    /// most `events_max` ≥ 1 events.
+    /// Creates an empty directory with one core's share of the tombstone limits. A session keeps at most `events_max` ≥
+    /// 1 events.
     #[must_use]
     pub fn new(pool: SegmentPool, events_max: usize, cores: usize) -> Self {
         let cores = cores.max(1);
@@ -127,15 +126,15 @@ impl Directory {
         }
     }
 
-    /// From now on a session keeps at most `events_max` ≥ 1 events; one that has more loses them as it is written.
+    /// Sets the maximum events per session, at least 1. A longer session is trimmed on its next write.
     pub fn keep_at_most(&mut self, events_max: usize) {
         self.events_max = events_max;
     }
 
-    // ── writing ──
+    // ── Writing ──
 
-    /// Hands an event to its session, which is created if need be. An admitted event makes it the most recently written
-    /// one of its tick.
+    /// Writes an event, creating its session if needed. Unless the event is a duplicate, refreshes the session's
+    /// recency to `tick`.
     pub fn write(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Result<Written, NoRoom> {
         let (id, created) = match self.session(name) {
             Some(id) => (id, false),
@@ -152,7 +151,7 @@ impl Directory {
             }
             Err(no_room) => {
                 if created && let Some(session) = self.take(id) {
-                    // Its tables may have grown; what it would remember still stands in its tombstone.
+                    // Release any tables that grew. The session's marks are still in its tombstone.
                     let _ = session.buffer.close(&mut self.pool);
                 }
                 Err(no_room)
@@ -160,8 +159,7 @@ impl Directory {
         }
     }
 
-    /// Like [`Directory::write`], for an event that found no room after all: it is evicted on arrival, so that resumes
-    /// are told of it.
+    /// Records an event that does not fit in memory as evicted on arrival, so that resuming consumers get a gap notice.
     pub fn write_unkept(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Written {
         let (id, created) = match self.session(name) {
             Some(id) => (Some(id), false),
@@ -173,7 +171,7 @@ impl Directory {
             self.on_written(id, name, created, admission, tick);
             return Written { session: Some(id), created, admission };
         }
-        // Not even the session finds room: it comes and goes with this event.
+        // There is no memory even for the session, so record the event in a tombstone.
         let mut buffer = SessionBuffer::new(self.tombstone(name).copied().unwrap_or_default());
         let admission = buffer.admit_unkept(event);
         let marks = buffer.close(&mut self.pool);
@@ -197,7 +195,7 @@ impl Directory {
         self.ending.as_ref()
     }
 
-    // ── eviction ──
+    // ── Eviction ──
 
     /// Returns the highest arrival number that may belong to an evicted event of which no marks are left.
     pub(crate) fn forgotten_arrival(&self) -> u64 {
@@ -209,20 +207,20 @@ impl Directory {
         self.tombstones.forget(arrival);
     }
 
-    /// The least recently written session and the tick of its last admitted event.
+    /// Returns the tick and id of the least recently written session.
     #[must_use]
     pub fn oldest(&self) -> Option<(u64, SessionId)> {
         self.recency.ascending().next().map(|(tick, slot)| (tick, self.id(slot)))
     }
 
-    /// The least recently written session other than this one.
+    /// Returns the tick and id of the least recently written session other than `writer`.
     #[must_use]
     pub fn oldest_except(&self, writer: SessionId) -> Option<(u64, SessionId)> {
         let mut ids = self.recency.ascending().map(|(tick, slot)| (tick, self.id(slot)));
         ids.find(|&(_, id)| id != writer)
     }
 
-    /// Evicts a session whole, remembering its marks.
+    /// Evicts a whole session, and keeps its marks in a tombstone.
     pub fn evict(&mut self, id: SessionId) -> Option<Evicted> {
         let session = self.take(id)?;
         let evicted = Evicted { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
@@ -231,27 +229,26 @@ impl Directory {
         Some(evicted)
     }
 
-    /// Evicts a session's lowest events until `bytes` bytes of its segments and tables have come back, or all. Answers
-    /// how many events that took.
+    /// Evicts a session's lowest events until `bytes` bytes are freed or no event is left. Returns the number evicted.
     pub fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
         occupied(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes))
     }
 
-    // ── looking ──
+    // ── Lookup ──
 
-    /// The session of this name.
+    /// Looks up a session by name.
     #[must_use]
     pub fn session(&self, name: &str) -> Option<SessionId> {
         self.names.get(name).copied()
     }
 
-    /// A session's name.
+    /// Returns a session's name.
     #[cfg(test)]
     pub fn name(&self, id: SessionId) -> Option<&Arc<str>> {
         self.find(id).map(|session| &session.name)
     }
 
-    /// When each session was written last, its name and its buffer; the newest first.
+    /// Returns each session's tick, name and buffer, most recently written first.
     pub fn newest(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
         self.recency.descending().filter_map(|(tick, slot)| {
             let session = self.slots.get(slot as usize)?.as_ref()?;
@@ -259,44 +256,44 @@ impl Directory {
         })
     }
 
-    /// When each session was written last, the oldest first.
+    /// Returns each session's tick and id, least recently written first.
     pub fn held(&self) -> impl Iterator<Item = (u64, SessionId)> {
         self.recency.ascending().map(|(tick, slot)| (tick, self.id(slot)))
     }
 
-    /// A session's name and buffer.
+    /// Returns a session's name and buffer.
     #[must_use]
     pub fn find_held(&self, id: SessionId) -> Option<(&str, &SessionBuffer)> {
         self.find(id).map(|session| (&*session.name, &session.buffer))
     }
 
-    /// What is remembered of sessions that were evicted whole.
+    /// Returns the names and marks of all tombstones.
     pub fn remembered(&self) -> impl Iterator<Item = (&str, &Marks)> {
         self.tombstones.from(Bound::Unbounded).map(|(name, marks)| (&**name, marks))
     }
 
-    /// Remembers that of a session that is not held; it takes it up when it comes back.
+    /// Adds a tombstone, unless the session exists. The session inherits the marks when it is next written.
     pub fn remember(&mut self, name: &str, marks: Marks) {
         if self.session(name).is_none() {
             self.tombstones.lay(&mut self.pool, name.into(), marks);
         }
     }
 
-    /// A session's buffer.
+    /// Returns a session's buffer.
     #[must_use]
     pub fn buffer(&self, id: SessionId) -> Option<&SessionBuffer> {
         self.find(id).map(|session| &session.buffer)
     }
 
-    /// What is remembered of a session that was evicted whole.
+    /// Returns the marks of an evicted session.
     #[must_use]
     pub fn tombstone(&self, name: &str) -> Option<&Marks> {
         self.tombstones.find(name)
     }
 
-    /// What is held or remembered, in the order of names, from one on. A walk that goes on behind the last name it met
-    /// meets every session that is there from its beginning to its end exactly once, whatever comes and goes meanwhile,
-    /// and one that goes ahead of it as what is remembered of it.
+    /// Returns sessions and tombstones in name order, starting at `from`. A walk that resumes after the last name it
+    /// saw visits each lasting session exactly once, whatever changes in between. A session evicted before the walk
+    /// reaches it is visited as its tombstone.
     pub fn kept(&self, from: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, Kept<'_>)> {
         let mut gone = self.tombstones.from(from).peekable();
         let mut held = self.by_name.range::<str, _>((from, Bound::Unbounded)).peekable();
@@ -311,7 +308,7 @@ impl Directory {
         })
     }
 
-    /// Returns what is held or remembered of one session.
+    /// Returns a session's buffer or tombstone.
     pub(crate) fn find_kept(&self, name: &str) -> Option<Kept<'_>> {
         match self.session(name) {
             Some(id) => Some(Kept::Held(id, self.buffer(id)?)),
@@ -334,21 +331,21 @@ impl Directory {
         list.descending().filter_map(|(rank, slot)| Some((rank, &self.slots[slot as usize].as_ref()?.name)))
     }
 
-    /// How many sessions there are.
+    /// Returns the number of sessions.
     #[must_use]
     pub fn sessions(&self) -> usize {
         self.names.len()
     }
 
-    /// Bytes this core holds of the replay budget.
+    /// Returns the bytes of the replay budget that this core uses.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.pool.held_bytes()
     }
 
-    // ── replay ──
+    // ── Replay ──
 
-    /// [`SessionBuffer::page`] of a session; `None` if it is gone.
+    /// Calls [`SessionBuffer::page`] on a session. Returns `None` if the session was evicted.
     pub fn page<C: PageCursor>(
         &mut self,
         id: SessionId,
@@ -370,9 +367,9 @@ impl Directory {
         self.buffer(id).is_none_or(|buffer| buffer.scan(&self.pool, order, visit))
     }
 
-    // ── slots ──
+    // ── Slots ──
 
-    /// The session of a slot in use.
+    /// Returns the id of the session in an occupied slot.
     fn id(&self, slot: u32) -> SessionId {
         SessionId { slot, born: self.slots[slot as usize].as_ref().map_or(0, |session| session.born) }
     }
@@ -381,14 +378,14 @@ impl Directory {
         self.slots.get(id.slot as usize)?.as_ref().filter(|session| session.born == id.born)
     }
 
-    /// An empty session with the marks of its former self, whose tombstone stays until the write has succeeded.
+    /// Creates an empty session that inherits its tombstone's marks. The tombstone stays until the write succeeds.
     fn create(&mut self, name: &str, tick: u64) -> Result<SessionId, NoRoom> {
         self.pool.charge(bytes_of(name))?;
         let name: Arc<str> = name.into();
         let buffer = SessionBuffer::new(self.tombstone(&name).copied().unwrap_or_default());
         let slot = self.vacant.pop().unwrap_or_else(|| {
             self.slots.push(None);
-            // Every session is charged more than a byte: 2³² of them find no room.
+            // Every session is charged to the memory budget, which cannot hold 2³² of them.
             (self.slots.len() - 1) as u32
         });
         self.born += 1;
@@ -410,7 +407,7 @@ impl Directory {
         }
     }
 
-    /// Takes a session out of its slot; its buffer still holds what it held.
+    /// Removes a session from all indexes. The caller must close its buffer.
     fn take(&mut self, id: SessionId) -> Option<Session> {
         let slot = self.slots.get_mut(id.slot as usize)?;
         let session = slot.take_if(|session| session.born == id.born)?;
@@ -447,7 +444,7 @@ impl Directory {
     }
 }
 
-/// Beside `Directory::find`: borrows the slots alone, so that the pool stays free.
+/// Looks up a session, borrowing only the slots so that the caller can also borrow the pool.
 fn occupied(slots: &mut [Option<Session>], id: SessionId) -> Option<&mut Session> {
     slots.get_mut(id.slot as usize)?.as_mut().filter(|session| session.born == id.born)
 }

@@ -1,10 +1,10 @@
-//! Slots in the order in which they were last written: a doubly linked list through a table, ordered by tick.
+//! An LRU list of session slots: a doubly linked list in a table, ordered by tick.
 //!
-//! Ticks are taken where a batch is received and may reach the owner slightly out of order, so a slot is filed from
-//! the newest end: O(1) for the newest tick, else past the few that overtook it. Among equal ticks the later
-//! filing is the newer one.
+//! Ticks are assigned on the receiving cores and may reach the owner slightly out of order. Insertion therefore
+//! searches from the newest end, which takes O(1) for the newest tick. Among equal ticks, the later insertion counts as
+//! newer.
 //!
-//! Invariant: from `oldest` to `newest` ticks never fall, and both directions list the same slots.
+//! Invariant: ticks never decrease from `oldest` to `newest`, and both directions list the same slots.
 
 /// The end of the list.
 const NONE: u32 = u32::MAX;
@@ -16,7 +16,7 @@ struct Link {
     newer: u32,
 }
 
-/// Filed slots, oldest first.
+/// Slots ordered by tick.
 #[derive(Debug)]
 pub(super) struct Recency {
     links: Vec<Link>,
@@ -31,7 +31,7 @@ impl Default for Recency {
 }
 
 impl Recency {
-    /// Files a slot that is not filed.
+    /// Inserts a slot that is not in the list.
     pub(super) fn insert(&mut self, slot: u32, tick: u64) {
         let mut older = self.newest;
         while older != NONE && self.link(older).tick > tick {
@@ -48,7 +48,7 @@ impl Recency {
         self.join(slot, newer);
     }
 
-    /// Takes a filed slot out.
+    /// Removes a slot that is in the list.
     pub(super) fn remove(&mut self, slot: u32) {
         let Link { older, newer, .. } = self.link(slot);
         if older == NONE {
@@ -63,7 +63,7 @@ impl Recency {
         }
     }
 
-    /// Files a filed slot anew, if the tick is not older than its own.
+    /// Moves a listed slot to `tick`, unless its current tick is higher.
     pub(super) fn touch(&mut self, slot: u32, tick: u64) {
         if tick < self.link(slot).tick {
             return;
@@ -81,7 +81,7 @@ impl Recency {
         self.links.get(self.newest as usize).map_or(0, |link| link.tick)
     }
 
-    /// Makes a filed slot the newest, with at least this tick.
+    /// Makes a listed slot the newest, with a tick of at least `tick`.
     #[inline]
     pub(super) fn raise(&mut self, slot: u32, tick: u64) {
         if self.newest == slot {
@@ -96,14 +96,14 @@ impl Recency {
         self.newest = slot;
     }
 
-    /// Tick and slot, from the oldest on.
+    /// Returns each tick and slot, oldest first.
     pub(super) fn ascending(&self) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
         std::iter::successors(follow(self.oldest), move |&slot| follow(self.link(slot).newer))
             .map(|slot| (self.link(slot).tick, slot))
     }
 
-    /// The same, from the newest on.
+    /// Returns each tick and slot, newest first.
     pub(super) fn descending(&self) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
         std::iter::successors(follow(self.newest), move |&slot| follow(self.link(slot).older))

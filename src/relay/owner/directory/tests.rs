@@ -1,4 +1,4 @@
-//! The directory as its owner core uses it, and against naive models.
+//! Tests of the directory, including comparisons with a simple model.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,7 +15,7 @@ fn directory(capacity: usize) -> Directory {
     Directory::new(SegmentPool::new(PoolBudget::new(capacity)), EVENTS_MAX, 1)
 }
 
-/// Events of one emitter: every call of `next` is another event of rising position.
+/// Generates distinct events with increasing positions.
 #[derive(Default)]
 struct Emitter {
     arrival: u64,
@@ -34,8 +34,8 @@ fn id(written: Result<Written, NoRoom>) -> SessionId {
     written.unwrap().session.unwrap()
 }
 
-/// Writes as an owner does that knows all directories: evicts the least recently written session of any until there
-/// is room, then trims the writer's, then lets the event go.
+/// Writes like an owner with access to all directories: evicts the oldest sessions until the event fits, then trims the
+/// written session, then drops the event.
 fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &NewEvent<'_>, tick: u64) -> Written {
     loop {
         if let Ok(written) = all[own].write(name, event, tick) {
@@ -164,8 +164,8 @@ fn a_walk_meets_every_name_once_held_or_gone() {
         drop(ahead);
         match session {
             Some(id) => {
-                // The one met goes, and every other time comes back; every third time one ahead goes as well. New ones
-                // come.
+                // Evict the visited session and recreate every second one. Every third time, also evict a session
+                // ahead. Add new sessions on both sides.
                 directory.evict(id).unwrap();
                 if held.len() % 2 == 0 {
                     directory.write(&name, &emitter.next(b"{}"), 2).unwrap();
@@ -190,7 +190,7 @@ fn a_walk_meets_every_name_once_held_or_gone() {
 }
 
 proptest! {
-    /// Recency, names and tombstones against a list of `(tick, write, name)`.
+    /// Compares recency, names and tombstones with a map from name to `(tick, step, events)`.
     #[test]
     fn behaves_like_the_model(steps in prop::collection::vec((0usize..6, 0u64..3, 0u8..8), 1..120)) {
         let (mut directory, mut emitter) = (directory(3 * CHUNK_BYTES), Emitter::default());

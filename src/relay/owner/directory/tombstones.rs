@@ -1,10 +1,10 @@
-//! The memory of sessions evicted whole: their [`Marks`], so that a resume from one is told of the gap (contract §3).
+//! Keeps the [`Marks`] of evicted sessions, so that a resuming consumer gets a gap notice (protocol §3).
 //!
-//! First in, first out, bounded by count and by bytes, names included; the bytes are charged to the arena's budget.
-//! A session that finds no room here is forgotten, which the contract allows: it is then judged when its first
-//! event reaches the consumer.
+//! Tombstones are limited by count and by bytes, names included, and the oldest are dropped first. Their bytes are
+//! charged to the replay budget. The protocol allows forgetting a session: its gap is then detected when its next event
+//! reaches the consumer.
 //!
-//! Invariant: `bytes ≤ bytes_max`, and just as much is charged.
+//! Invariant: `bytes ≤ bytes_max`, and exactly `bytes` are charged.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,10 +13,9 @@ use crate::base::aged_map::AgedMap;
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::Marks;
 
-/// A tombstone beside its name: its entry, and the name's counters.
+/// A tombstone's overhead in bytes: its map entry and its name's reference counts.
 const TOMBSTONE_BYTES: usize = AgedMap::<Marks>::ENTRY_BYTES + 2 * size_of::<usize>();
 
-/// Tombstones of one core.
 #[derive(Debug)]
 pub(super) struct Tombstones {
     laid: AgedMap<Marks>,
@@ -25,7 +24,7 @@ pub(super) struct Tombstones {
     bytes_max: usize,
     /// The highest arrival number among the events of all sessions ever evicted whole.
     evicted_arrival: u64,
-    /// The same among the sessions that have no tombstone any more, or never got one.
+    /// The highest arrival number among the events of evicted sessions that have no tombstone.
     forgotten_arrival: u64,
 }
 
@@ -47,7 +46,7 @@ impl Tombstones {
         self.forgotten_arrival = self.forgotten_arrival.max(arrival);
     }
 
-    /// All in the order of names, from one on.
+    /// Returns the tombstones in name order, starting at `name`.
     pub(super) fn from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Marks)> {
         self.laid.names_from(name)
     }
@@ -56,7 +55,7 @@ impl Tombstones {
         self.laid.get(name)
     }
 
-    /// Remembers an evicted session; forgets the oldest ones for it.
+    /// Adds a tombstone, dropping the oldest ones if a limit requires it.
     pub(super) fn lay(&mut self, pool: &mut SegmentPool, name: Arc<str>, marks: Marks) {
         self.lift(pool, &name);
         let bytes = bytes_of(&name);
@@ -76,7 +75,7 @@ impl Tombstones {
         self.laid.insert(name, marks);
     }
 
-    /// Forgets a session: it has come back and took its marks.
+    /// Removes a session's tombstone, if any.
     pub(super) fn lift(&mut self, pool: &mut SegmentPool, name: &str) {
         if self.laid.remove(name).is_some() {
             self.give_back(pool, name);
@@ -96,7 +95,6 @@ impl Tombstones {
         pool.release(bytes_of(name));
     }
 
-    /// Bytes charged.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         self.bytes

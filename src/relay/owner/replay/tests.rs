@@ -1,4 +1,4 @@
-//! Gaps that catching up tells, as sessions go and come between its pages.
+//! Tests of the gap notices in a catch-up while sessions are evicted and recreated between pages.
 
 use super::*;
 use crate::base::segment_pool::{PoolBudget, SegmentPool};
@@ -7,10 +7,10 @@ use crate::relay::event::Fingerprinter;
 use crate::relay::event::Outline;
 use crate::relay::mail::SubRef;
 
-/// Every event is a page of its own.
+/// Limits each page to one event.
 const ROOM: PageRoom = PageRoom { said: 2, scanned: 4 << 10 };
 
-/// An owner and a reader that catches up with it, an event a page.
+/// A directory and the cursor of a reader that is catching up with it.
 struct CatchingUp {
     directory: Directory,
     arrival: u64,
@@ -40,7 +40,7 @@ impl CatchingUp {
         self.directory.evict(session).unwrap();
     }
 
-    /// What the next page tells: `a3` for the event of `a` that came third, `a!` for a gap in `a`.
+    /// Summarizes the next page: `a3` is the event of session `a` with arrival number 3, and `a!` is a gap in `a`.
     fn page(&mut self) -> String {
         let sub = SubRef { slot: 0, generation: 0 };
         let filter = Arc::new(Filter::everything());
@@ -62,7 +62,7 @@ impl CatchingUp {
         told.join(" ")
     }
 
-    /// What the pages tell from here to the end.
+    /// Summarizes all remaining pages.
     fn rest(&mut self) -> String {
         let mut told = Vec::new();
         while self.cursor.is_some() {
