@@ -1,4 +1,4 @@
-//! What travels of claims (§6.2): a claim that begins or ends with an event, and who claims.
+//! The types that describe claims in inter-core messages (protocol §6.2).
 
 use std::sync::Arc;
 
@@ -6,19 +6,19 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::relay::event::loose;
 use crate::wire::json::{self, Value};
 
-/// `capabilities.control` of a hello as written; one text, however many claims refer to it. Read when a command comes,
-/// which is seldom.
+/// The JSON text of a hello's `capabilities.control`, shared by all of the client's claims. Commands are rare, so it is
+/// parsed again for each.
 #[derive(Debug, Clone, Default)]
 pub struct Control(Option<Arc<str>>);
 
 impl Control {
-    /// What a connection declared, as written; `None`: nothing.
+    /// Wraps the declared JSON text, if any.
     #[must_use]
     pub fn new(declared: Option<&str>) -> Self {
         Self(declared.map(Arc::from))
     }
 
-    /// The text.
+    /// Returns the declared JSON text.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         self.0.as_deref()
@@ -48,16 +48,16 @@ pub struct ClaimNote {
     pub event: u32,
     /// The claiming connection, on the core the batch comes from.
     pub conn: ConnId,
-    /// The claim on the session of this name begins, of a connection that declared this; `None`: it ends.
+    /// The session and the client's capabilities if the claim begins, or `None` if it ends.
     pub begins: Option<(Arc<str>, Control)>,
 }
 
-/// Who claims a session, as its owner knows it.
+/// A connection that claims a session.
 #[derive(Debug, Clone)]
 pub struct Claimant {
-    /// Core and connection.
+    /// The connection and its core.
     pub at: (CoreId, ConnId),
-    /// What it declared of control.
+    /// The client's declared command capabilities.
     pub control: Control,
 }
 

@@ -80,7 +80,7 @@ pub(crate) struct RosterQuery {
 /// Identifies one sending of a command: the sender's relay, and that relay's number for it.
 pub type CommandId = (u64, u64);
 
-/// What became of a command on its claimant's relay.
+/// The outcome of a command on its claimant's relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HandoverResult {
@@ -99,11 +99,11 @@ pub struct ColdRequest {
     pub session: Arc<str>,
     /// The page, which begins with the missing session.
     pub page: Box<PageRequest>,
-    /// The session's earliest position in memory, and what memory knows of its evictions.
+    /// The session's earliest position in memory, and its eviction marks.
     pub held: Option<(Position, Marks)>,
 }
 
-/// What other relays need to know about a connection that claims a session.
+/// The data that other relays need about a connection that claims a session.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimDetails {
     /// A JSON object with the connection's members of a roster entry, or empty.

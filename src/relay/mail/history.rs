@@ -18,7 +18,7 @@ pub struct HistoryQuery {
     pub limit: usize,
     /// Maximum bytes of all items. The first item is taken whatever its size.
     pub bytes_max: usize,
-    /// What to read.
+    /// The data to read.
     pub target: HistoryTarget,
     /// The owner's newest arrival number when it first saw the query. Later events are left to the stream.
     pub until: Option<u64>,
@@ -39,7 +39,7 @@ pub struct HistoryItems {
     pub is_finished: bool,
 }
 
-/// What a query reads on one owner.
+/// The data that a query reads on one owner.
 #[derive(Debug)]
 pub enum HistoryTarget {
     /// Nothing. The owner only contributes its arrival number to the response's cursor.

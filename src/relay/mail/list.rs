@@ -1,9 +1,9 @@
-//! What travels of lists of connections: what every core is asked, and its part of the answer.
+//! The inter-core requests and replies for connection lists (`party/roster.rs`).
 
 use crate::relay::filter::grants::GrantList;
 use crate::relay::mail::share::Sizes;
 
-/// What is listed.
+/// A kind of connection list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum List {
     /// Roster entries.
@@ -12,32 +12,32 @@ pub enum List {
     Connections,
 }
 
-/// What is asked of every core.
+/// A request for one core's part of a connection list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ask {
     /// Another request, limited to the sessions that these read grants reveal.
     Within(Box<(Ask, GrantList)>),
-    /// How much each connection has to tell.
+    /// Measure each connection's entries.
     Sizes(List),
-    /// What they have to tell.
+    /// Write the entries.
     Entries {
-        /// In which list.
+        /// The kind of list.
         list: List,
-        /// Bytes of one connection at most.
+        /// Maximum bytes per connection.
         share: usize,
     },
 }
 
-/// One core's part.
+/// One core's part of a connection list.
 #[derive(Debug)]
 pub enum Part {
     /// The answer to [`Ask::Sizes`].
     Sizes(Box<Sizes>),
     /// The answer to [`Ask::Entries`].
     Entries {
-        /// JSON objects with commas between them; empty if there are none.
+        /// Comma-separated JSON objects, possibly none.
         entries: Vec<u8>,
-        /// Whether something was left out.
+        /// Whether entries were omitted.
         truncated: bool,
     },
 }

@@ -1,14 +1,14 @@
 //! The messages that the relays of all cores exchange.
 //!
-//! A session has one owner core (`protocol/owners.rs`): the single writer of its buffer and the one place that orders
-//! its events. Agent-scoped events are ordered by the owner of their agent's name.
+//! Each session has one owner core (`protocol/owners.rs`), which buffers and orders its events. Events without a
+//! session are ordered by the owner of their agent's name.
 //!
-//! Two directions, two lanes (`engine/mailbox/`):
-//! - *core → owner* ([`OwnerInput`], ingest lane): events, commands, registrations, page requests, ends of claims. One
-//!   connection's messages enter it in the order they were read, so the owner acts on them in that order.
-//! - *owner → core* (the rest of [`RelayMail`], fan-out lane): events, pages, acknowledgements. It is FIFO, and the
-//!   switch from replay to live rests on that: whatever an owner fanned out before it answered "caught up" was
-//!   dropped at the reader and served by the page; whatever it fans out later comes behind that answer.
+//! Messages travel in two FIFO lanes (`engine/mailbox/`):
+//! - The *ingest lane* carries [`OwnerInput`]: events, commands, registrations, page requests and ends of claims. One
+//!   connection's messages reach an owner in the order in which they were read.
+//! - The *fan-out lane* carries the rest of [`RelayMail`]: events, pages and acknowledgements. The switch from replay
+//!   to live delivery relies on its order. The reader skips events that arrive before an owner's last page, because the
+//!   replay includes them, and delivers all later ones.
 
 pub mod claim;
 pub mod cluster;
@@ -35,12 +35,12 @@ use claim::ClaimNote;
 use list::{Ask, Part};
 use page::{Page, PageRequest, SessionNote};
 
-/// A subscription of one reader core: a slot of its slab and that slot's generation.
+/// Identifies a subscription on its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SubRef {
-    /// Slot.
+    /// The index in the core's slab.
     pub slot: u32,
-    /// Generation.
+    /// Distinguishes subscriptions that have used the same slot.
     pub generation: u32,
 }
 
@@ -60,92 +60,92 @@ impl SubRef {
     }
 }
 
-/// What the roles of a core have for the cores, their own included, in order. They write into it, and
-/// `relay/exchange.rs` carries it: so no role borrows another.
+/// A core's outgoing messages in order, each with its destination, which may be the same core. Components append to
+/// this queue and `relay/exchange.rs` sends it, so that no component borrows another.
 pub type Sent = VecDeque<(CoreId, RelayMail)>;
 
-/// What travels between the relays of different cores.
+/// A message between the relays of two cores, or between the components of one.
 #[derive(Debug)]
 pub enum RelayMail {
-    /// Core → owner.
+    /// Core → owner: a request.
     Owner(OwnerInput),
     /// Owner → core: events in the order of their arrival.
     Fanout(Arc<Fanout>),
-    /// Owner → core: a batch is admitted.
+    /// Owner → core: a batch is buffered.
     Admitted {
         /// From [`OwnedBatch::acknowledge`].
         receipt: Receipt,
-        /// Sessions it created over the cap: so many evictions are for the core that took it in.
+        /// The number of sessions created above the limit, which the receiving core must evict.
         owed: usize,
     },
-    /// Owner → core: the subscription is known; events that arrive after `arrival` come by fan-out.
+    /// Owner → core: the subscription is registered, and events after `arrival` will be fanned out.
     Registered {
-        /// Which subscription.
+        /// The subscription.
         sub: SubRef,
         /// The owner's newest arrival number at that moment.
         arrival: u64,
     },
     /// Owner → core: a page of a replay.
     Page(Box<Page>),
-    /// Owner → the target's core: hand this command to that connection, then answer [`OwnerInput::HandedOver`].
+    /// Owner → the target's core: queue this command, then reply with [`OwnerInput::HandedOver`].
     Handover {
-        /// Comes back in the answer.
+        /// Identifies the command in the reply.
         token: u64,
         /// The claimant's connection.
         target: ConnId,
         /// A batch of one: the command.
         command: Arc<Batch>,
     },
-    /// Owner → the sender's core: what became of a command.
+    /// Owner → the sender's core: the outcome of a command.
     CommandAnswer {
         /// The sender's connection.
         conn: ConnId,
         /// The command's id and why it was refused, if it was.
         refused: Option<(Box<str>, Code, &'static str)>,
-        /// As in [`RelayMail::Admitted`]: its session had been evicted, and is back.
+        /// The number of sessions created above the limit, if the command recreated its evicted session.
         owed: usize,
     },
-    /// Core → owner: evict your oldest session if it still bears this tick.
+    /// Core → owner: evict the oldest session if it still has this tick.
     Evict {
-        /// The tick.
+        /// The session's recency tick.
         tick: u64,
-        /// Which bound asks for it: bytes for an owner, sessions for a core that settles.
+        /// The limit that requires the eviction.
         cause: EvictionCause,
     },
     /// The answer to [`RelayMail::Evict`].
     EvictAnswered {
-        /// Which bound asked.
+        /// The limit that required the eviction.
         cause: EvictionCause,
-        /// Whether it is evicted.
+        /// Whether the session was evicted.
         done: bool,
     },
-    /// Any core → any core: tell the asker what you hold.
+    /// Core → core: a request for the receiver's part of a connection list.
     Gather(Ask),
-    /// The answer to a gathering.
+    /// The reply to [`RelayMail::Gather`].
     Gathered(Part),
     /// A message from the cluster thread, or one that a core sends on its behalf.
     Cluster(Box<cluster::ClusterMail>),
 }
 
-/// What an owner is told.
+/// A request to an owner.
 #[derive(Debug)]
 pub enum OwnerInput {
-    /// Events to be admitted and fanned out.
+    /// Events to buffer and fan out.
     Events(Box<OwnedBatch>),
     /// A command to be routed (§7).
     Command(Box<Command>),
-    /// The target's queue took the command, or could not.
+    /// The reply to [`RelayMail::Handover`].
     HandedOver {
         /// From [`RelayMail::Handover`].
         token: u64,
-        /// Whether it is queued.
+        /// Whether the command was queued for its target.
         taken: bool,
     },
     /// A subscription begins; answered by [`RelayMail::Registered`].
     Register {
-        /// Which one.
+        /// The subscription.
         sub: SubRef,
-        /// The interest to be entered for the sender's core, unless it is already.
+        /// The filter, if it is new on the sender's core.
         interest: Option<Arc<Filter>>,
         /// Set for a cursor subscription.
         cursor: Option<Box<CursorRegistration>>,
@@ -154,7 +154,7 @@ pub enum OwnerInput {
     ReportArrival(SubRef),
     /// In a cluster, the stream has no further event for this owner up to this arrival number.
     Progress(u64),
-    /// The core's last subscription with this filter ended.
+    /// The sender's last subscription with this filter has ended.
     Withdraw {
         /// The filter.
         interest: Arc<Filter>,
@@ -165,17 +165,18 @@ pub enum OwnerInput {
     Unclaim {
         /// The connection, on the sender's core.
         conn: ConnId,
-        /// The sessions, all of this owner.
+        /// The sessions, all of which belong to this owner.
         sessions: Vec<Box<str>>,
     },
 }
 
-/// What an owner needs to check a cursor subscription for gaps. It reports one in a [`Page`] before it answers.
+/// The data that an owner needs to check a cursor subscription for gaps. It reports a gap in a [`Page`] before it
+/// confirms the registration.
 #[derive(Debug)]
 pub struct CursorRegistration {
     /// The subscription's filter.
     pub filter: Arc<Filter>,
-    /// Where it resumes, if it does.
+    /// The resume point, if any.
     pub point: Option<Arc<ResumePoint>>,
 }
 
@@ -184,66 +185,66 @@ pub struct CursorRegistration {
 pub struct OwnedBatch {
     /// The events.
     pub batch: Batch,
-    /// First tick of the whole batch they came in.
+    /// The first recency tick of the POST or group of WebSocket events that this batch is part of.
     pub first_tick: u64,
-    /// Each event's place in that whole batch; empty if they are 0, 1, 2 …
+    /// Each event's offset from `first_tick`. If empty, the offsets are 0, 1, 2, …
     pub ordinals: Vec<u32>,
-    /// Claims made or ended by events of this batch, ascending by event.
+    /// The claims that the events begin or end, sorted by event index.
     pub claims: Vec<ClaimNote>,
-    /// What the owner's acknowledgement shall bear. None for a routed command, whose answer is its acknowledgement.
+    /// The receipt to return in [`RelayMail::Admitted`], if an acknowledgement is wanted.
     pub acknowledge: Option<Receipt>,
-    /// Set if the batch is a routed command on its way into the history.
+    /// Set if the batch is a command that its target has received.
     pub routed: Option<Routed>,
     /// In a cluster, the arrival number before the first event, derived from its place in the stream. Otherwise 0.
     pub arrival: u64,
 }
 
-/// Where a batch came from, for the core that took it in.
+/// Identifies an acknowledged batch's origin on the core that received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Receipt {
-    /// A POST, by that core's own number.
+    /// The POST with this job number.
     Post(u64),
-    /// WebSockets.
+    /// WebSocket events.
     Live,
 }
 
-/// A command that its target has taken.
+/// The endpoints of a command that was queued for its target.
 #[derive(Debug, Clone, Copy)]
 pub struct Routed {
-    /// Who sent it.
+    /// The connection that sent the command.
     pub sender: (CoreId, ConnId),
-    /// Who got it, and gets no observer's copy.
+    /// The connection that received the command, which does not also get it as a subscriber.
     pub target: (CoreId, ConnId),
 }
 
 /// A command on its way to its session's owner.
 #[derive(Debug)]
 pub struct Command {
-    /// A batch of one.
+    /// A batch of one event: the command.
     pub batch: Batch,
     /// Its recency tick.
     pub tick: u64,
-    /// Who sent it, on the core it comes from.
+    /// The sending connection, on the core that this message comes from.
     pub sender: ConnId,
 }
 
-/// Events on their way to consumers, in the order of their arrival at one owner.
+/// Live events for consumers, in the order of their arrival at one owner.
 #[derive(Debug)]
 pub struct Fanout {
-    /// Their owner.
+    /// The core that owns the events.
     pub owner: CoreId,
     /// The events.
     pub batch: Batch,
-    /// The owner's newest arrival number behind them.
+    /// The arrival number of the last event.
     pub arrival: u64,
-    /// For each event what its session looked like when it was admitted; empty while nobody judges positions.
+    /// The state of each event's session after the event was buffered. Empty while no gap check is pending.
     pub notes: Vec<SessionNote>,
     /// A connection that already has these events (the target of a command).
     pub except: Option<(CoreId, ConnId)>,
 }
 
 impl OwnerInput {
-    /// Bytes it keeps alive.
+    /// Returns the bytes of the events in this input.
     #[must_use]
     pub fn weight(&self) -> usize {
         match self {
@@ -255,8 +256,8 @@ impl OwnerInput {
 }
 
 impl RelayMail {
-    /// Whether it is for the reader of its core, and keeps its place among what is. The rest is acted on at once: it is
-    /// for the owner, for who settles or gathers, and no event's delivery depends on its place.
+    /// Returns whether the message must wait in the reader's queue, to keep its order relative to events. Other
+    /// messages do not affect delivery order and are handled at once.
     #[must_use]
     pub fn is_for_reader(&self) -> bool {
         match self {
@@ -278,7 +279,7 @@ impl RelayMail {
 
 impl Mail for RelayMail {
     fn weight(&self) -> usize {
-        /// Stands for the fixed part of any message.
+        /// An estimate of a message's size without its payload.
         const FIXED: usize = 128;
         FIXED
             + match self {
@@ -296,7 +297,7 @@ impl Mail for RelayMail {
 }
 
 impl RelayMail {
-    /// Whether another core waits for it, which may be behind the end of the lane.
+    /// Returns whether the message is a reply, which must be sent even after shutdown has closed the lane.
     #[must_use]
     pub const fn is_answer(&self) -> bool {
         match self {

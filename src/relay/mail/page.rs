@@ -1,5 +1,4 @@
-//! What travels of a replay: how far it has come at an owner, what is asked of it next, and the page that comes back.
-//! What a cursor's phases mean, and how they follow each other, stands in `owner/replay.rs`.
+//! The inter-core messages of a replay: cursors, page requests and pages. `owner/replay.rs` describes the phases.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,10 +10,10 @@ use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
 use crate::relay::mail::history::HistoryQuery;
 
-/// Where a subscription asked to resume in one session.
+/// A requested resume position in one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asked {
-    /// The session; its name is shared by everything that keeps the position.
+    /// The session's name.
     pub session: Arc<str>,
     /// The replay begins after this position, or at the session's first event if it is `None`.
     pub position: Option<Position>,
@@ -35,18 +34,18 @@ impl Asked {
     }
 }
 
-/// How far a replay has come at one owner.
+/// A replay's progress on one owner. Unrelated to the cursors that clients see.
 #[derive(Debug)]
 pub struct Cursor {
-    /// Arrival number up to which the first phase reads.
+    /// The owner's arrival number at registration, up to which the first phase reads.
     pub snapshot: u64,
-    /// Whether gaps are announced (§3: not for `from=all`, nor for `live=0` without positions).
+    /// Whether gaps are reported. They are not for `from=all`, nor for `live=0` without positions (§3).
     pub announce: bool,
-    /// Whether the replay goes on into live delivery.
+    /// Whether live delivery follows the replay.
     pub live: bool,
-    /// What is being read.
+    /// The current phase.
     pub phase: ReplayPhase,
-    /// In a cluster, where the session that is being read comes from.
+    /// In a cluster, the source of the current session's events.
     pub source: HistorySource,
 }
 
@@ -64,25 +63,25 @@ pub enum HistorySource {
     Stream(Option<Position>),
 }
 
-/// What a cursor reads at present.
+/// A phase of a replay, with its progress.
 #[derive(Debug)]
 pub enum ReplayPhase {
-    /// Sessions asked for by name.
+    /// Reading the sessions for which positions were requested.
     Positions {
-        /// Those still to be read; the first is being read.
+        /// The unfinished sessions, the current one first.
         asked: VecDeque<Asked>,
-        /// Where in the first; `None`: not begun.
+        /// The progress in the current session, or `None` if it has not begun.
         at: Option<ReplayCursor>,
     },
-    /// Every session held.
+    /// Reading all buffered sessions.
     Everything(SessionWalk<ReplayCursor>),
-    /// What arrived in `(after, until]`, a round.
+    /// Reading one round of the events that arrived during the replay: those in `(after, until]`.
     CatchingUp {
-        /// Everything up to this arrival has been served.
+        /// The arrival number at which the previous round ended.
         after: u64,
-        /// End of this round.
+        /// The arrival number at which this round ends.
         until: u64,
-        /// Where in it.
+        /// The progress in this round.
         walk: SessionWalk<CatchUpCursor>,
     },
     /// The replay of a cursor subscription.
@@ -94,7 +93,7 @@ pub enum ReplayPhase {
 /// How far the replay of a cursor subscription has come on one owner (`owner/resume.rs`).
 #[derive(Debug)]
 pub struct ResumeWalk {
-    /// What the current pass over the sessions reads.
+    /// The current pass over the sessions.
     pub round: ResumeRound,
     /// The last session visited in this round.
     pub name: Option<Arc<str>>,
@@ -137,13 +136,13 @@ pub struct SessionProgress {
     pub evictions: u64,
 }
 
-/// A walk over the sessions of an owner, in the order of their names: what is behind it was served, and what is ahead
-/// was not, whatever was evicted and came back meanwhile.
+/// The progress of a walk over an owner's sessions in name order. It stays valid when sessions are evicted or
+/// recreated.
 #[derive(Debug)]
 pub struct SessionWalk<C> {
-    /// The last session met.
+    /// The last session visited.
     pub name: Option<Arc<str>>,
-    /// How far in it; `None`: to its end.
+    /// The progress in that session, or `None` if it is finished.
     pub at: Option<C>,
 }
 
@@ -151,13 +150,13 @@ impl<C: Copy> SessionWalk<C> {
     /// Before the first session.
     pub const BEGINNING: Self = Self { name: None, at: None };
 
-    /// Behind all of a session.
+    /// Returns the state after finishing a session.
     #[must_use]
     pub fn behind(name: Arc<str>) -> Self {
         Self { name: Some(name), at: None }
     }
 
-    /// Behind a page of a session.
+    /// Returns the state after reading a page of a session.
     #[must_use]
     pub fn behind_page(name: Arc<str>, end: &PageEnd<C>) -> Self {
         Self { name: Some(name), at: (!end.finished).then_some(end.next) }
@@ -165,7 +164,7 @@ impl<C: Copy> SessionWalk<C> {
 }
 
 impl ReplayPhase {
-    /// Every session, from the beginning.
+    /// Returns the phase that reads all sessions from the beginning.
     #[must_use]
     pub fn everything() -> Self {
         Self::Everything(SessionWalk::BEGINNING)
@@ -175,24 +174,23 @@ impl ReplayPhase {
 /// A request for the next page.
 #[derive(Debug)]
 pub struct PageRequest {
-    /// For whom.
+    /// The requesting subscription.
     pub sub: SubRef,
-    /// What it wants to see.
+    /// The subscription's filter.
     pub filter: Arc<Filter>,
-    /// From where.
+    /// The point to continue from.
     pub cursor: Cursor,
-    /// What the page is written into.
+    /// The buffers to fill.
     pub memory: PageMemory,
 }
 
-/// The memory of a page. It travels with the request and comes back with the page, so that a replay allocates for its
-/// first page only: pages are large enough for the allocator to hand every one's memory back to the system and fetch it
-/// again.
+/// A page's buffers. They travel with the request and return with the page, so that a replay allocates only once.
+/// Otherwise the allocator would return each page's memory to the system and fetch it again.
 #[derive(Debug, Default)]
 pub struct PageMemory {
-    /// Where items go.
+    /// The buffer for [`Page::items`].
     pub items: Vec<PageItem>,
-    /// Where their bytes go.
+    /// The buffer for [`Page::bytes`].
     pub bytes: Vec<u8>,
 }
 
@@ -201,65 +199,64 @@ pub struct PageMemory {
 pub enum PageItem {
     /// The following items belong to this session.
     Session {
-        /// Its name in the page's bytes.
+        /// The offset and length of the session's name in the page's bytes.
         name: (u32, u32),
-        /// What positions in it are judged by.
+        /// The session's state, for gap checks.
         note: SessionNote,
     },
-    /// Something between the cursor and what follows is gone; `earliest` is where it goes on.
+    /// Events between the cursor and the next item were evicted.
     Exhausted {
-        /// The position to announce.
+        /// The position at which the session continues.
         earliest: Position,
     },
-    /// The session asked for is neither held nor remembered, or has never had a position: to be judged when its first
-    /// event with one comes.
+    /// The requested session has no known position, so the gap check must wait for its first event that has one.
     Unknown {
-        /// The asked position.
+        /// The requested position.
         asked: Position,
     },
     /// A cursor subscription may have missed events.
     Gap(GapReason),
     /// An event.
     Event {
-        /// Its bytes in the page.
+        /// The offset and length of the event in the page's bytes.
         raw: (u32, u32),
-        /// When it arrived at the owner (or was forwarded again).
+        /// The event's arrival number.
         arrival: u64,
-        /// Its position.
+        /// The event's position, if it has one.
         position: Option<Position>,
-        /// Its position, or the one it was placed right behind.
+        /// The event's position or, if it has none, the position that it was placed after.
         placement: Option<Position>,
-        /// How to frame it without reading it.
+        /// The attributes needed to frame the event without parsing it.
         outline: Outline,
     },
 }
 
-/// A page on its way to the reader.
+/// A batch of replayed events and notices, sent from an owner to a reader.
 #[derive(Debug)]
 pub struct Page {
-    /// For whom.
+    /// The requesting subscription.
     pub sub: SubRef,
-    /// From where the next page is to be read; `None` if nothing is left at this owner: a live replay is live there
-    /// from now on.
+    /// The cursor for the next page. `None` if this owner is finished, in which case any live delivery from it starts
+    /// now.
     pub next: Option<Cursor>,
     /// The owner's newest arrival number when the page was read.
     pub arrival: u64,
-    /// Bytes that were looked at for it.
+    /// Bytes examined for this page.
     pub scanned: usize,
-    /// What it holds, in order.
+    /// The contents, in order.
     pub items: Vec<PageItem>,
     /// The bytes that items refer to.
     pub bytes: Vec<u8>,
 }
 
 impl Page {
-    /// The bytes of an item.
+    /// Returns the bytes at an item's offset and length.
     #[must_use]
     pub fn slice(&self, (start, len): (u32, u32)) -> &[u8] {
         self.bytes.get(start as usize..start as usize + len as usize).unwrap_or_default()
     }
 
-    /// What the page was written into, for the next one; what one huge event made of it is given back.
+    /// Empties the buffers for reuse, and releases any capacity above twice `bytes_max`.
     #[must_use]
     pub fn into_memory(self, bytes_max: usize) -> PageMemory {
         let Self { mut items, mut bytes, .. } = self;
@@ -269,19 +266,19 @@ impl Page {
         PageMemory { items, bytes }
     }
 
-    /// Bytes the page keeps alive.
+    /// Returns the size of the page's contents in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.bytes.len() + self.items.len() * size_of::<PageItem>()
     }
 }
 
-/// What a consumer's asked position is judged by (§3).
+/// The state of a session that a gap check needs (§3).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SessionNote {
-    /// Lowest position ever admitted.
+    /// The lowest position ever buffered.
     pub lowest: Option<Position>,
-    /// What an announcement would name.
+    /// The earliest position still buffered, which a gap notice names.
     pub earliest: Option<Position>,
     /// The hash of the agent that began the session, or 0.
     pub agent: u64,

@@ -1,15 +1,15 @@
-//! How much of an answer that cannot hold everything each connection gets (contract §4, §6.7).
+//! Divides a connection list's size limit fairly among the connections (protocol §4, §6.7).
 //!
-//! The rule is the fair one: all connections may have the same number of bytes, as many as fit. Who asks for less has
-//! it all, so what is left out is of those who have most, and nobody can crowd out the others.
+//! Every connection gets the same byte limit, the highest at which the list fits. Only the connections with the most
+//! entries are truncated, so none can crowd out the others.
 //!
-//! Sizes are counted by powers of two, so that a core's part is of one size however many connections it has. What a
-//! share costs is therefore known from above: too little may be given, never too much.
+//! Sizes are counted in power-of-two buckets, so that the message has a fixed size. The computed limit may therefore be
+//! too low, but never too high.
 
-/// Sizes of what connections have to tell.
+/// A histogram of the sizes of connections' list entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sizes {
-    /// By the number of bits of a size: how many of these there are, and their sum in bytes.
+    /// The count and the sum of the sizes, indexed by their bit length.
     buckets: [(u64, u64); 65],
 }
 
@@ -20,7 +20,7 @@ impl Default for Sizes {
 }
 
 impl Sizes {
-    /// Counts what one connection has to tell, in bytes.
+    /// Adds one connection's size in bytes.
     pub fn add(&mut self, bytes: usize) {
         let bytes = bytes as u64;
         if let Some((count, sum)) = self.buckets.get_mut((u64::BITS - bytes.leading_zeros()) as usize) {
@@ -29,7 +29,7 @@ impl Sizes {
         }
     }
 
-    /// Counts another core's, too.
+    /// Adds another core's histogram.
     pub fn merge(&mut self, other: &Self) {
         for ((count, sum), (more, bytes)) in self.buckets.iter_mut().zip(&other.buckets) {
             *count += more;
@@ -37,8 +37,8 @@ impl Sizes {
         }
     }
 
-    /// The most bytes that every connection may have so that all together stay within `bytes_max`. At least `bytes_max`
-    /// if nothing need be left out.
+    /// Returns the highest per-connection limit that keeps the total within `bytes_max`, or `bytes_max` if everything
+    /// fits.
     #[must_use]
     pub fn share(&self, bytes_max: usize) -> usize {
         let bytes_max = bytes_max as u64;
@@ -50,7 +50,7 @@ impl Sizes {
         usize::try_from(fits).unwrap_or(usize::MAX)
     }
 
-    /// What that share for everybody costs at most.
+    /// Returns an upper bound of the total size if each connection is limited to `share` bytes.
     fn cost(&self, share: u64) -> u64 {
         let costs = self.buckets.iter().map(|(count, sum)| (*sum).min(count.saturating_mul(share)));
         costs.fold(0, u64::saturating_add)

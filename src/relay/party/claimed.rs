@@ -1,7 +1,6 @@
-//! The sessions that one connection claims (§6.2): for the roster, `/connections`, and the limit of claims. Who claims
-//! a session, as its owner knows it, is `owner/claims.rs`'s.
+//! The sessions that one connection claims, for the roster, `/connections` and the claim limits (protocol §6.2).
 //!
-//! Invariant: `bytes` is what the claims of a connection take.
+//! The owners keep the reverse mapping, from session to connections (`owner/claims.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use crate::base::footprint;
 
 use crate::relay::mail::claim::Claimant;
 
-/// Bytes that a claim takes: at its connection by age and by name, at the owner the session's claimants, and the name.
+/// Returns the bytes that a claim uses, on its connection's core and on the owner together.
 fn footprint_of(session: &str) -> usize {
     const FIXED: usize = AgedMap::<()>::ENTRY_BYTES
         + footprint::table_entry::<(Arc<str>, Vec<Claimant>)>()
@@ -19,11 +18,10 @@ fn footprint_of(session: &str) -> usize {
     FIXED + footprint::text(session.len())
 }
 
-/// The sessions one connection claims, oldest first; bounded in number and in the bytes of their names, the oldest
-/// lapses.
+/// The sessions that one connection claims, oldest first.
 #[derive(Debug, Default)]
 pub struct ClaimedSessions {
-    /// Boxed, and none without a claim: most connections only watch.
+    /// `None` without a claim, which keeps the many consumer-only connections small.
     claimed: Option<Box<Claimed>>,
 }
 
@@ -32,7 +30,7 @@ struct Claimed {
     sessions: AgedMap<()>,
     /// The sessions that were restored and that the connection has not published to since.
     restored: BTreeSet<Arc<str>>,
-    /// That all claims take.
+    /// The sum of [`footprint_of`] over all claims.
     bytes: usize,
 }
 
@@ -62,21 +60,20 @@ impl ClaimedSessions {
         true
     }
 
-    /// The oldest claim, taken out, if there are more than `max`, or more than one that take more than `bytes_max`
-    /// bytes.
+    /// Removes and returns the oldest claim if there are more than `max`, or if several claims exceed `bytes_max` bytes
+    /// together.
     pub fn lapse(&mut self, max: usize, bytes_max: usize) -> Option<Arc<str>> {
         let Claimed { sessions, bytes, .. } = &**self.claimed.as_ref()?;
         if sessions.len() <= max && (*bytes <= bytes_max || sessions.len() <= 1) { None } else { self.pop_oldest() }
     }
 
-    /// The oldest claim, taken out.
     pub fn pop_oldest(&mut self) -> Option<Arc<str>> {
         let oldest = self.claimed.as_mut()?.sessions.pop_oldest()?;
         self.give_back(&oldest);
         Some(oldest)
     }
 
-    /// Ends the claim on `session`; whether it stood.
+    /// Ends the claim on `session`. Returns whether it existed.
     pub fn end(&mut self, session: &str) -> bool {
         let stood = self.claimed.as_mut().is_some_and(|claimed| claimed.sessions.remove(session).is_some());
         if stood {
@@ -85,7 +82,7 @@ impl ClaimedSessions {
         stood
     }
 
-    /// A claim has been taken out.
+    /// Updates the bookkeeping after a claim was removed from `sessions`.
     fn give_back(&mut self, session: &str) {
         if let Some(claimed) = &mut self.claimed {
             claimed.bytes -= footprint_of(session);
@@ -94,19 +91,18 @@ impl ClaimedSessions {
         self.claimed.take_if(|claimed| claimed.sessions.is_empty());
     }
 
-    /// Whether nothing is claimed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.claimed.is_none()
     }
 
-    /// Bytes that the claims take.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.claimed.as_ref().map_or(0, |claimed| claimed.bytes)
     }
 
-    /// The claimed sessions from a number on, each with its own, oldest first. A claim keeps its number.
+    /// Returns the claims from the serial number `number` on, oldest first, each with its number. Numbers do not
+    /// change.
     pub fn iter_from(&self, number: u64) -> impl Iterator<Item = (u64, &str)> {
         self.claimed.iter().flat_map(move |claimed| claimed.sessions.ages_from(number))
     }

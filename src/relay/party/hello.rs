@@ -1,4 +1,4 @@
-//! A WebSocket connection as the activity relay knows it: its hello and its claims (contract §6.1, §6.2, §6.7).
+//! A WebSocket client's hello and state, and its entries in connection lists (protocol §6.1, §6.2, §6.7).
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -13,24 +13,22 @@ use crate::relay::mail::claim::Control;
 use crate::relay::mail::list::List;
 use crate::relay::party::claimed::ClaimedSessions;
 
-/// Of what a party says of itself, and of a name that it claims, who watches the process is told so many bytes at most.
+/// The admin API omits an instance or session name that is longer than this, in bytes.
 const DESCRIBED_BYTES_MAX: usize = 256;
-/// Claims that are told of.
+/// Maximum claims that the admin API lists for one client.
 const DESCRIBED_CLAIMS_MAX: usize = 8;
 
-/// What a party may do.
+/// The role that a client declares in its hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Sends events and takes commands.
+    /// Publishes events and receives commands.
     Emitter,
-    /// Subscribes.
+    /// Subscribes to events.
     Consumer,
-    /// Both.
     Both,
 }
 
 impl Role {
-    /// The word on the wire.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -40,25 +38,23 @@ impl Role {
         }
     }
 
-    /// Returns whether it may request the roster.
+    /// Returns whether the client may request the roster.
     #[must_use]
     pub fn consumes(self) -> bool {
         self != Self::Emitter
     }
 
-    /// Whether its events claim their sessions.
+    /// Returns whether the client's events claim their sessions.
     #[must_use]
     pub fn emits(self) -> bool {
         self != Self::Consumer
     }
 }
 
-/// What a connection said of itself. Declared members are kept as written, for the roster.
+/// A client's hello. JSON members are kept verbatim, for the roster.
 #[derive(Debug)]
 pub struct Hello {
-    /// Its role.
     pub role: Role,
-    /// `identity`
     identity: Option<Box<str>>,
     /// `capabilities.control`
     pub control: Control,
@@ -68,12 +64,10 @@ pub struct Hello {
     client: Option<Box<ClientTag>>,
 }
 
-/// Why a first message is no hello.
+/// The reason for rejecting a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HelloFault {
-    /// `hello-required`, `version-unsupported` or `invalid-hello`.
     pub code: Code,
-    /// The rule.
     pub detail: &'static str,
 }
 
@@ -122,31 +116,30 @@ impl Hello {
 pub struct Party {
     /// When the client connected.
     pub since: SystemTime,
-    /// What it said of itself, once it has.
+    /// `None` until the client has sent its hello.
     pub hello: Option<Box<Hello>>,
-    /// What it claims.
     pub claims: ClaimedSessions,
-    /// Its next message waits for the answer to the last one.
+    /// Whether reading is paused until the previous message has been handled.
     pub awaiting: bool,
-    /// It has sent events since its last ping.
+    /// Whether the client has published events since its last ping.
     pub published: bool,
 }
 
-/// What a connection has to tell, around the names of its claims.
+/// The JSON text around the session names in a connection's part of a list.
 #[derive(Debug)]
 pub struct Portion {
-    /// Before the first name; if there is one, the names are a list of its own.
+    /// Precedes the first name. If it is not empty, it opens a nested array for the names.
     pub head: Vec<u8>,
-    /// Before each name.
+    /// Precedes each name.
     pub item: &'static str,
-    /// Behind each name.
+    /// Follows each name.
     pub behind: Vec<u8>,
-    /// Behind the last name.
+    /// Follows the last name.
     pub tail: Vec<u8>,
 }
 
 impl Portion {
-    /// Bytes it holds.
+    /// Returns the combined length of `head`, `behind` and `tail`.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.head.len() + self.behind.len() + self.tail.len()
@@ -154,7 +147,7 @@ impl Portion {
 }
 
 impl Party {
-    /// Writes what it says of itself and the first of what it claims, for who watches the process.
+    /// Writes the client's role, instance and oldest claims for the admin API.
     pub fn describe(&self, members: &mut ObjectWriter) {
         let Some(hello) = &self.hello else { return };
         members.string("role", hello.role.as_str());
@@ -171,8 +164,8 @@ impl Party {
         }
     }
 
-    /// What it has to tell: in the roster an entry for each claim, in `GET /connections` one that lists them. Nothing
-    /// before its hello.
+    /// Returns the template for the client's part of a list: one entry per claim in the roster, or one entry in `GET
+    /// /connections`. Returns `None` if the client is not listed.
     pub fn portion(&self, list: List, subscriptions: impl FnOnce() -> usize) -> Option<Portion> {
         let hello = self.hello.as_ref()?;
         match list {
@@ -203,7 +196,7 @@ impl Party {
 }
 
 impl Hello {
-    /// Bytes that it takes.
+    /// Returns the memory used, in bytes.
     #[must_use]
     pub fn footprint(&self) -> usize {
         let verbatim = [&self.identity, &self.emits];
@@ -225,13 +218,13 @@ impl Hello {
         self.client.as_deref()
     }
 
-    /// The agent that it names, for the log.
+    /// Returns an excerpt of the agent's name, for the log.
     #[must_use]
     pub fn agent(&self) -> Option<String> {
         Some(excerpt(&self.full_agent()?))
     }
 
-    /// Returns the agent that it names, however long.
+    /// Returns the agent's full name.
     pub(super) fn full_agent(&self) -> Option<Cow<'_, str>> {
         self.identity_member("agent")?.string()
     }
@@ -247,7 +240,7 @@ impl Hello {
     }
 }
 
-/// A declared member, behind others of its object; absent if it was not declared.
+/// Appends a comma and a JSON member, unless the value is `None`.
 fn write_member(out: &mut Vec<u8>, name: &str, verbatim: Option<&str>) {
     if let Some(value) = verbatim {
         out.extend_from_slice(format!(",\"{name}\":").as_bytes());

@@ -1,12 +1,12 @@
-//! One core's part of the roster (§6.7) and of `GET /connections` (§4), written some at a time.
+//! Builds one core's part of the roster (protocol §6.7) or of `GET /connections` (§4), over several event loop
+//! iterations.
 //!
-//! A part is asked for twice: first what each connection has to tell is measured ([`Sizes`]), then it is written, each
-//! connection's up to the same share. Of who has more the oldest claims are told. Both are one walk over connections
-//! and their claims that stops when a turn has looked at enough, and goes on where it stopped, by slot and by number of
-//! claim.
+//! Each list takes two passes. The first measures every connection's entries ([`Sizes`]). The second writes them,
+//! oldest claims first, up to the same byte limit for each connection. A pass stops when its budget is spent, and
+//! resumes by connection slot and claim number.
 //!
-//! Invariants: what a connection says is written whole or taken back (it may be gone when its turn comes again); a
-//! part never exceeds its bound, whatever was claimed since it was measured.
+//! Invariants: if a connection closes between two steps, its partly written entries are removed. A part never exceeds
+//! its size limit, even if claims were added after the first pass.
 
 use std::collections::VecDeque;
 
@@ -20,28 +20,28 @@ use crate::relay::mail::list::{Ask, List, Part};
 use crate::relay::mail::share::Sizes;
 use crate::relay::party::hello::{Party, Portion};
 
-/// A look is one connection or claim, or that many bytes.
+/// One unit of work is a connection, a claim, or this many bytes.
 const BYTES_PER_LOOK: usize = 64;
 
-/// Parts to be told, first to last.
+/// The queue of list requests for this core.
 #[derive(Debug, Default)]
 pub struct Listings {
     asked: VecDeque<Listing>,
 }
 
 impl Listings {
-    /// A core asks for a part of at most `bytes_max` bytes.
+    /// Queues a request from the core `from` for a part of at most `bytes_max` bytes.
     pub fn push(&mut self, from: CoreId, ask: Ask, bytes_max: usize) {
         self.asked.push_back(Listing::new(from, ask, bytes_max));
     }
 
-    /// Whether nothing is asked for.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.asked.is_empty()
     }
 
-    /// Goes on for so many looks. Returns a part that is complete, and for whom.
+    /// Does up to `looks` units of work on the first request. Once it is complete, returns the requesting core and the
+    /// part.
     pub fn step(
         &mut self,
         parties: &ByConn<Party>,
@@ -57,7 +57,7 @@ impl Listings {
     }
 }
 
-/// What is left of a turn.
+/// The units of work left in this iteration.
 #[derive(Debug)]
 struct Looks(usize);
 
@@ -67,33 +67,32 @@ impl Looks {
     }
 }
 
-/// A connection being told.
+/// The progress within one connection's entries.
 #[derive(Debug)]
 struct Telling {
     conn: ConnId,
     portion: Portion,
-    /// Number of the claim that comes next.
     next_claim: u64,
-    /// Where in the part its own begins.
+    /// The offset in the part at which this connection's entries begin.
     start: usize,
-    /// Bytes of what it has told, and of its portion's end.
+    /// The bytes of its entries so far, including the template's tail.
     bytes: usize,
     is_first: bool,
 }
 
-/// A part being made.
+/// A part that is being measured or written.
 #[derive(Debug)]
 struct Listing {
     from: CoreId,
     list: List,
-    /// Bytes that a connection may have.
+    /// Maximum bytes per connection.
     share: usize,
     bytes_max: usize,
-    /// Measured; `None` while writing.
+    /// `Some` in the measuring pass.
     sizes: Option<Box<Sizes>>,
     written: Vec<u8>,
     truncated: bool,
-    /// The slot to look at next.
+    /// The next connection slot to examine.
     slot: u32,
     telling: Option<Telling>,
     scratch: Vec<u8>,
@@ -103,7 +102,7 @@ struct Listing {
 impl Listing {
     fn new(from: CoreId, ask: Ask, bytes_max: usize) -> Self {
         let (list, share, sizes) = match ask {
-            // More than all together may have need not be told apart.
+            // Measuring a connection can stop once it alone exceeds the whole limit.
             Ask::Sizes(list) => (list, bytes_max, Some(Box::default())),
             Ask::Entries { list, share } => (list, share, None),
             Ask::Within(inner) => return Self { grants: Some(inner.1), ..Self::new(from, inner.0, bytes_max) },
@@ -133,7 +132,7 @@ impl Listing {
         (from, part)
     }
 
-    /// Goes on as far as the looks go. Whether nothing is left to be told.
+    /// Continues until the budget is spent. Returns whether the part is complete.
     fn step(&mut self, parties: &ByConn<Party>, subscriptions: &dyn Fn(ConnId) -> usize, looks: &mut Looks) -> bool {
         while looks.0 > 0 {
             if let Some(telling) = self.telling.take() {
@@ -148,17 +147,17 @@ impl Listing {
             self.slot += 1;
             let Some((conn, party)) = found else { continue };
             let Some(portion) = party.portion(self.list, || subscriptions(conn)) else { continue };
-            // Building the portion walks the whole hello, however little of it is listed.
+            // Building the template scans the whole hello, however little of it is listed.
             looks.spend(portion.bytes().max(party.hello.as_ref().map_or(0, |hello| hello.footprint())));
             self.telling = self.begin(conn, portion);
         }
         false
     }
 
-    /// Begins with a connection, if there is room for what it says of itself.
+    /// Begins a connection's entries. Returns `None` if even the text without claims does not fit.
     fn begin(&mut self, conn: ConnId, portion: Portion) -> Option<Telling> {
         let start = self.written.len();
-        // The comma before it.
+        // A head needs a comma before it.
         let bytes = portion.head.len() + portion.tail.len() + usize::from(!portion.head.is_empty());
         if self.sizes.is_none() {
             if !self.takes(start, bytes) {
@@ -173,12 +172,12 @@ impl Listing {
         Some(Telling { conn, portion, next_claim: 0, start, bytes, is_first: true })
     }
 
-    /// Whether a connection whose own begins at `start` may have so many bytes.
+    /// Returns whether `bytes` bytes for one connection fit at the offset `start`.
     fn takes(&self, start: usize, bytes: usize) -> bool {
         bytes <= self.share && start + bytes <= self.bytes_max
     }
 
-    /// Goes on with a connection's claims; `None` once it has told what it may.
+    /// Continues with a connection's claims. Returns `None` once the connection is finished.
     fn go_on(&mut self, parties: &ByConn<Party>, mut telling: Telling, looks: &mut Looks) -> Option<Telling> {
         let Some(party) = parties.get(telling.conn) else {
             self.written.truncate(telling.start);
@@ -252,7 +251,7 @@ mod tests {
         ConnId { slot, generation: 0 }
     }
 
-    /// A connection of that agent with so many claims `s0`, `s1`, …
+    /// Returns a client with the claims `s0`, `s1`, …
     fn party(agent: &str, claims: usize) -> Party {
         let hello = format!(r#"{{"type":"hello","versions":["0.1"],"role":"both","identity":{{"agent":"{agent}"}}}}"#);
         let mut party = Party {
@@ -276,7 +275,7 @@ mod tests {
         parties
     }
 
-    /// The part that is asked for, and in how many steps it was made.
+    /// Returns the requested part and the number of steps that it took.
     fn part(parties: &ByConn<Party>, ask: Ask, bytes_max: usize) -> (Part, usize) {
         let mut listings = Listings::default();
         listings.push(FIRST, ask, bytes_max);
@@ -291,7 +290,7 @@ mod tests {
         unreachable!()
     }
 
-    /// What is written of a list, and whether something was left out.
+    /// Returns a list's entries and whether it was truncated.
     fn entries(parties: &ByConn<Party>, list: List, share: usize, bytes_max: usize) -> (String, bool) {
         match part(parties, Ask::Entries { list, share }, bytes_max).0 {
             Part::Entries { entries, truncated } => (String::from_utf8(entries).unwrap(), truncated),

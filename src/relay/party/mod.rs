@@ -1,4 +1,4 @@
-//! A WebSocket client of the activity relay: what it may do, what it claims, and what it says (contract §6).
+//! The activity relay's WebSocket clients (*parties*): their hellos, claims and requests (protocol §6).
 
 pub mod claimed;
 pub mod hello;

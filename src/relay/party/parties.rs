@@ -1,7 +1,7 @@
-//! The WebSocket clients of one core: who has said hello, what they claim, and whose next message waits (contract §6).
+//! The table of one core's WebSocket clients, with their hellos and claims (protocol §6).
 //!
-//! Invariants: what hellos and claims take is counted as remembered ([`Shared::remember`]) until they are gone; when a
-//! client is gone or cut, its claims are withdrawn at the owners, a few at a time and after the events that made them.
+//! Invariants: the memory of hellos and claims is charged ([`Shared::remember`]) until they are removed. A disconnected
+//! client's claims are withdrawn from the owners a limited number at a time, after the events that made them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,53 +19,49 @@ use crate::relay::party::claimed::ClaimedSessions;
 use crate::relay::party::hello::{Hello, Party};
 use crate::relay::shared::Shared;
 
-/// See the module.
+/// The WebSocket clients of one core.
 #[derive(Debug)]
 pub struct Parties {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     by_conn: ByConn<Party>,
-    /// Connections that are gone or cut, with claims that are still to be ended.
+    /// Disconnected clients whose claims have yet to be withdrawn.
     over: VecDeque<(ConnId, ClaimedSessions)>,
 }
 
 impl Parties {
-    /// Nobody yet.
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         Self { shared, metrics, by_conn: ByConn::default(), over: VecDeque::new() }
     }
 
-    /// Other bounds hold from now on.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
-    /// A WebSocket has been opened at that time, RFC 3339.
+    /// Adds a WebSocket that was opened at `since`.
     pub fn open(&mut self, conn: ConnId, since: SystemTime) {
         let party = Party { since, hello: None, claims: ClaimedSessions::default(), awaiting: false, published: false };
         self.by_conn.insert(conn, party);
     }
 
-    /// A connection's party, if it is a WebSocket.
     #[must_use]
     pub fn get(&self, conn: ConnId) -> Option<&Party> {
         self.by_conn.get(conn)
     }
 
-    /// All of them.
     #[must_use]
     pub fn all(&self) -> &ByConn<Party> {
         &self.by_conn
     }
 
-    /// Whether no claim is left to be ended.
+    /// Returns whether no claim is waiting to be withdrawn.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.over.is_empty()
     }
 
-    /// A party has said hello.
+    /// Stores and counts a client's hello.
     pub fn greet(&mut self, conn: ConnId, hello: Hello) {
         let Some(party) = self.by_conn.get_mut(conn) else { return };
         self.shared.remember(&self.metrics, 0, hello.footprint());
@@ -73,7 +69,7 @@ impl Parties {
         party.hello = Some(Box::new(hello));
     }
 
-    /// A party publishes an event. Returns the claim that this makes or ends (§6.2).
+    /// Records that a client has published an event. Returns the claim that the event begins or ends (§6.2).
     pub fn publish(&mut self, conn: ConnId, event: &Event<'_>) -> Option<ClaimNote> {
         let party = self.by_conn.get_mut(conn)?;
         party.published = true;
@@ -102,12 +98,12 @@ impl Parties {
         self.shared.remember(&self.metrics, before, party.claims.bytes());
     }
 
-    /// Whether it has published since it was asked last.
+    /// Returns whether the client has published since the last call.
     pub fn take_published(&mut self, conn: ConnId) -> bool {
         self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.published))
     }
 
-    /// Takes out the party's oldest claim if a limit of claims is exceeded, its own or that of all connections.
+    /// Removes the client's oldest claim if a per-connection or process-wide limit on claims is exceeded.
     pub fn lapse(&mut self, conn: ConnId) -> Option<Arc<str>> {
         let limits = &self.shared.limits;
         let max = if self.shared.remembers_too_much(0) { 1 } else { limits.claims_per_connection_max };
@@ -118,20 +114,21 @@ impl Parties {
         Some(session)
     }
 
-    /// The next message waits for the answer to this one. Said before the asking: on one core the answer may be there
-    /// before the asking returns.
+    /// Marks a client as waiting for a reply. Call this before sending the request, because a request to the same core
+    /// may be answered at once.
     pub fn await_answer(&mut self, conn: ConnId) {
         if let Some(party) = self.by_conn.get_mut(conn) {
             party.awaiting = true;
         }
     }
 
-    /// The answer is out. Returns whether it was waited for.
+    /// Clears the mark of [`Parties::await_answer`]. Returns whether it was set.
     pub fn answered(&mut self, conn: ConnId) -> bool {
         self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.awaiting))
     }
 
-    /// A consumer that was cut takes no command any more: its claims end with the cut, not with its socket.
+    /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
+    /// still be open.
     pub fn on_cut(&mut self, conn: ConnId) {
         if let Some(party) = self.by_conn.get_mut(conn) {
             let claims = std::mem::take(&mut party.claims);
@@ -139,7 +136,7 @@ impl Parties {
         }
     }
 
-    /// A connection is over.
+    /// Removes a closed connection and schedules the withdrawal of its claims.
     pub fn on_gone(&mut self, conn: ConnId) {
         let Some(party) = self.by_conn.remove(conn) else { return };
         if let Some(hello) = &party.hello {
@@ -155,7 +152,8 @@ impl Parties {
         }
     }
 
-    /// Ends claims of connections that are over. What these have sent must be on its way.
+    /// Withdraws a limited number of disconnected clients' claims. Their events must already have been sent to the
+    /// owners.
     pub fn end_claims(&mut self, sent: &mut Sent) {
         let mut left = self.shared.budgets.claims_ended;
         while left > 0

@@ -1,4 +1,4 @@
-//! What a client frame asks for (contract §6.3, §6.5, §6.7): read and checked here, done by `socket.rs`.
+//! Parses and validates a WebSocket client's request frames (protocol §6.3, §6.5, §6.7). `socket.rs` executes them.
 
 use crate::base::time::Now;
 use crate::engine::service::ConnId;
@@ -19,44 +19,38 @@ use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
 use crate::relay::stream::{self, AskBounds};
 
-/// See the module.
+/// The action that a client's frame requires.
 #[derive(Debug)]
 pub enum FrameRequest {
-    /// Nothing: it is passed over.
+    /// Ignore the frame.
     Nothing,
-    /// Nothing: it is refused with this answer.
+    /// Send this `error` frame.
     Refused(Code, Vec<u8>),
-    /// This pong, behind what the party has published.
+    /// Send this pong, after the client's earlier events are buffered.
     Pong(Vec<u8>),
-    /// A subscription.
     Subscribe(Wanted),
-    /// The subscriptions to end, and the response.
+    /// End these subscriptions and send this reply.
     Unsubscribe(Vec<SubRef>, Vec<u8>),
-    /// The roster, answered with this id.
+    /// Send the roster, with this request id.
     Roster(Box<str>),
 }
 
-/// Who asks, and what decides over it.
+/// The client and relay state that a request is validated against.
 #[derive(Debug)]
 pub struct Requester<'a> {
-    /// The limits, and what all connections take.
     pub shared: &'a Shared,
-    /// Its subscriptions among all.
     pub subscriptions: &'a Subscriptions,
-    /// Its hello.
     pub party: &'a Party,
-    /// Itself.
     pub conn: ConnId,
-    /// Now.
     pub now: Now,
-    /// Its read grants, if it has a scoped token.
+    /// The client's read grants, if it has a scoped token.
     pub grants: Option<&'a GrantList>,
     /// Whether its token may send any command. Such a client may ask for the roster without a read grant.
     pub may_command: bool,
 }
 
 impl Requester<'_> {
-    /// Reads a frame.
+    /// Parses and validates a frame.
     #[must_use]
     pub fn read(&self, text: &[u8]) -> FrameRequest {
         // The event parser has read the same text, so this cannot fail.
@@ -110,7 +104,7 @@ impl Requester<'_> {
                 Some("all") => From::All,
                 _ => return Err(Refusal::new(Code::InvalidFilter, stream::FROM_RULE)),
             },
-            // On a WebSocket every fault of a subscribe but an exceeded limit is `invalid-filter` (§6.3).
+            // On a WebSocket, every error in a `subscribe` except an exceeded limit is `invalid-filter` (§6.3).
             Some(positions) => stream::positions(positions, bounds).map_err(as_invalid_filter)?,
         };
         let level = object.member("capture").filter(|level| loose::is_truthy(*level));
@@ -124,7 +118,7 @@ impl Requester<'_> {
         Ok(wanted)
     }
 
-    /// Whether there is memory for one more subscription, of the connection's share and of all together.
+    /// Checks a new subscription against the per-connection and process-wide memory limits.
     fn check_weight(&self, wanted: &Wanted) -> Result<(), Refusal<Code>> {
         let weight = wanted.footprint(self.shared.owners.cores()).whole;
         let bytes_max = self.shared.limits.connection_remembered_bytes_max();
@@ -165,7 +159,7 @@ fn as_invalid_filter(refusal: Refusal<Code>) -> Refusal<Code> {
     }
 }
 
-/// An `error` that answers a frame.
+/// Builds the `error` reply to the request `id`.
 fn refused(id: &str, code: Code, detail: &str) -> FrameRequest {
     FrameRequest::Refused(code, message::error(id, code, detail))
 }

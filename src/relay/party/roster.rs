@@ -1,9 +1,8 @@
-//! Lists of connections: the roster (§6.7) and `GET /connections` (§4). The core that is asked gathers the list
-//! ([`Listed`]); `listing.rs` has the part of one core; [`ConnectionLists`] holds both.
+//! Merges all cores' connection lists into the roster (protocol §6.7) or the response to `GET /connections` (§4).
 //!
-//! All cores are asked twice: how much each connection has to tell, then for the entries, each connection's up to the
-//! share that makes all fit into one answer (`share.rs`). So no answer exceeds its size, whatever is claimed,
-//! and memory never holds more than an answer and its parts.
+//! The client's core queries all cores twice: first for the size of each connection's entries, then for the entries,
+//! with a per-connection limit at which they all fit (`mail/share.rs`). A response therefore never exceeds its size
+//! limit, and memory holds at most one response and its parts. `listing.rs` builds one core's part.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +23,7 @@ use crate::relay::party::listing::Listings;
 use crate::relay::party::parties::Parties;
 use crate::relay::shared::Shared;
 
-/// The lists that are asked for on this core, and what it tells for those of all cores.
+/// The lists that this core's clients have requested, and the parts that this core is building.
 #[derive(Debug)]
 pub struct ConnectionLists {
     shared: Arc<Shared>,
@@ -33,28 +32,26 @@ pub struct ConnectionLists {
 }
 
 impl ConnectionLists {
-    /// Nobody asks yet.
     #[must_use]
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared, gatherings: Gatherings::default(), listings: Listings::default() }
     }
 
-    /// Other bounds hold from now on.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
-    /// A connection asks, which has no answer outstanding.
+    /// Queues a list request. The connection must have no other in flight.
     pub fn ask(&mut self, conn: ConnId, asker: Asker, grants: Option<GrantList>) {
         self.gatherings.push(conn, Listed { grants, ..Listed::new(asker, self.shared.limits.listing_bytes_max()) });
     }
 
-    /// A connection is over: nothing need be gathered for it.
+    /// Drops the request of a closed connection.
     pub fn forget(&mut self, conn: ConnId) {
         self.gatherings.forget(conn);
     }
 
-    /// A core asks for this one's part.
+    /// Queues another core's, or this core's, request for this core's part.
     pub fn on_asked(&mut self, from: CoreId, ask: Ask) {
         self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
     }
@@ -70,7 +67,7 @@ impl ConnectionLists {
         }
     }
 
-    /// Begins the next list, and goes on with what this core has to tell.
+    /// Starts the next list request, and continues building this core's parts.
     pub fn go_on(&mut self, sent: &mut Sent, parties: &Parties, subscriptions: &dyn Fn(ConnId) -> usize) {
         if let Some(ask) = self.gatherings.begin(self.shared.owners.cores()) {
             self.ask_all(sent, ask);
@@ -84,25 +81,25 @@ impl ConnectionLists {
         sent.extend(self.shared.owners.every_core().map(|core| (core, RelayMail::Gather(ask.clone()))));
     }
 
-    /// Whether [`ConnectionLists::go_on`] would do something.
+    /// Returns whether [`ConnectionLists::go_on`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.gatherings.has_work() || !self.listings.is_empty()
     }
 
-    /// Whether nobody waits for a list or a part of one.
+    /// Returns whether no list or part is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.gatherings.is_empty() && self.listings.is_empty()
     }
 }
 
-/// How a connection that asked is answered.
+/// The kind of list that a client has requested.
 #[derive(Debug)]
 pub enum Asker {
-    /// By a `roster` frame with this id.
+    /// A `roster` frame with this request id.
     Roster(Box<str>),
-    /// By a response.
+    /// The response to `GET /connections`.
     Connections,
 }
 
@@ -115,24 +112,22 @@ impl Asker {
     }
 }
 
-/// A list being gathered; in the end, the answer.
+/// A list that is being merged from the parts of all cores.
 #[derive(Debug)]
 pub struct Listed {
-    /// How it is answered.
     asker: Asker,
-    /// JSON objects with commas between them.
+    /// Comma-separated JSON objects.
     entries: Vec<u8>,
-    /// Whether something was left out.
     truncated: bool,
     bytes_max: usize,
-    /// While these are asked for.
+    /// `Some` during the measuring pass.
     sizes: Option<Box<Sizes>>,
     /// The grants that limit which sessions are listed.
     grants: Option<GrantList>,
 }
 
 impl Listed {
-    /// A list whose entries have `bytes_max` at most.
+    /// Creates an empty list whose entries may take `bytes_max` bytes.
     #[must_use]
     pub fn new(asker: Asker, bytes_max: usize) -> Self {
         Self { asker, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }
@@ -161,7 +156,7 @@ impl Listed {
         if self.entries.is_empty() {
             self.entries = more;
         } else if self.entries.len() + 1 + more.len() > self.bytes_max {
-            // Only if much was claimed since it was measured.
+            // This happens only if many claims were added after the measuring pass.
             self.truncated = true;
         } else if !more.is_empty() {
             self.entries.push(b',');
@@ -214,7 +209,7 @@ impl Gathering for Listed {
 mod tests {
     use super::*;
 
-    /// The answer from cores that tell of so many bytes and then so much.
+    /// Merges the `sizes` and `parts` of several cores, and asserts that the computed limit is `share`.
     fn gathered(sizes: &[&[usize]], share: usize, parts: &[&str], bytes_max: usize) -> (String, bool) {
         let mut list = Listed::new(Asker::Roster("r".into()), bytes_max);
         assert_eq!(list.begin(), Ask::Sizes(List::Roster));

@@ -1,8 +1,9 @@
-//! `/socket`: what a WebSocket message does (contract §6). Hello first, then events and frames, acted on in order.
+//! Handles the messages of `/socket` in order: first the hello, then events and requests (protocol §6).
 //!
-//! A message whose answer needs other cores (`subscribe`, `roster`, a command, a `ping` behind events) parks its
-//! connection until the answer is out, so that answers keep the order of the messages. So does a large message, which
-//! is read over several turns; it is acted on even if its connection has gone meanwhile.
+//! A message whose reply depends on other cores (`subscribe`, `roster`, a command, or a `ping` after events) pauses
+//! reading until the reply is queued, so that replies keep the order of the messages. A large message also pauses
+//! reading while it is parsed over several event loop iterations. It is handled even if its connection closes
+//! meanwhile.
 
 use std::sync::Arc;
 
@@ -36,24 +37,24 @@ use crate::relay::party::roster::Asker;
 use crate::relay::reader::Reader;
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 
-/// No hello within the hello time.
+/// The error for a hello that did not arrive in time.
 pub(in crate::relay) const TOO_LATE: HelloFault = HelloFault {
     code: Code::HelloRequired,
     detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
 };
 
-/// A message that takes several turns to be read.
+/// A message that is handled in a later iteration, because it is large or rate-limited.
 #[derive(Debug)]
 pub(in crate::relay) struct LargeMessage {
     conn: ConnId,
     text: Vec<u8>,
     parse: SlicedParse,
-    /// Kept here because the message is acted on even after its connection has gone.
+    /// Stored here because the message is handled even after its connection has closed.
     principal: Option<Arc<Principal>>,
 }
 
 impl Relay {
-    /// Acts on a message, or keeps it if it is a large one.
+    /// Handles a WebSocket message, or queues it if it is large.
     pub(in crate::relay) fn hear(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
         let Some(party) = self.parties.get(conn) else { return Flow::Continue };
         let principal = self.principals.get(conn).cloned();
@@ -81,11 +82,11 @@ impl Relay {
         Flow::Continue
     }
 
-    /// Reads on in large messages, and acts on the first that is read.
+    /// Continues parsing the first deferred message, and handles it once it is complete.
     pub(in crate::relay) fn read_messages(&mut self, out: &mut dyn Post<RelayMail>) {
         let mut budget = PARSE_BYTES_PER_TURN;
         let Some(message) = self.messages.front_mut() else { return };
-        // Who has sent something that is no event is told below.
+        // A parse error is reported to the client below.
         if message.parse.walk(&message.text, &mut budget) == Ok(false) {
             return;
         }
@@ -97,7 +98,7 @@ impl Relay {
         }
     }
 
-    /// Acts on a text; a large one has been read already.
+    /// Handles an event, command or request. `sliced` is the finished scan of a deferred message.
     fn act_on_text(
         &mut self,
         out: &mut dyn Post<RelayMail>,
@@ -134,7 +135,7 @@ impl Relay {
                 let claim = self.parties.publish(conn, &event);
                 let bytes = event.raw().len();
                 self.ingest.push_live(&self.shared, event, claim);
-                // Asked before any of it is sent.
+                // Check the backpressure before `lapse_claims` can send the event.
                 self.tell_undone(out.outbox());
                 let room = self.room(out);
                 self.lapse_claims(out, conn);
@@ -196,8 +197,8 @@ impl Relay {
         self.commands.push_back((owner, RelayMail::Owner(OwnerInput::Command(command))));
     }
 
-    /// Claims over a limit end: behind the events that displaced them, and ahead of one that claims the same session
-    /// again.
+    /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
+    /// event that claims the same session again.
     fn lapse_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
         let Some(mut session) = self.parties.lapse(conn) else { return };
         self.flush_live(out);
@@ -224,7 +225,7 @@ impl Relay {
         let roster_grants = || principal.map(|principal| ActivityGrants::of(principal).roster());
         match (Requester { shared: &self.shared, subscriptions, party, conn, now, grants, may_command }).read(text) {
             FrameRequest::Nothing => {}
-            // Behind events the pong says that they are acted on: admitted, and evicted for.
+            // A pong after events confirms that they are buffered and that the resulting evictions are done.
             FrameRequest::Pong(pong) if self.parties.take_published(conn) => {
                 self.flush_live(out);
                 self.parties.await_answer(conn);
@@ -297,13 +298,13 @@ fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>,
     }
 }
 
-/// Answers a message that is refused, and tells the log, as the engine does of requests.
+/// Sends the `error` frame for a refused message, and logs the refusal.
 fn refuse(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, code: Code, error: &[u8]) {
     debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
     reader.push_frame(out, conn, error);
 }
 
-/// Answers a message that is no proper hello, or none at all, and closes (§6.1).
+/// Sends the error for an invalid or missing hello, and closes the connection (§6.1).
 pub(in crate::relay) fn refuse_hello(out: &mut dyn Outbox, conn: ConnId, fault: HelloFault) {
     let HelloFault { code, detail } = fault;
     let error = match code {

@@ -1,13 +1,13 @@
-//! Delivery classes: subscriptions that share filter, ceiling and binding are matched once per event, and their frames
-//! of one turn form a run that every member takes with one push (design "Delivery classes", contract §8).
+//! Delivery classes: groups of subscriptions with the same filter, capture ceiling and framing (protocol §8).
 //!
-//! A class has *members* ([`RunGroup`]), who take its runs blindly, and *others*: subscriptions that need a look of
-//! their own at each event, because their connection has several subscriptions, replays, awaits a judgement or owes an
-//! announcement.
+//! Each event is matched once per class. The class's *members* ([`RunGroup`]) all receive the same bytes, normally with
+//! one push per event loop iteration. Its *individual* subscriptions are checked event by event, because they share a
+//! connection, are replaying, or have a gap check or a `dropped` notice pending.
 //!
-//! Invariants: a subscription is in at most one of the two lists of its class; membership changes only while the class
-//! has no pending pieces (`consumers.rs` settles it first); a class without subscriptions does not exist; the index
-//! holds exactly the filters of existing classes.
+//! Invariants:
+//! - A subscription is in at most one of its class's two lists.
+//! - Membership changes only while the class has no pending frames.
+//! - Every class has a subscription, and the index contains exactly the filters of existing classes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,20 +26,17 @@ use crate::relay::filter::index::Index;
 use crate::relay::mail::SubRef;
 use crate::relay::reader::positions::PositionLog;
 
-/// What makes a class.
+/// The properties that all subscriptions of a class share.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ClassKey {
-    /// What its subscriptions want.
     pub filter: Arc<Filter>,
-    /// The highest level they may see.
+    /// The highest capture level to deliver.
     pub ceiling: Capture,
-    /// How they are framed.
     pub binding: Binding,
-    /// Whether they are sent cursors.
+    /// Whether the subscriptions are sent cursors.
     pub cursors: bool,
 }
 
-/// A class of this core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClassId {
     slot: u32,
@@ -48,82 +45,78 @@ pub struct ClassId {
 
 slab_key!(ClassId);
 
-/// Where a subscription stands in its class.
+/// How a subscription is listed in its class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seat {
-    /// In neither list: not registered yet.
+    /// In neither list, because it is still registering or is being moved.
     Nowhere,
-    /// Among the members.
+    /// Receives the class's shared frames.
     Member {
-        /// At this place.
+        /// The index in the list of members.
         at: u32,
-        /// Offset in the class's stream at which it became one.
+        /// The offset in the class's byte stream at which it joined.
         joined: u64,
     },
-    /// Among the others, at this place.
+    /// Is checked for each event. The value is its index in the list of individual subscriptions.
     Other(u32),
 }
 
-/// One class.
+/// The subscriptions that share a [`ClassKey`].
 #[derive(Debug)]
 pub struct Class {
     key: ClassKey,
-    /// Who takes its runs, and this turn's frames; its stream of bytes is what `log` follows.
+    /// The members and their pending frames.
     group: RunGroup<SubRef>,
-    /// Who is looked at singly.
+    /// The subscriptions that are checked for each event.
     others: Vec<SubRef>,
-    /// Positions along that stream, for the `closing` frame of WebSocket members.
+    /// The event positions in the byte stream of `group`, for the `closing` frame. Only WebSocket classes have a log.
     log: Option<Box<PositionLog<Arc<str>>>>,
     subscriptions: usize,
-    /// What it is counted for.
+    /// The bytes charged for the class.
     footprint: usize,
-    /// What of that is for the log's contents.
+    /// The part of `footprint` that is charged for the log's contents.
     log_footprint: usize,
 }
 
 impl Class {
-    /// What makes it.
     #[must_use]
     pub fn key(&self) -> &ClassKey {
         &self.key
     }
 
-    /// Who takes its runs, by place.
     #[must_use]
     pub fn members(&self) -> &[GroupMember<SubRef>] {
         self.group.members()
     }
 
-    /// Who is looked at singly, by place.
     #[must_use]
     pub fn others(&self) -> &[SubRef] {
         &self.others
     }
 
-    /// Positions along its stream; none where no `closing` names any.
     #[must_use]
     pub fn log(&self) -> Option<&PositionLog<Arc<str>>> {
         self.log.as_deref()
     }
 
-    /// Where pending pieces begin in its stream; its end, if there are none.
+    /// Returns the offset in the class's byte stream up to which frames have been pushed to the members.
     #[must_use]
     pub fn pushed(&self) -> u64 {
         self.group.pushed()
     }
 
-    /// Settles what no member can still have queued.
+    /// Compacts the log records whose frames every member has sent.
     fn settle_log(&mut self, out: &dyn Outbox) {
         let Some(log) = &mut self.log else { return };
         if log.is_long() {
             let most = self.group.members().iter().map(|member| out.queued_bytes(member.conn)).max().unwrap_or(0);
-            // Queued bytes that are not the class's only make this keep more than it must.
+            // Queued bytes from other sources only make the log keep more records than needed.
             log.settle(self.group.bytes().saturating_sub(most as u64));
         }
     }
 }
 
-/// What the list of others takes with its first entry.
+/// The capacity of a `Vec` after its first push.
 const FIRST_OTHERS: usize = 4;
 
 /// All classes of a core.
@@ -132,9 +125,9 @@ pub struct Classes {
     slab: Slab<ClassId, Class>,
     by_key: HashMap<ClassKey, ClassId>,
     index: Index<ClassId>,
-    /// How many classes have each filter: what the owners know as this core's interest.
+    /// The number of classes with each filter. The owners know these filters as this core's interests.
     interests: HashMap<Arc<Filter>, usize>,
-    /// Classes with pieces to be pushed.
+    /// Classes with pending frames.
     unsettled: Vec<ClassId>,
     /// The number of classes with read grants, which the index may return more than once.
     restricted: usize,
@@ -142,8 +135,7 @@ pub struct Classes {
 }
 
 impl Classes {
-    /// Bytes that a class with this filter keeps on all cores: itself, its way into the table and the indices, the
-    /// filter, and what each owner knows of it.
+    /// Returns the bytes that a class with this filter uses on all cores, including its table and index entries.
     #[must_use]
     pub fn footprint(filter: &Filter, cores: usize) -> usize {
         const FIXED: usize = size_of::<Class>()
@@ -157,7 +149,7 @@ impl Classes {
         FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + owners
     }
 
-    /// Enters a subscription; answers its class, and the filter if no class had it before.
+    /// Adds a subscription to the class for `key`. Returns the class, and its filter if that is new on this core.
     pub fn join(&mut self, key: ClassKey, sessions_max: usize, cores: usize) -> (ClassId, Option<Arc<Filter>>) {
         if let Some(&id) = self.by_key.get(&key) {
             if let Some(class) = self.class_mut(id) {
@@ -186,7 +178,7 @@ impl Classes {
         (id, new)
     }
 
-    /// A subscription, already in neither list, leaves; answers the filter if no class has it any more.
+    /// Removes a subscription that is in neither list. Returns the filter if no class uses it any more.
     pub fn leave(&mut self, id: ClassId) -> Option<Arc<Filter>> {
         let class = self.class_mut(id)?;
         class.subscriptions -= 1;
@@ -210,7 +202,7 @@ impl Classes {
         Some(class.key.filter)
     }
 
-    /// Seats a subscription in a class without pending pieces, among its members or its others. Returns where.
+    /// Lists a subscription as a member or as an individual. The class must have no pending frames.
     pub fn seat(&mut self, id: ClassId, conn: ConnId, sub: SubRef, member: bool) -> Seat {
         let Some(class) = self.class_mut(id) else { return Seat::Nowhere };
         if member {
@@ -220,7 +212,8 @@ impl Classes {
         Seat::Other(u32::try_from(class.others.len() - 1).unwrap_or(u32::MAX))
     }
 
-    /// Takes out who has that seat in a class without pending pieces. Returns who has its place now, and the place.
+    /// Removes a subscription from its list. The class must have no pending frames. Returns the subscription that moved
+    /// into the freed index, and that index.
     pub fn unseat(&mut self, id: ClassId, seat: Seat) -> Option<(SubRef, u32)> {
         let class = self.class_mut(id)?;
         match seat {
@@ -233,7 +226,7 @@ impl Classes {
         }
     }
 
-    /// Adds a frame to what the members of a class get this turn, and to its log where the event stands.
+    /// Adds a pending frame for a class's members, and logs the event's session and position `at`.
     pub fn add(&mut self, id: ClassId, run: Run, room: Room, at: Option<(Arc<str>, Position)>) {
         let Some(class) = self.slab.get_mut(id) else { return };
         if class.group.is_settled() {
@@ -245,19 +238,18 @@ impl Classes {
         }
     }
 
-    /// The next class with pieces to be pushed. It may have been settled since.
+    /// Returns the next class that had pending frames. They may have been pushed since.
     pub fn take_unsettled(&mut self) -> Option<ClassId> {
         self.unsettled.pop()
     }
 
-    /// Pushes a class's pieces to its members. None if there are none; else what became of them, to be given back with
-    /// [`Classes::recycle`].
+    /// Pushes a class's pending frames, if any, to its members. The result must be passed to [`Classes::recycle`].
     pub fn settle(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<Settled<SubRef>> {
         let class = self.class_mut(id)?;
         (!class.group.is_settled()).then(|| class.group.settle(out))
     }
 
-    /// A class's pieces have been seen to. Returns the bytes that its log takes, before and now.
+    /// Takes back the memory of pushed frames and compacts the log. Returns the log's size in bytes before and after.
     pub fn recycle(&mut self, id: ClassId, settled: Settled<SubRef>, out: &dyn Outbox) -> (usize, usize) {
         let Some(class) = self.slab.get_mut(id) else { return (0, 0) };
         class.group.recycle(settled.pieces);
@@ -269,13 +261,12 @@ impl Classes {
         (before, now)
     }
 
-    /// Bytes that all classes keep, see [`Classes::footprint`], and their logs.
+    /// Returns the bytes charged for all classes and their logs.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A class.
     #[must_use]
     pub fn class(&self, id: ClassId) -> Option<&Class> {
         self.slab.get(id)
@@ -285,7 +276,7 @@ impl Classes {
         self.slab.get_mut(id)
     }
 
-    /// The classes whose filter may match, each once.
+    /// Collects the classes whose filter may match the event, without duplicates.
     pub fn candidates(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
         self.index.candidates(event, &mut |id| into.push(id));
         if self.restricted > 0 {
@@ -337,7 +328,7 @@ mod tests {
         let lists = [r#"{}"#, r#"{"type":"a.b"}"#, r#"{"type":["a.b","c.*"]}"#];
         assert!(lists.map(|filter| footprint(filter, 1)).is_sorted());
         let long = format!(r#"{{"agent":"{}"}}"#, "x".repeat(10_000));
-        // The text is there once, however many refer to it.
+        // The text is stored once, however many cores refer to it.
         assert!((10_000..12_000).contains(&footprint(&long, 1)), "{}", footprint(&long, 1));
         assert!((10_000..20_000).contains(&footprint(&long, 64)), "{}", footprint(&long, 64));
     }

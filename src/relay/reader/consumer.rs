@@ -1,15 +1,16 @@
-//! A connection that consumes, and what becomes of a push for which its queue has no room (contract §9): `debug` and
-//! `info` are shed, counted and announced; everything else is delivered, or the consumer is cut so that it resumes
-//! exactly.
+//! A connection with subscriptions, and the slow-consumer policy for its write queue (protocol §9).
 //!
-//! Who has begun to miss events goes on missing them until its queue is empty, or something comes that it must get.
-//! Otherwise each small piece of room in a nearly full queue would take an announcement, and no event behind it.
+//! When the queue is nearly full, `debug` and `info` events are dropped and counted in a `dropped` notice. The end of
+//! the queue is reserved for other frames ([`Room::Unreserved`]). If one of those does not fit, the consumer is
+//! disconnected, so that it resumes without loss.
 //!
-//! What may be shed leaves the end of the queue ([`Room::Unreserved`]) to what may not: shedding comes first, the cut
-//! last.
+//! Once dropping has begun, it continues until the queue is empty or a more severe event arrives. Otherwise every bit
+//! of free space would be filled with a notice and no event.
 //!
-//! Invariants: nothing is pushed to a consumer that has ended; every push bears a mark of its own positions, if it has
-//! any; while `dropped` is above 0 the engine has been asked to tell of the next drain.
+//! Invariants:
+//! - No event is queued for a consumer that has ended.
+//! - If the consumer has its own position log, each of its pushes is marked with its offset in that log.
+//! - While `dropped` is above 0, the engine has been asked to report the next drain.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -26,28 +27,27 @@ use crate::relay::mail::SubRef;
 use crate::relay::reader::positions::OWN_MARK;
 use crate::relay::reader::positions::OwnPositions;
 
-/// For how many subscriptions of one connection a full set of positions is kept.
+/// The number of subscriptions per connection for which the position log can hold every session.
 const SUBSCRIPTIONS_BOOKED: usize = 16;
 
-/// The part of a queue that an event may fill: `debug` and `info`, which a slow consumer may miss, leave the reserve.
+/// Returns the part of a write queue that an event may fill. `debug` and `info` events may not use the reserve.
 pub fn room_for(event: &Event<'_>) -> Room {
     if event.severity() <= Severity::Info { Room::Unreserved } else { Room::Whole }
 }
 
-/// What became of a push.
+/// The result of pushing to a consumer's write queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Taken {
-    /// It is queued.
     Queued,
-    /// The consumer misses it and will be told how many.
+    /// The event was dropped, and will be counted in a `dropped` notice.
     Shed,
-    /// There is no room for what it must not miss: it is to be cut.
+    /// A frame that must not be dropped did not fit. The caller must disconnect the consumer.
     NoRoom,
-    /// Nobody is there any more.
+    /// The connection is closed or closing.
     Gone,
 }
 
-/// A consuming connection.
+/// An SSE stream, or a WebSocket that has sent its hello.
 #[derive(Debug)]
 pub struct Consumer {
     conn: ConnId,
@@ -60,15 +60,14 @@ pub struct Consumer {
     uses_cursors: bool,
     /// Whether a cursor was held back because the consumer was too slow.
     missed_cursor: bool,
-    /// Kept once a WebSocket consumer was looked at singly.
+    /// Created when a WebSocket first gets per-event delivery.
     positions: Option<Box<OwnPositions>>,
-    /// Fingerprints of commands handed to it while it replays: catching up must not bring them again.
+    /// Fingerprints of the commands routed to it during a replay, which the catch-up must not repeat.
     #[expect(clippy::box_collection, reason = "few ever have one")]
     commands: Option<Box<HashSet<u128>>>,
 }
 
 impl Consumer {
-    /// A connection without subscriptions.
     #[must_use]
     pub fn new(conn: ConnId, binding: Binding) -> Self {
         let (subs, weight, dropped, ended) = (SmallVec::new(), 0, 0, false);
@@ -86,7 +85,6 @@ impl Consumer {
         }
     }
 
-    /// How bytes reach it.
     #[must_use]
     pub fn binding(&self) -> Binding {
         self.binding
@@ -119,48 +117,48 @@ impl Consumer {
         std::mem::take(&mut self.missed_cursor)
     }
 
-    /// Its subscriptions, in the order they were made.
+    /// Returns the subscriptions in order of creation.
     #[must_use]
     pub fn subs(&self) -> &[SubRef] {
         &self.subs
     }
 
-    /// Bytes that they make the relay keep.
+    /// Returns the bytes charged for the subscriptions.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.weight
     }
 
-    /// Enters a subscription of so many bytes.
+    /// Adds a subscription that uses `weight` bytes.
     pub fn enter(&mut self, sub: SubRef, weight: usize) {
         self.subs.push(sub);
         self.weight += weight;
     }
 
-    /// Takes a subscription of so many bytes out.
+    /// Removes a subscription that uses `weight` bytes.
     pub fn leave(&mut self, sub: SubRef, weight: usize) {
         self.subs.retain(|other| *other != sub);
         self.weight -= weight;
     }
 
-    /// Whether it was cut, or told of the end: nothing more is delivered.
+    /// Returns whether delivery has ended, because the connection is being closed.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.ended
     }
 
-    /// Nothing more is delivered from now on. Returns whether that is new.
+    /// Ends delivery. Returns false if it had already ended.
     pub fn end(&mut self) -> bool {
         !std::mem::replace(&mut self.ended, true)
     }
 
-    /// Whether it has missed events that it was not told of yet.
+    /// Returns whether events were dropped since the last `dropped` notice.
     #[must_use]
     pub fn owes_announcement(&self) -> bool {
         self.dropped > 0
     }
 
-    /// Pushes one event.
+    /// Queues an event after any pending `dropped` notice, or drops it if `room` allows that.
     pub fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: Room) -> Taken {
         if self.ended {
             return Taken::Gone;
@@ -193,7 +191,7 @@ impl Consumer {
         Taken::Shed
     }
 
-    /// Pushes something that is never dropped: a frame, a comment, a command.
+    /// Queues a frame that must not be dropped, such as a reply, a comment or a command.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> Taken {
         let mark = self.mark(message::length(bytes));
         match out.push(self.conn, bytes, mark) {
@@ -206,20 +204,20 @@ impl Consumer {
         }
     }
 
-    /// Pushes frames of a page, whose bytes have been counted ([`Consumer::count`]), whatever is queued: a page is
-    /// asked for when nothing is.
+    /// Queues replay frames that were counted with [`Consumer::count`]. They may exceed the queue's limit, since a page
+    /// is requested only after the previous one has drained.
     pub fn push_page(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
         let mark = self.mark(0);
         out.push_always(self.conn, frames, mark);
     }
 
-    /// Counts `len` bytes that are pushed later.
+    /// Advances the position log's offset by `len` bytes that will be pushed later.
     pub fn count(&mut self, len: u32) {
         self.mark(len);
     }
 
-    /// Tells it how much it missed, ahead of whatever it gets next. How that is pushed depends on what comes next:
-    /// a page goes out whatever is queued. Returns whether it is queued.
+    /// Queues the `dropped` notice with `push`, which decides whether the queue's limit applies. Returns whether it was
+    /// queued.
     pub fn announce_dropped(&mut self, push: impl FnOnce(ConnId, &[u8], u64) -> Pushed) -> bool {
         let announcement = match self.binding {
             Binding::Stream(framing) if self.uses_cursors => cursor::dropped(framing, self.dropped),
@@ -246,13 +244,13 @@ impl Consumer {
         }
     }
 
-    /// Its own positions, if it has ever been looked at singly.
+    /// Returns the consumer's own position log, if it is a WebSocket that has had per-event delivery.
     #[must_use]
     pub fn positions(&self) -> Option<&OwnPositions> {
         self.positions.as_deref()
     }
 
-    /// A WebSocket consumer is looked at singly from now on. Returns its positions; none where no `closing` names any.
+    /// Returns a WebSocket's own position log, creating it if needed. Returns `None` for SSE.
     pub fn open_positions(&mut self, sessions_max: usize) -> Option<&mut OwnPositions> {
         if self.binding == Binding::WebSocket {
             let new = || Box::new(OwnPositions::new(sessions_max.saturating_mul(SUBSCRIPTIONS_BOOKED)));
@@ -261,32 +259,32 @@ impl Consumer {
         self.positions.as_deref_mut()
     }
 
-    /// The bytes pushed and counted last are the frame of an event, for each of `subs`.
+    /// Records that the last `len` bytes counted are the frame of an event for each of `subs`.
     pub fn note(&mut self, subs: impl Iterator<Item = SubRef>, len: u32, name: &Arc<str>, position: Position) {
         if let Some(positions) = &mut self.positions {
             positions.note(subs, len, name, position);
         }
     }
 
-    /// Settles what of its own positions has certainly left; everything noted has been pushed. Returns the bytes that
-    /// they take, before and now.
+    /// Compacts the position log, all of whose frames must have been pushed. Returns its size in bytes before and
+    /// after.
     pub fn settle_positions(&mut self, out: &dyn Outbox) -> (usize, usize) {
         let conn = self.conn;
         self.positions.as_mut().map_or((0, 0), |positions| positions.settle(|| out.queued_bytes(conn)))
     }
 
-    /// A command was handed to it while it replays.
+    /// Records a command that was routed to this connection during a replay.
     pub fn add_command(&mut self, fingerprint: u128) {
         self.commands.get_or_insert_default().insert(fingerprint);
     }
 
-    /// The commands handed to it since its oldest replay began, by fingerprint.
+    /// Returns the fingerprints of the commands routed to this connection during its current replays.
     #[must_use]
     pub fn commands(&self) -> Option<&HashSet<u128>> {
         self.commands.as_deref()
     }
 
-    /// Its last replay is over.
+    /// Clears the recorded commands after the last replay.
     pub fn forget_commands(&mut self) {
         self.commands = None;
     }

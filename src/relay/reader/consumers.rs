@@ -1,12 +1,13 @@
-//! The consumers of this core: places each subscription in a class, and pushes to it. One that needs no check of its
-//! own is a *member* and takes the bytes of its class as they are; the *others* are served event by event.
+//! Assigns this core's subscriptions to delivery classes (`class.rs`) and fills their write queues.
 //!
-//! What a class got in a turn is pushed when the turn ends, or before one of its members moves ([`Consumers::settle`]).
-//! A member whose queue has no room for it becomes one of the others ([`Consumers::deliver`]).
+//! A class's pending frames are pushed to its members at the end of the event loop iteration, or before its membership
+//! changes ([`Consumers::settle`]). A member whose queue cannot hold them switches to per-event delivery
+//! ([`Consumers::deliver`]).
 //!
-//! Invariants: nobody is seated or unseated in a class that has pending pieces; a subscription that every owner knows
-//! is seated, as a member only if [`Subscriptions::can_be_member`] held at the last look; what subscriptions, classes
-//! and positions take is counted as remembered ([`Shared::remember`]) until they are gone.
+//! Invariants:
+//! - A subscription whose delivery has started is listed in its class. It is a member only if
+//!   [`Subscriptions::can_be_member`] held at the last check.
+//! - The memory of subscriptions, classes and position logs is charged ([`Shared::remember`]) until they are removed.
 
 mod cursors;
 
@@ -40,26 +41,24 @@ use crate::relay::reader::subscription::{
 use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::Shared;
 
-/// How the end of a slow consumer is named on the wire.
+/// The close reason for a slow consumer.
 pub const REASON_SLOW: &str = "slow-consumer";
-/// Nobody is told to come back sooner: an `EventSource` goes on by the time that it was told last.
+/// The shortest reconnect delay. An `EventSource` keeps using the last delay that it was sent.
 const RETRY_MS_MIN: u64 = 500;
 
-/// How the end of the process is named on the wire.
+/// The close reason for a shutdown.
 pub const REASON_SHUTDOWN: &str = "shutting-down";
 
-/// What a subscription asks for.
+/// The parameters of a subscription.
 #[derive(Debug)]
 pub struct Wanted {
-    /// Which events.
     pub filter: Filter,
-    /// The highest level.
+    /// The highest capture level to deliver.
     pub ceiling: Capture,
-    /// From where.
     pub from: From,
-    /// Whether it goes on live after the replay.
+    /// Whether live delivery follows the replay.
     pub live: bool,
-    /// The client's name for it, on a WebSocket.
+    /// The JSON text of the client's `id`, on a WebSocket.
     pub id: Option<Arc<str>>,
     /// Whether the request had a `Last-Event-ID` header that could not be used.
     pub ignores_last_event_id: bool,
@@ -76,7 +75,7 @@ impl Wanted {
         matches!(self.from, From::Cursor(_))
     }
 
-    /// Bytes that it makes a relay of that many cores keep, if nobody else has the like.
+    /// Returns the bytes that the subscription would use, with and without a class of its own.
     #[must_use]
     pub fn footprint(&self, cores: usize) -> SubscriptionWeight {
         let own = subscription::own_footprint(self.id.as_deref(), &self.from, self.live, cores);
@@ -84,7 +83,7 @@ impl Wanted {
     }
 }
 
-/// See the module.
+/// The consumers of one core, with their subscriptions and delivery classes.
 #[derive(Debug)]
 pub struct Consumers {
     shared: Arc<Shared>,
@@ -92,7 +91,7 @@ pub struct Consumers {
     subscriptions: Subscriptions,
     classes: Classes,
     names: SessionNames,
-    /// Peers just cut.
+    /// Disconnected consumers whose claims have yet to be ended.
     cut: Vec<ConnId>,
     /// The cursor of all live subscriptions.
     cursor: LiveCursor,
@@ -102,7 +101,6 @@ pub struct Consumers {
 }
 
 impl Consumers {
-    /// Nobody yet.
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let (subscriptions, classes, names) = (Subscriptions::default(), Classes::default(), SessionNames::default());
@@ -110,34 +108,32 @@ impl Consumers {
         Self { shared, metrics, subscriptions, classes, names, cut, cursor, cursor_subscriptions: 0, owed_cursors }
     }
 
-    /// Other bounds hold from now on.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
-    /// Who there is.
     #[must_use]
     pub fn subscriptions(&self) -> &Subscriptions {
         &self.subscriptions
     }
 
-    /// Who there is, to be changed in what does not decide over seats.
+    /// Returns the subscriptions for changing. A change that affects membership must be followed by
+    /// [`Consumers::seat`].
     pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
 
-    /// Their classes.
     #[must_use]
     pub fn classes(&self) -> &Classes {
         &self.classes
     }
 
-    /// The next consumer that was cut.
+    /// Returns the next consumer that was disconnected for being slow or for a lapsed token.
     pub fn take_cut(&mut self) -> Option<ConnId> {
         self.cut.pop()
     }
 
-    /// Takes a subscription of a consumer in. Returns the filter too, if no owner knows it from this core.
+    /// Adds a subscription. Also returns its filter if that is new on this core, so that the owners must be sent it.
     pub fn enter(
         &mut self,
         out: &mut dyn Outbox,
@@ -171,7 +167,7 @@ impl Consumers {
         Some((sub, interest))
     }
 
-    /// Takes a subscription out of everything. Returns it, and its filter if no class has that any more.
+    /// Removes a subscription. Returns it, and its filter if no class uses that any more.
     pub fn leave(&mut self, out: &mut dyn Outbox, sub: SubRef) -> Option<(Subscription, Option<Arc<Filter>>)> {
         self.unseat(out, sub);
         self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
@@ -189,15 +185,15 @@ impl Consumers {
         Some((subscription, interest))
     }
 
-    /// Seats a consumer's subscription where it belongs now. Of several only the first can be a member, left over from
-    /// when it was alone.
+    /// Updates the membership of a connection's first subscription. Only the first can be a member, since a member is
+    /// alone on its connection.
     pub fn seat_first(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if let Some(sub) = self.subscriptions.of(conn).first().copied() {
             self.seat(out, sub);
         }
     }
 
-    /// Seats a subscription where it belongs.
+    /// Makes a registered subscription a member of its class if it can be one, and an individual otherwise.
     pub fn seat(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         if !subscription.is_registered() {
@@ -207,7 +203,8 @@ impl Consumers {
         let (conn, class) = (subscription.conn(), subscription.class());
         match (subscription.seat(), member) {
             (Seat::Member { .. }, true) | (Seat::Other(_), false) => return,
-            // What it got by itself and has not left yet must not mix with the class's stream in its log.
+            // Wait until its individually queued frames are sent, so that they do not mix with the class's stream in
+            // its position log.
             (Seat::Other(_), true)
                 if out.queued_bytes(conn) > 0
                     && self.subscriptions.consumer(conn).is_some_and(|consumer| consumer.positions().is_some()) =>
@@ -230,17 +227,18 @@ impl Consumers {
         }
     }
 
-    /// Takes a subscription out of its seat, after what is pending in its class has been pushed.
+    /// Pushes the class's pending frames, then removes a subscription from the class's lists.
     fn unseat(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         if subscription.seat() != Seat::Nowhere {
             self.settle(out, subscription.class());
         }
-        // Settling may have moved this very subscription.
+        // The push may have changed this subscription's membership.
         self.unseat_before(out, sub, u64::MAX);
     }
 
-    /// Takes a subscription out of its seat in a class, of whose stream it was pushed what ends before `before`.
+    /// Removes a subscription from its class's lists. A member takes over its positions from the class's log, up to the
+    /// stream offset `before`.
     fn unseat_before(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         let (conn, class, seat) = (subscription.conn(), subscription.class(), subscription.take_seat(Seat::Nowhere));
@@ -258,12 +256,12 @@ impl Consumers {
         }
     }
 
-    /// Adds a frame to what the members of a class get this turn; the event stands at `at`.
+    /// Adds a pending frame for a class's members. `at` is the event's session and position.
     pub fn add(&mut self, class: ClassId, run: Run, room: Room, at: Option<(Arc<str>, Position)>) {
         self.classes.add(class, run, room, at);
     }
 
-    /// Pushes every class's pieces of this turn.
+    /// Queues the pending frames of all classes, and any cursor frames that are due.
     pub fn settle_all(&mut self, out: &mut dyn Outbox) {
         if !self.owed_cursors.is_empty() {
             self.settle_cursors(out);
@@ -273,12 +271,13 @@ impl Consumers {
         }
     }
 
-    /// Pushes a class's pieces to its members. Who has no room for all of them is looked at singly from now on.
+    /// Queues a class's pending frames for each member. A member whose write queue cannot hold them all switches to
+    /// per-event delivery.
     pub fn settle(&mut self, out: &mut dyn Outbox, id: ClassId) {
         self.settle_class(out, id, false);
     }
 
-    /// Does the work of [`Consumers::settle`]. If `ends_with_cursor` is set, the last piece is a cursor and no event.
+    /// Implements [`Consumers::settle`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
     fn settle_class(&mut self, out: &mut dyn Outbox, id: ClassId, ends_with_cursor: bool) {
         let Some(settled) = self.classes.settle(id, out) else { return };
         let members = self.classes.class(id).filter(|_| ends_with_cursor).map_or(0, |class| class.members().len());
@@ -293,7 +292,7 @@ impl Consumers {
         }
     }
 
-    /// From the first piece that had no room on, the member's events are its own affair.
+    /// Switches a member to per-event delivery, starting with the first frame that did not fit in its queue.
     fn fall_behind(
         &mut self,
         out: &mut dyn Outbox,
@@ -303,7 +302,7 @@ impl Consumers {
         ends_with_cursor: bool,
     ) {
         let (member, pieces) = (behind.member, pieces.get(behind.first..).unwrap_or_default());
-        // Those pieces are not in its queue: its share of the class's stream ends before them.
+        // These frames were not queued, so the member's part of the class's stream ends before them.
         let before = pieces.first().map_or(0, RunPiece::start);
         let log = self.classes.class(id).and_then(|class| class.log());
         let positions: Vec<(u64, (Arc<str>, Position))> = log
@@ -315,15 +314,15 @@ impl Consumers {
             consumer.miss_cursor(out);
         }
         for piece in &pieces[..pieces.len().saturating_sub(usize::from(ends_with_cursor))] {
-            // Both ascend.
+            // Both lists are sorted by offset.
             let first = positions.partition_point(|(end, ..)| *end < piece.end);
             let at = positions.get(first).filter(|(end, ..)| *end == piece.end).map(|(_, at)| at);
             self.deliver(out, member.conn, piece.run, piece.room, std::iter::once(member.key), at);
         }
     }
 
-    /// Pushes an event to a consumer that is looked at singly; `subs` of it are to be told of, where it stands at `at`.
-    /// Returns whether it is queued.
+    /// Queues an event for one consumer under the slow-consumer policy, and logs its position `at` for each of `subs`.
+    /// Returns whether it was queued.
     pub fn deliver(
         &mut self,
         out: &mut dyn Outbox,
@@ -350,8 +349,8 @@ impl Consumers {
         false
     }
 
-    /// Pushes something that is never dropped: a frame, a comment, a command. Cuts a consumer that has no room for it.
-    /// Returns whether it is queued.
+    /// Queues a frame that must not be dropped, or disconnects the consumer if it does not fit. Returns whether it was
+    /// queued.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_frame(out, bytes));
         if taken == Some(Taken::NoRoom) {
@@ -360,7 +359,7 @@ impl Consumers {
         taken == Some(Taken::Queued)
     }
 
-    /// Cuts a slow consumer: WebSockets are told which positions they were handed.
+    /// Disconnects a slow consumer. A WebSocket is sent the positions to resume from.
     pub fn cut(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end() {
@@ -370,7 +369,7 @@ impl Consumers {
         self.metrics.slow_consumers.increment();
         self.cut.push(conn);
         let last = match binding {
-            // What is queued and unsent does not count: it will be discarded.
+            // Unsent frames will be discarded, so their positions are not reported.
             Binding::WebSocket => closing(self, conn, REASON_SLOW, None, HandedTo::of(out, conn)),
             Binding::Stream(_) => Vec::new(),
         };
@@ -378,8 +377,8 @@ impl Consumers {
         out.cut(conn, &last, close, Ending::SlowConsumer);
     }
 
-    /// Tells a consumer, behind everything queued, that it is over, and ends it. One that is sent away by itself is
-    /// told when to come back, so that not all do at once.
+    /// Closes a consumer after its queued data. If `by_itself` is set, sends a random reconnect delay, so that clients
+    /// do not all reconnect at once.
     pub fn dismiss(&mut self, out: &mut dyn Outbox, conn: ConnId, by_itself: bool) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end() {
@@ -403,7 +402,7 @@ impl Consumers {
         }
     }
 
-    /// A position asked for in a session that nobody knew is judged by the session's first event (§3).
+    /// Resolves a subscription's pending gap check, if any, with the session's first event that has a position (§3).
     pub fn judge(
         &mut self,
         out: &mut dyn Outbox,
@@ -416,7 +415,7 @@ impl Consumers {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         let Some(gap) = subscription.take_judgement(session) else { return };
         if subscription.judgements() == 0 {
-            // Back to its class with the next drain.
+            // The subscription can become a member again at the next drain.
             out.notify_drained(subscription.conn());
         }
         self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
@@ -428,7 +427,7 @@ impl Consumers {
         }
     }
 
-    /// Tells a subscription that something before what it gets next is gone.
+    /// Sends a `replay-exhausted` notice: events of the session before `earliest` are no longer available.
     pub fn announce_exhausted(&mut self, out: &mut dyn Outbox, sub: SubRef, session: &str, earliest: Position) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         let conn = subscription.conn();
@@ -439,12 +438,12 @@ impl Consumers {
         self.push_frame(out, conn, &frame);
     }
 
-    /// The shared name of a session, if a `closing` frame names positions of it.
+    /// Returns a session's interned name, or `None` if the name is too long for a `closing` frame.
     pub fn booked_name(&mut self, session: &str) -> Option<Arc<str>> {
         (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.name(session, self.shared.limits.sessions_max))
     }
 
-    /// Settles positions of a consumer's own that have certainly left; everything noted has been pushed.
+    /// Compacts a consumer's own position log, all of whose frames must have been pushed.
     pub fn settle_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         let (before, now) = consumer.settle_positions(out);
@@ -517,7 +516,7 @@ pub(super) fn defer_gap(
     }
 }
 
-/// The `closing` frame of a WebSocket consumer that was handed its bytes up to there (§6.6).
+/// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
 fn closing(consumers: &Consumers, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: HandedTo) -> Vec<u8> {
     let mut delivered = Delivered::new(to);
     if let Some(positions) = consumers.subscriptions.consumer(conn).and_then(|consumer| consumer.positions()) {
@@ -527,7 +526,7 @@ fn closing(consumers: &Consumers, conn: ConnId, reason: &str, retry_ms: Option<u
         let Some(subscription) = consumers.subscriptions.get(sub) else { continue };
         let Some(class) = consumers.classes.class(subscription.class()) else { continue };
         if let (Seat::Member { joined, .. }, Some(log)) = (subscription.seat(), class.log()) {
-            // What is still to be pushed to the members was handed to nobody.
+            // Pending frames have not been sent to any member.
             delivered.add_class(sub, log, joined..class.pushed());
         }
     }
@@ -535,11 +534,11 @@ fn closing(consumers: &Consumers, conn: ConnId, reason: &str, retry_ms: Option<u
     delivered.closing(reason, retry_ms, consumers.shared.limits.sessions_max, id_of)
 }
 
-/// The names of sessions, shared by everything that remembers positions in them.
+/// Interns the session names in position logs.
 #[derive(Debug, Default)]
 struct SessionNames {
     names: HashSet<Arc<str>>,
-    /// Over how many those that nobody uses any more are swept out.
+    /// The size above which unused names are removed.
     kept: usize,
 }
 
@@ -550,7 +549,7 @@ impl SessionNames {
         }
         if self.names.len() > self.kept {
             self.names.retain(|name| Arc::strong_count(name) > 1);
-            // Each sweep is paid for by as many new names as it leaves.
+            // Doubling the threshold amortizes the cost of a sweep.
             self.kept = (2 * self.names.len()).max(2 * sessions_max);
         }
         let name: Arc<str> = session.into();

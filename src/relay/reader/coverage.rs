@@ -1,11 +1,9 @@
-//! What other subscriptions of a connection have delivered of what a replay reads, or will deliver by themselves: the
-//! replay skips it (contract §3, §6.3).
+//! Lets a replay skip events that another subscription on the same connection delivers (protocol §3, §6.3).
 //!
-//! A connection may have thousands of subscriptions and a page thousands of events, so the ones are not walked for each
-//! of the others. A [`Coverage`] is made once per page. Subscriptions of one class are one group, whose filter is
-//! matched once; of the group only the earliest arrival number counts, and the lowest of the positions asked for in the
-//! present session, which is looked for once per session. Of many groups only those are looked at that the index of
-//! classes finds for the event.
+//! A connection may have thousands of subscriptions and a page thousands of events, so checking every pair would be too
+//! slow. A [`Coverage`] is built once per page and groups the subscriptions by class. Each group's filter is matched
+//! once per event, and its lowest resume position is looked up once per session. If there are many groups, the class
+//! index selects the candidates.
 //!
 //! Invariant: while a page is being delivered, no subscription of its connection begins, ends or goes live.
 
@@ -23,23 +21,22 @@ use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::subscription::{Covered, Past};
 use crate::relay::reader::subscriptions::Subscriptions;
 
-/// Up to so many groups are walked rather than found; few in tests, so that the simulation meets both ways.
+/// Up to this many groups are scanned without the index. It is small in tests, so that they cover both paths.
 const GROUPS_WALKED: usize = if cfg!(test) { 1 } else { 8 };
 
-/// Where an event stands in its owner's order and in its session's.
+/// An event's place in its owner's order and in its session's order.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredAt {
-    /// When it arrived at the owner.
     pub arrival: u64,
-    /// Its position, or the one it was placed right behind.
+    /// The event's position or, if it has none, the position that it was placed after.
     pub placement: Option<Position>,
 }
 
-/// What the other subscriptions of a page's connection cover of what its owner holds.
+/// The events of one owner that a connection's other subscriptions deliver.
 #[derive(Debug)]
 pub struct Coverage {
     groups: HashMap<ClassId, FilterGroup>,
-    /// Counts the page's sessions.
+    /// The number of the page's current session.
     session: u64,
     candidates: Vec<ClassId>,
 }
@@ -48,21 +45,21 @@ pub struct Coverage {
 #[derive(Debug)]
 struct FilterGroup {
     filter: Arc<Filter>,
-    /// Whatever arrived behind this is covered.
+    /// Events with a higher arrival number are covered.
     since: u64,
-    /// Whether what arrived before is covered, too.
+    /// Whether all earlier events are covered too.
     everything: bool,
-    /// Those that replayed from positions.
+    /// The subscriptions that replayed from positions.
     resumed: Vec<SubRef>,
     /// The cursors that others replayed from, and the owner whose sessions are being read.
     cursors: Vec<(Arc<ResumePoint>, CoreId)>,
-    /// The lowest position that these asked for in the session of that number.
+    /// A cache: a session's number, and the lowest position that `resumed` requested in it.
     lowest: (u64, Option<Option<Position>>),
 }
 
 impl Coverage {
-    /// What the connection's subscriptions other than `but` cover. One that still replays this owner's sessions comes
-    /// later, and skips what is delivered now.
+    /// Collects the connection's subscriptions, other than `but`, that are live on this owner. One that has yet to
+    /// replay this owner's sessions will itself skip the events delivered now.
     #[must_use]
     pub fn new(consumers: &Consumers, conn: ConnId, but: SubRef, owner: CoreId) -> Self {
         let subscriptions = consumers.subscriptions();
@@ -77,12 +74,12 @@ impl Coverage {
         Self { groups, session: 0, candidates: Vec::new() }
     }
 
-    /// The following events belong to another session.
+    /// Moves on to the page's next session.
     pub fn next_session(&mut self) {
         self.session += 1;
     }
 
-    /// Whether one of the others has delivered this event, or will.
+    /// Returns whether another subscription has delivered this event or will deliver it.
     pub fn covers(&mut self, consumers: &Consumers, event: &Event<'_>, stored: StoredAt) -> bool {
         let Self { groups, session, candidates } = self;
         let mut covers = |group: &mut FilterGroup| group.covers(consumers.subscriptions(), *session, event, stored);
@@ -134,7 +131,7 @@ impl FilterGroup {
         match (self.lowest.1, event.position()) {
             (None, _) => false,
             (Some(asked), Some(own)) => Some(own) > asked,
-            // One without a position is served if it was placed at the asked one or behind it.
+            // An event without a position is replayed if it was placed at or after the requested one.
             (Some(asked), None) => stored.placement >= asked,
         }
     }

@@ -1,11 +1,11 @@
-//! Live delivery: events of one owner, in the order of their arrival, to every class and subscription that matches
-//! (contract §3, §6.3, §9).
+//! Delivers an owner's live events, in order of arrival, to the matching subscriptions (protocol §3, §6.3, §9).
 //!
-//! An event costs its candidates. A matching class gets one frame, made once per core; its members take all frames
-//! of the turn with one push each ([`Consumers::settle_all`]). Its others are served at once, per connection.
+//! The cost of an event grows with the number of candidate classes, not of members. Each format of the event is built
+//! once per core. A class's members get its frames later, in one push ([`Consumers::settle_all`]). Individual
+//! subscriptions get each event immediately.
 //!
 //! Invariant: an event that matches several subscriptions of a connection is delivered to it once, at the highest of
-//! their ceilings.
+//! their capture ceilings.
 
 use std::sync::Arc;
 
@@ -21,28 +21,28 @@ use crate::relay::reader::class::{ClassId, ClassKey};
 use crate::relay::reader::consumer::room_for;
 use crate::relay::reader::consumers::Consumers;
 
-/// A subscription that an event is for, looked at singly.
+/// An individual subscription that matches the current event.
 #[derive(Debug, Clone, Copy)]
 struct Hit {
     conn: ConnId,
     sub: SubRef,
     ceiling: Capture,
-    /// Whether a position it asked for may have to be judged by this event.
+    /// Whether the subscription has pending gap checks, one of which this event may resolve.
     judged: bool,
     /// For a cursor subscription, whether it is live. Only then may its events carry a cursor.
     cursors: Option<bool>,
 }
 
-/// What became of a fan-out in this turn.
+/// How far the delivery of a batch has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// All of its events are delivered.
+    /// All events are delivered.
     Whole,
-    /// The turn may not go on; the slice knows where.
+    /// The budget is spent. The `TurnBudget` records where to continue.
     Begun,
 }
 
-/// Live delivery of one core, and the memory that it uses again with each event.
+/// One core's live delivery, with buffers that are reused for each event.
 #[derive(Debug)]
 pub struct LiveDelivery {
     core: CoreId,
@@ -51,13 +51,12 @@ pub struct LiveDelivery {
 }
 
 impl LiveDelivery {
-    /// Live delivery on `core`.
     #[must_use]
     pub fn new(core: CoreId) -> Self {
         Self { core, candidates: Vec::new(), hits: Vec::new() }
     }
 
-    /// Delivers what an owner fanned out, on from where the slice stands and as far as it goes.
+    /// Continues delivering a batch of live events, within the budget `slice`.
     pub fn fan_out(
         &mut self,
         out: &mut dyn Outbox,
@@ -99,8 +98,8 @@ impl LiveDelivery {
         Delivery::Whole
     }
 
-    /// Enters the event into the turn of a class that it matches, and those to be looked at singly into the hits.
-    /// Returns how many it has looked at.
+    /// If the event matches a class, adds it to the class's pending frames and adds the class's individual
+    /// subscriptions to `hits`. Returns the number of subscriptions examined.
     #[expect(clippy::too_many_arguments, reason = "what an event meets on its way, each owned by somebody else")]
     fn match_class(
         &mut self,
@@ -156,7 +155,7 @@ impl LiveDelivery {
         others
     }
 
-    /// Delivers an event to the connections of the hits, each once.
+    /// Delivers an event once to each connection in `hits`.
     fn deliver_hits(
         &mut self,
         out: &mut dyn Outbox,
@@ -165,9 +164,9 @@ impl LiveDelivery {
         event: &Event<'_>,
         note: SessionNote,
     ) {
-        // Highest ceiling first within a connection; a stable order between them.
+        // Group by connection, with the highest ceiling first.
         self.hits.sort_unstable_by_key(|hit| (hit.conn, std::cmp::Reverse(hit.ceiling)));
-        // Found once, and only if somebody may be told of it.
+        // Looked up once, and only for WebSockets.
         let mut at = None;
         let mut rest: &[Hit] = &self.hits;
         while let Some(first) = rest.first().copied() {
@@ -197,14 +196,14 @@ impl LiveDelivery {
     }
 }
 
-/// What positions say of an event: its session's shared name, and where it stands. None if they say nothing.
+/// Returns an event's interned session name and position, if a `closing` frame can report them.
 fn booked(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
     let (session, position) = (event.session()?, event.position()?);
     Some((consumers.booked_name(session)?, position))
 }
 
-/// Goes on with the lowered forms that a large event is to be delivered in, for that many bytes. Returns whether all
-/// are made.
+/// Strips sensitive content from up to `bytes` more bytes of a large event, for each ceiling that needs it. Returns
+/// whether all versions are ready.
 pub fn prepare(consumers: &Consumers, frames: &mut Frames, fanout: &Fanout, mut bytes: usize) -> bool {
     if fanout.batch.len() != 1 {
         return true;
@@ -224,7 +223,7 @@ pub fn prepare(consumers: &Consumers, frames: &mut Frames, fanout: &Fanout, mut 
     })
 }
 
-/// A class's event that one of its members must not get (the target of the command has its copy).
+/// Delivers a command to each member of a class except its target, which already has a copy.
 fn deliver_around(
     out: &mut dyn Outbox,
     consumers: &mut Consumers,
@@ -240,9 +239,9 @@ fn deliver_around(
     let members: Vec<ConnId> = class.members().iter().map(|member| member.conn).filter(|at| *at != except).collect();
     let run = frames.run(out, event, binding, ceiling);
     for conn in members {
-        // Commands bear no position, so neither log nor offset of the class is touched.
+        // Commands have no position, so they can bypass the class's log and offset.
         if !consumers.deliver(out, conn, run, room_for(event), std::iter::empty(), None) {
-            // It owes an announcement now, so it cannot stay a member.
+            // A consumer with a pending `dropped` notice cannot stay a member.
             consumers.seat_first(out, conn);
         }
     }

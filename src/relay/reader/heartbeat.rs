@@ -85,7 +85,7 @@ impl CursorHeartbeat {
         (self.step_at, self.step_time) = (Some(now.after(interval / 8)), interval / 2 / steps);
     }
 
-    /// Does what is due. All pending events must have been queued for their consumers.
+    /// Sends the queries and heartbeats that are due. All pending events must have been queued for their consumers.
     pub(super) fn on_turn(
         &mut self,
         out: &mut dyn Outbox,

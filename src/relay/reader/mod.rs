@@ -1,9 +1,8 @@
-//! The reader of this core: registers its subscriptions with every owner, delivers to them, and ends them.
+//! The reader: registers this core's subscriptions with every owner and delivers events to them.
 //!
-//! Its parts: [`consumers`] seats subscriptions in their classes and pushes to them, [`fanout`] delivers live events,
-//! [`replay`] pages. This file begins and ends subscriptions, and keeps what all parts share.
-//!
-//! What it asks of owners it writes into [`Sent`], in order.
+//! This file begins and ends subscriptions. [`consumers`] groups them into classes and fills their write queues,
+//! [`fanout`] delivers live events, and [`replay`] delivers buffered events. Requests to owners are appended to
+//! [`Sent`].
 
 pub mod class;
 pub mod consumer;
@@ -42,7 +41,7 @@ use replay::Replays;
 use subscription::{Replay, Subscription};
 use subscriptions::Subscriptions;
 
-/// The reader role of one core.
+/// Delivers events to the consumers on one core.
 #[derive(Debug)]
 pub struct Reader {
     shared: Arc<Shared>,
@@ -52,14 +51,13 @@ pub struct Reader {
     replays: Replays,
     frames: Frames,
     heartbeat: CursorHeartbeat,
-    /// By owner, its newest arrival number among what has come from it.
+    /// The highest arrival number received from each owner.
     arrived: Vec<u64>,
-    /// Subscriptions just registered everywhere, to be answered.
+    /// Subscriptions that all owners have registered, and that are not yet confirmed to their clients.
     registered: VecDeque<SubRef>,
 }
 
 impl Reader {
-    /// The reader role of `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         Self {
@@ -75,42 +73,38 @@ impl Reader {
         }
     }
 
-    /// Other bounds hold from now on.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
         self.consumers.reload(shared);
         self.replays.reload(shared);
     }
 
-    /// The next subscription that every owner knows now; its client is to be answered, then [`Reader::begin`] called.
+    /// Returns the next subscription that all owners have registered. The caller must confirm it to the client, then
+    /// call [`Reader::begin`].
     pub fn take_registered(&mut self) -> Option<SubRef> {
         self.registered.pop_front()
     }
 
-    /// The next consumer that was cut.
+    /// Returns the next consumer that was disconnected for being slow or for a lapsed token.
     pub fn take_cut(&mut self) -> Option<ConnId> {
         self.consumers.take_cut()
     }
 
-    /// Enters a consuming connection.
     pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
         self.consumers.subscriptions_mut().add_consumer(conn, binding);
     }
 
-    /// The consuming connections and their subscriptions.
     #[must_use]
     pub fn subscriptions(&self) -> &Subscriptions {
         self.consumers.subscriptions()
     }
 
-    /// The same with what they have asked for.
     #[must_use]
     pub const fn consumers(&self) -> &Consumers {
         &self.consumers
     }
 
-    /// Begins a subscription of a consumer: every owner is told; when all have answered it comes out of
-    /// [`Reader::take_registered`].
+    /// Registers a new subscription with every owner. [`Reader::take_registered`] returns it once all have replied.
     pub fn subscribe(
         &mut self,
         out: &mut dyn Outbox,
@@ -144,7 +138,7 @@ impl Reader {
         self.heartbeat.next_deadline()
     }
 
-    /// Returns whether no owner owes this core an answer for a heartbeat.
+    /// Returns whether no heartbeat query is in flight.
     pub fn is_idle(&self) -> bool {
         self.heartbeat.is_idle()
     }
@@ -161,14 +155,14 @@ impl Reader {
         self.heartbeat.on_drain(sent, &self.shared);
     }
 
-    /// Everything that an owner fanned out up to `arrival` has come.
+    /// Records that an owner's fan-out has been received up to `arrival`.
     fn note_arrival(&mut self, owner: CoreId, arrival: u64) {
         if let Some(newest) = self.arrived.get_mut(usize::from(owner.0)) {
             *newest = (*newest).max(arrival);
         }
     }
 
-    /// An owner has registered a subscription.
+    /// Handles an owner's confirmation of a subscription, or its reply to a heartbeat query.
     pub fn on_registered(&mut self, now: Now, owner: CoreId, sub: SubRef, arrival: u64) {
         self.note_arrival(owner, arrival);
         self.consumers.cursor_mut().advance(owner, arrival);
@@ -178,14 +172,14 @@ impl Reader {
         let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
         if subscription.on_registered(owner, arrival) {
             self.shared.counts.streams.fetch_add(usize::from(subscription.id().is_none()), Ordering::Relaxed);
-            // Counted from here on: whoever sees it in the count may rely on it to get what is published next.
+            // Count it only now, so that a client that sees the count can rely on the next event being delivered.
             self.shared.counts.subscribers.fetch_add(1, Ordering::Relaxed);
             self.metrics.subscriptions.raise(1);
             self.registered.push_back(sub);
         }
     }
 
-    /// The client of a registered subscription has had its answer: deliver.
+    /// Starts delivery for a subscription that has been confirmed to its client.
     pub fn begin(&mut self, out: &mut dyn Outbox, sent: &mut Sent, sub: SubRef) {
         let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
@@ -233,14 +227,14 @@ impl Reader {
         self.replays.read_on(out, &mut self.consumers, sent, conn);
     }
 
-    /// Ends a subscription. Nothing of it is delivered any more.
+    /// Ends a subscription, and starts the connection's next replay if one was waiting.
     pub fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut Sent, sub: SubRef) {
         let Some(conn) = self.leave(out, sent, sub) else { return };
         self.consumers.seat_first(out, conn);
         self.read_on(out, sent, conn);
     }
 
-    /// Takes a subscription out, and tells the owners if nobody wants the like any more. Returns its connection.
+    /// Removes a subscription, and withdraws its filter from the owners if no other uses it. Returns its connection.
     fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Sent, sub: SubRef) -> Option<ConnId> {
         let (subscription, interest) = self.consumers.leave(out, sub)?;
         if let Some(interest) = interest {
@@ -251,10 +245,10 @@ impl Reader {
         Some(subscription.conn())
     }
 
-    /// The connection is over.
+    /// Removes a closed connection and its subscriptions.
     pub fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut Sent, conn: ConnId) {
-        // The consumer first: nothing is delivered any more, so neither need what is left be seated after each
-        // subscription, nor positions be carried over for somebody who cannot be told of them.
+        // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
+        // longer be reported.
         let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
         for sub in consumer.subs() {
             self.leave(out, sent, *sub);
@@ -264,7 +258,8 @@ impl Reader {
         }
     }
 
-    /// The queue of a consumer has run empty: go on with its replay, announce what it missed, put it back in its class.
+    /// Handles an empty write queue: sends any `dropped` notice or missed cursor, lets the subscription become a class
+    /// member again, and continues a replay.
     pub fn on_drained(&mut self, out: &mut dyn Outbox, sent: &mut Sent, conn: ConnId) {
         let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(conn) else { return };
         if consumer.has_ended() {
@@ -283,23 +278,23 @@ impl Reader {
         }
     }
 
-    /// Delivers what an owner fanned out, on from where the slice stands and as far as it goes.
+    /// Continues delivering a batch of live events, within the budget `slice`.
     pub fn fan_out(&mut self, out: &mut dyn Outbox, fanout: &Fanout, slice: &mut TurnBudget) -> Delivery {
         self.note_arrival(fanout.owner, fanout.arrival);
         self.live.fan_out(out, &mut self.consumers, &mut self.frames, fanout, slice)
     }
 
-    /// Goes on with the lowered forms that a large event is to be delivered in. Returns whether all are made.
+    /// Continues stripping sensitive content from a large event. Returns whether all needed versions are ready.
     pub fn prepare(&mut self, fanout: &Fanout) -> bool {
         fanout::prepare(&self.consumers, &mut self.frames, fanout, self.shared.budgets.lowered_bytes)
     }
 
-    /// Pushes what the turn's events brought to the members of each class.
+    /// Queues each class's pending frames for its members.
     pub fn settle_all(&mut self, out: &mut dyn Outbox) {
         self.consumers.settle_all(out);
     }
 
-    /// A page has come: frame it for its subscription and go on when the socket has taken it.
+    /// Handles a replay page, or a gap that an owner found while registering a cursor subscription.
     pub fn on_page(&mut self, out: &mut dyn Outbox, sent: &mut Sent, parser: &mut Parser, owner: CoreId, page: Page) {
         self.note_arrival(owner, page.arrival);
         self.consumers.cursor_mut().advance(owner, page.arrival);
@@ -312,12 +307,13 @@ impl Reader {
         self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, page);
     }
 
-    /// Pushes something that is never dropped. Cuts a consumer that has no room for it. Returns whether it is queued.
+    /// Queues a frame that must not be dropped, or disconnects the consumer if it does not fit. Returns whether it was
+    /// queued.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         self.consumers.push_frame(out, conn, bytes)
     }
 
-    /// Hands a command to its target (§7), behind whatever came for it before. Returns whether it is queued.
+    /// Queues a command for its target, after the target's pending events (§7). Returns whether it was queued.
     pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
         let first = self.consumers.subscriptions().of(conn).first().copied();
         if let Some(class) = first.and_then(|sub| self.consumers.subscriptions().get(sub)).map(Subscription::class) {
@@ -335,17 +331,17 @@ impl Reader {
         taken
     }
 
-    /// Cuts a slow consumer.
+    /// Disconnects a slow consumer.
     pub fn cut(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         self.consumers.cut(out, conn);
     }
 
-    /// Tells a consumer, behind everything queued, that it is over, and ends it.
+    /// Closes a consumer after its queued data, telling it when to reconnect.
     pub fn dismiss(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         self.consumers.dismiss(out, conn, true);
     }
 
-    /// A turn's worth of those who have not been told yet are told that the process ends, behind everything queued.
+    /// Closes a limited number of consumers for shutdown, each after its queued data.
     pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
         self.consumers.settle_all(out);
         let most = self.shared.budgets.goodbyes;
@@ -353,7 +349,7 @@ impl Reader {
         let mut some: Vec<ConnId> = untold.map(|(conn, _)| conn).take(most + 1).collect();
         let work = if some.len() > most { Work::Left } else { Work::Idle };
         some.truncate(most);
-        // They are the last where clients are sent away one after the other.
+        // If the drain spreads out its disconnections, these last clients also get a reconnect delay.
         let by_itself = !self.shared.limits.drain_spread.is_zero();
         for conn in some {
             self.consumers.send_cursor(out, conn);

@@ -1,10 +1,9 @@
-//! The reader's side of a replay: one page at a time, asked for when the socket has drained, owner by owner
-//! (contract §3, §9; the owner's side is `owner/replay.rs`).
+//! The reader's side of a replay: requests pages from one owner after another (protocol §3, §9; `owner/replay.rs`).
 //!
-//! Replays of one connection run one after the other. An event that another subscription of the connection has
-//! delivered, or will deliver by itself, is skipped (`coverage.rs`).
+//! The next page is requested when the write queue has drained. A connection's replays run one at a time, and skip
+//! events that another of its subscriptions delivers (`coverage.rs`).
 //!
-//! Invariant: what is announced stands behind the events before it, so a page's frames so far are pushed first.
+//! Invariant: a notice follows the events before it, so a page's pending frames are queued first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,37 +25,34 @@ use crate::relay::reader::coverage::{Coverage, StoredAt};
 use crate::relay::reader::subscription::{PendingGap, Subscription};
 use crate::relay::shared::Shared;
 
-/// A page's frames are queued in runs of about this size, which share delivery blocks; a longer run would need one of
-/// its own.
+/// A page's frames are queued in pieces of about this size, which fit in shared delivery blocks. A longer piece would
+/// need a dedicated block.
 const RUN_BYTES: usize = 32 << 10;
-/// Memories of pages kept for the next requests.
+/// Maximum page buffers kept for reuse.
 const PAGE_MEMORY_KEPT: usize = 4;
 
-/// The replays of one core, and the memory that they use again with each page.
+/// One core's replay delivery, with buffers that are reused for each page.
 #[derive(Debug)]
 pub struct Replays {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
     /// Frames of the page being delivered.
     frames: Vec<u8>,
-    /// What finished pages were written into, for the next requests.
+    /// The buffers of delivered pages, for the next requests.
     memory: Vec<PageMemory>,
 }
 
 impl Replays {
-    /// No replay yet.
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         Self { shared, metrics, frames: Vec::new(), memory: Vec::new() }
     }
 
-    /// Other bounds hold from now on.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
     }
 
-    /// Goes on with the replay of a connection whose turn it is, if there is one and it is due: asks for the next page,
-    /// or ends it.
+    /// Advances a connection's current replay, if any: requests the next page when it is due, or ends the replay.
     pub fn read_on(&mut self, out: &mut dyn Outbox, consumers: &mut Consumers, sent: &mut Sent, conn: ConnId) {
         while let Some(sub) = consumers.subscriptions().replaying(conn) {
             let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
@@ -94,7 +90,7 @@ impl Replays {
         }
     }
 
-    /// A page has come: frame it for its subscription and go on when the socket has taken it.
+    /// Queues a page's frames for its subscription. The replay continues when they have drained.
     #[expect(clippy::too_many_arguments, reason = "what a page meets on its way, each owned by somebody else")]
     pub fn on_page(
         &mut self,
@@ -139,8 +135,8 @@ impl Replays {
         self.read_on(out, consumers, sent, conn);
     }
 
-    /// Keeps what is to be judged later. The owner has counted it already; what nobody will judge is taken back, so
-    /// that the count comes down to 0 whatever becomes of the page.
+    /// Stores a page's deferred gap checks in its subscription. The owner has already counted them, so those that are
+    /// not stored are subtracted again.
     fn remember_unknown(&self, consumers: &mut Consumers, page: &Page) {
         let mut session: &str = "";
         let mut forgotten = 0;
@@ -160,11 +156,11 @@ impl Replays {
     }
 }
 
-/// A page on its way to its connection.
+/// The state for delivering one page.
 struct PageDelivery<'a> {
     out: &'a mut dyn Outbox,
     consumers: &'a mut Consumers,
-    /// Frames that are not pushed yet; their positions and their bytes have been noted.
+    /// Frames that are counted in the position log but not yet queued.
     pending: &'a mut Vec<u8>,
     page: &'a Page,
     owner: CoreId,
@@ -174,17 +170,16 @@ struct PageDelivery<'a> {
     cursors: bool,
     /// The subscriber's read grants, which may lower the ceiling of each event.
     grants: Option<GrantList>,
-    /// What others of the connection deliver; none if it is alone.
+    /// The events that the connection's other subscriptions deliver. `None` if it has no other.
     coverage: Option<Coverage>,
-    /// No event needs a look at what the connection has had already.
+    /// Whether events need no check for duplicates or grants, and so may be framed without parsing.
     plain: bool,
     session: &'a str,
     note: SessionNote,
-    /// The session's shared name, where positions are kept.
+    /// The session's interned name, if its positions are logged.
     booked: Option<Arc<str>>,
 }
 
-/// An event of a page.
 #[derive(Debug, Clone, Copy)]
 struct PageEvent<'a> {
     raw: &'a [u8],
@@ -208,7 +203,7 @@ impl<'a> PageDelivery<'a> {
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
         let (binding, alone) = (consumer.binding(), consumer.subs().len() == 1);
         if consumer.owes_announcement() {
-            // Live events of others were shed since the page was asked for.
+            // Live events of other subscriptions were dropped since the page was requested.
             consumer.announce_dropped(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
         let plain = alone && consumer.commands().is_none() && grants.is_none();
@@ -270,7 +265,7 @@ impl<'a> PageDelivery<'a> {
         }
     }
 
-    /// Writes an event's frame behind those pending, unless the connection has had it. Returns whether it did.
+    /// Appends an event's frame to `pending`, unless it is a duplicate or not permitted. Returns whether it did.
     fn write_event(&mut self, frames: &mut Frames, parser: &mut Parser, event: PageEvent<'_>) -> bool {
         let PageEvent { raw, position, outline, stored } = event;
         if self.consumers.subscriptions().get(self.page.sub).is_some_and(|sub| sub.judgements() > 0) {
@@ -317,7 +312,7 @@ impl<'a> PageDelivery<'a> {
         true
     }
 
-    /// Pushes the frames so far.
+    /// Queues the pending frames.
     fn push(&mut self) {
         if !self.pending.is_empty()
             && let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn)
@@ -327,11 +322,12 @@ impl<'a> PageDelivery<'a> {
             self.consumers.settle_positions(self.out, self.conn);
         }
         self.pending.clear();
-        // One huge event must not pin memory for ever.
+        // Release the memory of a very large event.
         self.pending.shrink_to(2 * RUN_BYTES);
     }
 
-    /// Announces a gap, unless the same was announced already. `earliest` only rises, and with every further loss.
+    /// Reports a gap, unless it was already reported. `earliest` rises with every further loss, so it identifies the
+    /// gap.
     fn announce_once(&mut self, earliest: Position) {
         let (sub, session) = (self.page.sub, self.session);
         let replay = self.consumers.subscriptions_mut().get_mut(sub).and_then(Subscription::replay_mut);
@@ -346,7 +342,7 @@ impl<'a> PageDelivery<'a> {
         }
     }
 
-    /// Whether a command that arrived since the subscription was made was handed to this very connection (§7).
+    /// Returns whether the event is a command that was routed to this connection after the subscription began (§7).
     fn was_handed(&self, event: &Event<'_>, arrival: u64) -> bool {
         let subscriptions = self.consumers.subscriptions();
         let commands = subscriptions.consumer(self.conn).and_then(Consumer::commands);
@@ -359,7 +355,7 @@ impl<'a> PageDelivery<'a> {
     }
 }
 
-/// A session's name in a page.
+/// Returns a session's name from a page.
 fn text(page: &Page, name: (u32, u32)) -> &str {
     std::str::from_utf8(page.slice(name)).unwrap_or_default()
 }

@@ -1,11 +1,11 @@
-//! A subscription, and how far each owner core has taken it (contract §3, §6.3).
+//! A subscription and its progress on each owner (protocol §3, §6.3).
 //!
-//! Life: *registering*, until every owner knows it and its client is answered; *replaying*, owner by owner; *live*.
-//! One without positions is live as soon as it is registered. Events of an owner that it is not live with are not
-//! delivered: the cursor of its replay will find them.
+//! A subscription is *registering* until every owner has confirmed it, then *replaying* owner by owner, then *live*.
+//! Without a replay, it is live once registered. Live session events from an owner that it has not finished replaying
+//! are skipped, because the replay will read them.
 //!
-//! Invariant: it is seated as a member only while it is alone on its connection, live, and owes its client neither a
-//! judgement nor an announcement.
+//! Invariant: a subscription is a class member only while it is live, is alone on its connection, and has no gap check
+//! or `dropped` notice pending.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::relay::reader::class::{ClassId, Seat};
 pub enum From {
     /// Live only.
     Now,
-    /// Every held session from its earliest event.
+    /// Every buffered session, from its earliest event.
     All,
     /// These positions, one per session.
     Positions(Vec<Asked>),
@@ -47,11 +47,11 @@ impl From {
 pub struct CursorReplay {
     /// The cursor that stays valid until the replay ends. `None` for `now`.
     pub opening: Option<String>,
-    /// Where it resumes, if its cursor is known.
+    /// The resume point, if the cursor belongs to a known timeline.
     pub point: Option<Arc<ResumePoint>>,
     /// The gap to report before the replay.
     pub gap: Option<GapReason>,
-    /// What the owners read first.
+    /// The first round that the owners read.
     pub round: ResumeRound,
     /// Each owner's arrival number at registration. A stream with `live=0` ends there.
     pub snapshots: Box<[u64]>,
@@ -79,21 +79,21 @@ impl CursorReplay {
     }
 }
 
-/// A replay on its way through the owners.
+/// The state of a subscription's replay.
 #[derive(Debug)]
 pub struct Replay {
-    /// How far it has come; an owner's cursor gets its snapshot once that has registered the subscription.
+    /// The cursor for each owner. Its `snapshot` is set when that owner registers the subscription.
     pub paging: Paging<Cursor>,
-    /// Whether it ends in live delivery.
+    /// Whether live delivery follows.
     pub live: bool,
-    /// What was announced last in each session: the same again would tell of no further loss.
+    /// The last gap reported in each session, to avoid repeating it.
     pub announced: HashMap<Box<str>, Position>,
     /// Set for a cursor subscription.
     pub cursors: Option<Box<CursorReplay>>,
 }
 
 impl Replay {
-    /// The replay that `from` asks for: for each owner, what it is asked first.
+    /// Creates the replay for `from`, with each owner's first cursor. Returns `None` if no replay is needed.
     #[must_use]
     pub fn new(from: &From, live: bool, owners: &Owners, timeline: &Arc<CursorTimeline>) -> Option<Box<Self>> {
         let cursor = |announce, phase| Cursor { snapshot: 0, source: Default::default(), announce, live, phase };
@@ -122,24 +122,22 @@ impl Replay {
     }
 }
 
-/// What a subscription has delivered or will deliver by itself, so that others of its connection do not repeat it.
+/// The events that a subscription delivers, which other subscriptions on its connection must not repeat.
 #[derive(Debug)]
 pub struct Covered {
-    /// For each owner the arrival number behind which everything that matches is delivered: by catching up, or live.
-    /// Holds for owners it is live with.
+    /// For each owner, the arrival number after which all matching events are delivered, by catch-up or live. Valid
+    /// once the subscription is live on that owner.
     pub since: Box<[u64]>,
-    /// What its replay has read of what had arrived before.
+    /// The earlier events that its replay reads.
     pub past: Past,
 }
 
-/// What the replay of a subscription reads of what had arrived when it was registered.
+/// Which of the events buffered at registration a subscription's replay reads.
 #[derive(Debug)]
 pub enum Past {
-    /// It has no replay.
     Nothing,
-    /// Everything held.
     Everything,
-    /// What stands behind these positions, ascending by session, each of which is named once.
+    /// The events after these positions, which are sorted by session, one for each.
     After(Box<[Asked]>),
     /// The events that arrived after a cursor.
     Cursor(Arc<ResumePoint>),
@@ -162,7 +160,7 @@ impl Past {
         }
     }
 
-    /// The session's name, if a position in it was asked for.
+    /// Returns the shared copy of a session's name, if a position in it was requested.
     #[must_use]
     pub fn name(&self, session: &str) -> Option<&Arc<str>> {
         match self {
@@ -171,7 +169,7 @@ impl Past {
         }
     }
 
-    /// The position asked for in that session.
+    /// Returns the position requested in a session.
     #[must_use]
     pub fn asked(&self, session: &str) -> Option<&Asked> {
         match self {
@@ -185,14 +183,14 @@ fn find<'a>(asked: &'a [Asked], session: &str) -> Option<&'a Asked> {
     asked.binary_search_by(|asked| (*asked.session).cmp(session)).ok().and_then(|at| asked.get(at))
 }
 
-/// How far a subscription has come.
+/// A subscription's stage in its life cycle.
 #[derive(Debug)]
 enum Stage {
-    /// Some owners have not answered; the replay that it begins with, if any.
+    /// The owners in `waiting` have not confirmed yet.
     Registering { waiting: CoreMask, replay: Option<Box<Replay>> },
-    /// Some owners have not been read to the end; the others' events are delivered as they come.
+    /// The owners in `live` are fully replayed, and their events are delivered live.
     Replaying { live: CoreMask, replay: Box<Replay> },
-    /// Every owner's events are delivered as they come.
+    /// All owners' events are delivered live.
     Live,
 }
 
@@ -214,25 +212,25 @@ pub struct Subscription {
     stage: Stage,
     id: Option<Arc<str>>,
     weight: SubscriptionWeight,
-    /// Asked positions of sessions nobody knew; each is judged when its session's first event comes (§3).
+    /// The pending gap checks by session. Each is resolved by that session's next matching event (§3).
     #[expect(clippy::box_collection, reason = "few ever have one")]
     judged: Option<Box<HashMap<Arc<str>, PendingGap>>>,
-    /// Kept on WebSockets, where a connection may have several subscriptions.
+    /// Set on WebSockets, where a connection may have several subscriptions.
     covered: Option<Box<Covered>>,
     ignores_last_event_id: bool,
 }
 
-/// Bytes that a subscription makes the relay keep.
+/// The memory that a subscription uses, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SubscriptionWeight {
-    /// Its class included.
+    /// Including its class.
     pub whole: usize,
-    /// Those of them that are its own.
+    /// Excluding its class.
     pub own: usize,
 }
 
 impl Subscription {
-    /// One that every owner of `owners` is to be told of.
+    /// Creates a subscription that waits for `owners` to register it.
     #[must_use]
     pub fn new(
         conn: ConnId,
@@ -275,13 +273,11 @@ impl Subscription {
         }
     }
 
-    /// Its connection.
     #[must_use]
     pub fn conn(&self) -> ConnId {
         self.conn
     }
 
-    /// Its class.
     #[must_use]
     pub fn class(&self) -> ClassId {
         self.class
@@ -293,24 +289,22 @@ impl Subscription {
         self.id.as_ref()
     }
 
-    /// Bytes that it makes the relay keep.
     #[must_use]
     pub fn weight(&self) -> SubscriptionWeight {
         self.weight
     }
 
-    /// Where it stands in its class.
     #[must_use]
     pub fn seat(&self) -> Seat {
         self.seat
     }
 
-    /// It stands there now. Returns where it stood.
+    /// Replaces the membership and returns the previous one.
     pub fn take_seat(&mut self, seat: Seat) -> Seat {
         std::mem::replace(&mut self.seat, seat)
     }
 
-    /// It stands at another place of the same list.
+    /// Updates the subscription's index after it has moved within its class's list.
     pub fn move_seat(&mut self, to: u32) {
         match &mut self.seat {
             Seat::Nowhere => {}
@@ -318,13 +312,13 @@ impl Subscription {
         }
     }
 
-    /// Whether every owner knows it.
+    /// Returns whether every owner has confirmed the subscription.
     #[must_use]
     pub fn is_registered(&self) -> bool {
         !matches!(self.stage, Stage::Registering { .. })
     }
 
-    /// An owner knows it: what arrives behind `arrival` comes by fan-out. Returns whether it was the last.
+    /// Records that an owner will fan out the events after `arrival`. Returns whether it was the last owner to confirm.
     pub fn on_registered(&mut self, owner: CoreId, arrival: u64) -> bool {
         let Stage::Registering { waiting, replay } = &mut self.stage else { return false };
         waiting.remove(owner);
@@ -347,7 +341,8 @@ impl Subscription {
         true
     }
 
-    /// Its client has had its answer. What has `arrived` by then, owner by owner, came too early for one that is live.
+    /// Records where a subscription without a replay begins: after the arrival numbers that the core had received when
+    /// the client got its confirmation.
     pub fn begin(&mut self, arrived: &[u64]) {
         if self.is_live() {
             for (owner, arrival) in (0u16..).map(CoreId).zip(arrived) {
@@ -356,13 +351,13 @@ impl Subscription {
         }
     }
 
-    /// Whether every owner's events are delivered as they come.
+    /// Returns whether all owners' events are delivered live.
     #[must_use]
     pub fn is_live(&self) -> bool {
         matches!(self.stage, Stage::Live)
     }
 
-    /// Whether that owner's events of sessions are delivered as they come.
+    /// Returns whether an owner's session events are delivered live.
     #[must_use]
     pub fn is_live_with(&self, owner: CoreId) -> bool {
         match &self.stage {
@@ -372,7 +367,8 @@ impl Subscription {
         }
     }
 
-    /// Whether live-only events are delivered: they have no place in a replay, so they need not wait for its end.
+    /// Returns whether events without a session are delivered. They are never replayed, so they need not wait for the
+    /// replay to end.
     #[must_use]
     pub fn takes_live_only(&self) -> bool {
         match &self.stage {
@@ -382,7 +378,7 @@ impl Subscription {
         }
     }
 
-    /// Its replay, once every owner knows it.
+    /// Returns the replay if it is running.
     pub fn replay_mut(&mut self) -> Option<&mut Replay> {
         match &mut self.stage {
             Stage::Replaying { replay, .. } => Some(replay),
@@ -390,7 +386,7 @@ impl Subscription {
         }
     }
 
-    /// Whether it has a replay before it or under way.
+    /// Returns whether a replay is pending or running.
     #[must_use]
     pub fn has_replay(&self) -> bool {
         match &self.stage {
@@ -400,7 +396,7 @@ impl Subscription {
         }
     }
 
-    /// An owner has been read to the end.
+    /// Switches to live delivery for an owner that is fully replayed, unless the subscription is replay-only.
     pub fn on_read(&mut self, owner: CoreId) {
         if let Stage::Replaying { live, replay } = &mut self.stage
             && replay.live
@@ -421,13 +417,13 @@ impl Subscription {
         self.judged.get_or_insert_default().insert(name, gap).is_none()
     }
 
-    /// Positions still to be judged.
+    /// Returns the number of pending gap checks.
     #[must_use]
     pub fn judgements(&self) -> usize {
         self.judged.as_ref().map_or(0, |judged| judged.len())
     }
 
-    /// Takes the position to be judged by that session's first event.
+    /// Removes and returns a session's pending gap check.
     pub fn take_judgement(&mut self, session: &str) -> Option<PendingGap> {
         let judged = self.judged.as_mut()?;
         let asked = judged.remove(session)?;
@@ -437,23 +433,22 @@ impl Subscription {
         Some(asked)
     }
 
-    /// What others of its connection need not repeat; none on a stream.
+    /// Returns the events that the connection's other subscriptions must not repeat. Returns `None` on SSE.
     #[must_use]
     pub fn covered(&self) -> Option<&Covered> {
         self.covered.as_deref()
     }
 }
 
-/// Everything of that owner that arrives behind `arrival` is the subscription's to deliver.
+/// Records that the subscription delivers an owner's events after `arrival`.
 fn covers_since(covered: &mut Option<Box<Covered>>, owner: CoreId, arrival: u64) {
     if let Some(since) = covered.as_mut().and_then(|covered| covered.since.get_mut(usize::from(owner.0))) {
         *since = arrival;
     }
 }
 
-/// Bytes that a subscription keeps, beside those of its class: itself, its places in the lists of its consumer and its
-/// class, its name, what it covers, its replay, and each position in the cursor, among those covered and among those to
-/// be judged.
+/// Returns the bytes that a subscription uses, excluding its class. Each resume position is counted three times: in the
+/// replay's cursor, in [`Covered`] and as a pending gap check.
 #[must_use]
 pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) -> usize {
     const FIXED: usize = size_of::<Subscription>()
@@ -469,7 +464,7 @@ pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) ->
         footprint::text(id.len()) + indexed + covered
     });
     let positions = match from {
-        // Where nothing is covered, the name to be judged is a copy of the one in the cursor.
+        // Without a `Covered` to share the name with, a pending gap check copies it.
         From::Positions(asked) => {
             let copies = if id.is_some() { 1 } else { 2 };
             asked.iter().map(|asked| POSITION + copies * footprint::text(asked.session.len())).sum()

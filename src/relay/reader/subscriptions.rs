@@ -1,10 +1,9 @@
-//! The consuming connections of this core and their subscriptions, as tables: who has which, by reference and by name,
-//! and which of a connection's replays is under way.
+//! The tables of this core's consumers and subscriptions.
 //!
-//! Invariants: a subscription stands in the list of its consumer from [`Subscriptions::insert`] until
-//! [`Subscriptions::remove`] or the end of the consumer; `named` has a consumer's subscriptions by the client's name
-//! once there are too many to search, and then all of them; replays of one connection run one after the other, in the
-//! order in which the subscriptions were made.
+//! Invariants:
+//! - A subscription is in its consumer's list from [`Subscriptions::insert`] until it or the consumer is removed.
+//! - If `named` has an entry for a connection, the entry indexes all of its subscriptions by id.
+//! - A connection's replays run one at a time, in the order in which the subscriptions were made.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,10 +17,10 @@ use crate::relay::mail::SubRef;
 use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::subscription::Subscription;
 
-/// Subscriptions of one connection that are searched for a name; more of them are kept by name.
+/// A connection with more subscriptions than this gets an index by id instead of a linear search.
 const SUBSCRIPTIONS_SEARCHED: usize = 8;
 
-/// Peers and their subscriptions.
+/// Consumers and their subscriptions.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     consumers: ByConn<Consumer>,
@@ -30,45 +29,39 @@ pub struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Enters a consuming connection.
     pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
         self.consumers.insert(conn, Consumer::new(conn, binding));
     }
 
-    /// Takes a connection out; its subscriptions are still to be removed.
+    /// Removes a consumer. The caller must then remove its subscriptions.
     pub fn remove_consumer(&mut self, conn: ConnId) -> Option<Consumer> {
         self.named.remove(&conn);
         self.consumers.remove(conn)
     }
 
-    /// The consumer of a connection, if it consumes.
     #[must_use]
     pub fn consumer(&self, conn: ConnId) -> Option<&Consumer> {
         self.consumers.get(conn)
     }
 
-    /// The consumer of a connection, to be changed.
     pub fn consumer_mut(&mut self, conn: ConnId) -> Option<&mut Consumer> {
         self.consumers.get_mut(conn)
     }
 
-    /// Every consuming connection.
     pub fn consumers(&self) -> impl Iterator<Item = (ConnId, &Consumer)> {
         self.consumers.iter()
     }
 
-    /// A subscription.
     #[must_use]
     pub fn get(&self, sub: SubRef) -> Option<&Subscription> {
         self.slab.get(sub)
     }
 
-    /// A subscription, to be changed.
     pub fn get_mut(&mut self, sub: SubRef) -> Option<&mut Subscription> {
         self.slab.get_mut(sub)
     }
 
-    /// Takes a subscription of a consumer in.
+    /// Stores a subscription and adds it to its consumer.
     pub fn insert(&mut self, subscription: Subscription) -> SubRef {
         let (conn, weight) = (subscription.conn(), subscription.weight());
         let sub = self.slab.insert(subscription);
@@ -87,7 +80,7 @@ impl Subscriptions {
         sub
     }
 
-    /// Takes a subscription out, of its consumer too if that is still there.
+    /// Removes a subscription, also from its consumer if that still exists.
     pub fn remove(&mut self, sub: SubRef) -> Option<Subscription> {
         let subscription = self.slab.remove(sub)?;
         let conn = subscription.conn();
@@ -116,13 +109,13 @@ impl Subscriptions {
         self.of(conn).iter().copied().filter(is_named).collect()
     }
 
-    /// The subscriptions of a connection, in the order they were made.
+    /// Returns a connection's subscriptions in order of creation.
     #[must_use]
     pub fn of(&self, conn: ConnId) -> &[SubRef] {
         self.consumers.get(conn).map(Consumer::subs).unwrap_or_default()
     }
 
-    /// Whether a subscription can take its class's runs blindly.
+    /// Returns whether a subscription can receive its class's shared frames without a check per event.
     #[must_use]
     pub fn can_be_member(&self, subscription: &Subscription) -> bool {
         subscription.is_live()
@@ -133,13 +126,13 @@ impl Subscriptions {
                 .is_some_and(|consumer| consumer.subs().len() == 1 && !consumer.owes_announcement())
     }
 
-    /// The oldest of a connection's subscriptions that has not replayed to the end: the one that may read on.
+    /// Returns the connection's oldest subscription with an unfinished replay. Only that one may request pages.
     #[must_use]
     pub fn replaying(&self, conn: ConnId) -> Option<SubRef> {
         self.of(conn).iter().copied().find(|sub| self.get(*sub).is_some_and(Subscription::has_replay))
     }
 
-    /// The queue of a consumer has run empty. Returns the replay that waited for it.
+    /// Handles an empty write queue. Returns the subscription whose replay was waiting for it.
     pub fn on_drained(&mut self, conn: ConnId) -> Option<SubRef> {
         let (consumers, slab) = (&self.consumers, &mut self.slab);
         consumers.get(conn)?.subs().iter().copied().find(|sub| {

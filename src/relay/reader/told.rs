@@ -1,4 +1,4 @@
-//! What the log and who watches the process are told of a consumer: what it has asked for.
+//! Describes a consumer's subscriptions for the log and the admin API.
 
 use crate::base::excerpt::excerpt;
 use crate::engine::service::ConnId;
@@ -8,18 +8,18 @@ use crate::relay::mail::SubRef;
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::subscription::Subscription;
 
-/// A filter that takes more memory is not read out.
+/// A filter that uses more memory than this is not shown.
 const FILTER_BYTES_SHOWN: usize = 16 << 10;
-/// Subscriptions of one consumer that are told of.
+/// Maximum subscriptions listed for one consumer.
 const SUBSCRIPTIONS_SHOWN: usize = 64;
 
-/// Its first filter, in its own words; none if it has asked for nothing yet, or that is too large.
+/// Returns an excerpt of a consumer's first filter, or `None` if there is none or it is too large.
 #[must_use]
 pub fn first_filter(consumers: &Consumers, conn: ConnId) -> Option<String> {
     filter(consumers, *consumers.subscriptions().consumer(conn)?.subs().first()?)
 }
 
-/// Its first subscriptions, as a JSON list: name, filter, the highest level they may see, how far they are.
+/// Returns a JSON array with the id, filter, capture ceiling and state of a consumer's first subscriptions.
 #[must_use]
 pub fn subscriptions(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
     let all = consumers.subscriptions();

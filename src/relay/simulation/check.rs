@@ -1,27 +1,27 @@
-//! The shadow model: what every consumer must have been told, given what was published (contract §3, §6, §7, §9).
+//! The reference model: checks what each consumer received against what was published (protocol §3, §6, §7, §9).
 
 use std::collections::{HashMap, HashSet};
 
 use super::client::{Client, Item, Start, Sub};
 use super::world::{WITNESS, World};
 
-/// Events in their order of arrival: what the witness saw.
+/// The events that the witness received, which define the order of arrival.
 pub(super) struct Arrivals {
-    /// How often each event came.
+    /// The number of copies of each event.
     counts: HashMap<usize, usize>,
-    /// Where each event came first.
+    /// The index of each event's first copy.
     places: HashMap<usize, usize>,
 }
 
 impl World {
-    /// The sends of an event that were taken in: commands that were refused were not.
+    /// Returns how often an event was accepted: its sends minus the refusals of a command.
     fn taken_in(&self, event: usize) -> usize {
         let sent = &self.sent[event];
         let refused = self.clients.iter().flat_map(|client| &client.log).filter(|item| **item == Item::Refused(event));
         sent.sends - if sent.command { refused.count() } else { 0 }
     }
 
-    /// The world is at rest and everybody has read everything.
+    /// Runs all checks. The relays must be idle, and all clients must have read their input.
     pub(super) fn check(&mut self) {
         let held = self.held();
         let arrivals = self.check_witness();
@@ -42,7 +42,7 @@ impl World {
         assert!(sessions == allowed || self.cramped && sessions < allowed, "{sessions} sessions of {allowed}");
     }
 
-    /// Every event that was taken in reached the witness as often as it was sent, each session's in order.
+    /// Checks that the witness received each event as often as it was accepted, and each session's in order.
     pub(super) fn check_witness(&self) -> Arrivals {
         let mut arrivals = Arrivals { counts: HashMap::new(), places: HashMap::new() };
         let mut last: HashMap<usize, (u64, usize)> = HashMap::new();
@@ -66,18 +66,18 @@ impl World {
         arrivals
     }
 
-    /// Nothing is doubled by the relay; a command's target has exactly one copy per sending.
+    /// Checks that the relay duplicated no event, and that a command's target got a copy for each send.
     fn check_copies(&self, index: usize, client: &Client, arrivals: &Arrivals) {
         let mut copies: HashMap<usize, usize> = HashMap::new();
         client.events().for_each(|event| *copies.entry(event).or_default() += 1);
         for (event, count) in &copies {
             let sends = arrivals.counts.get(event).copied().unwrap_or(0);
             let sent = &self.sent[*event];
-            // A replay asked for once the copy had come serves the history to a command's target too.
+            // A replay requested after the command was delivered repeats it, even to its target.
             let first = client.log.iter().position(|item| *item == Item::Event(*event)).unwrap_or(0);
             let later = |sub: &&Sub| sub.start != Start::Now && sub.answered.is_some_and(|(_, place)| place > first);
             let history = if sent.command { client.subs.iter().filter(later).count() } else { 0 };
-            // What a subscription that has ended delivered is not known any more.
+            // The relay forgets which events an ended subscription delivered.
             let ended = client.subs.iter().filter(|sub| sub.ended).count();
             let most = sends * (1 + ended) + history;
             assert!(*count <= most, "client {index} got e{event} {count} times, sent {sends}: {}", sent.raw);
@@ -92,7 +92,8 @@ impl World {
         }
     }
 
-    /// First copies of one session keep the order of arrival, where one subscription alone decides it.
+    /// Checks that a session's first copies keep the order of arrival. Skips clients that mix a replay with other
+    /// subscriptions.
     fn check_order(&self, index: usize, client: &Client, arrivals: &Arrivals) {
         if client.subs.len() > 1 && client.subs.iter().any(|sub| sub.start != Start::Now) {
             return;
@@ -125,7 +126,7 @@ impl World {
         }
     }
 
-    /// The positions of a `closing` are those last handed to the socket.
+    /// Checks that a `closing` frame names the last positions written to the socket.
     pub(super) fn check_closing(&self, index: usize, client: &Client) {
         let Some((place, delivered)) = client.log.iter().enumerate().find_map(|(place, item)| match item {
             Item::Closing(delivered) => Some((place, delivered)),
@@ -140,7 +141,7 @@ impl World {
             {
                 last.insert(session, seq);
                 for (sub, _, at) in delivered.iter().filter(|(_, named, _)| *named == session) {
-                    // Whatever is named has been handed over.
+                    // Every named position must have been received.
                     let known = client.log[..place].iter().any(|item| {
                         matches!(item, Item::Event(other) if self.sent[*other].session == Some(session)
                             && self.sent[*other].seq == Some(*at))
@@ -164,7 +165,7 @@ impl World {
         }
     }
 
-    /// No loss outside what was announced: drops by number, gaps by session.
+    /// Checks that every missing event is covered by a `dropped` count or by a gap notice for its session.
     fn check_completeness(&self, index: usize, client: &Client, arrivals: &Arrivals, held: &HashSet<usize>) {
         let got: HashSet<usize> = client.events().collect();
         let announced = client.announced();
@@ -186,7 +187,7 @@ impl World {
             }
         }
         assert!(missing.len() <= announced, "client {index} misses {missing:?}, announced {announced}");
-        // A replay serves again what a subscription that has ended delivered.
+        // A replay may repeat events that an ended subscription delivered.
         if complete && announced > 0 && client.subs.iter().all(|sub| !sub.ended) {
             let wanted = |event: &usize| client.subs.iter().any(|sub| sub.want.matches(&self.sent[*event]));
             let sends: usize = arrivals.counts.iter().filter(|(event, _)| wanted(event)).map(|(_, sends)| sends).sum();
@@ -198,14 +199,14 @@ impl World {
         let sent = &self.sent[event];
         let after = sub.live && sent.step > answered;
         let before = sent.session.is_some() && (sub.live || sent.accepted.is_some_and(|step| step < sub.asked));
-        // Cramped, the memory of the evicted is a few sessions: what it forgets cannot be announced.
+        // With little memory, few tombstones fit, and gaps in forgotten sessions cannot be reported.
         let gap = self.cramped || client
             .log
             .iter()
             .any(|item| matches!(item, Item::Exhausted { sub: of, session } if *of == sub.id && sent.session == Some(*session)));
         match &sub.start {
             Start::Now if sub.live => after,
-            // What left the buffer meanwhile is not announced to those who asked for all.
+            // A replay of everything gets no notice of events evicted in the meantime.
             Start::Now | Start::All => {
                 before && (self.roomy || held.contains(&event) && !sent.resent) || after && sent.session.is_none()
             }
@@ -218,8 +219,8 @@ impl World {
         }
     }
 
-    /// Whether something of a session is missing behind what had come of it when a gap was announced, at that place of
-    /// the log: an event that never came, or a copy of one; or a position below all that was ever sent.
+    /// Returns whether the gap notice at the log index `place` is justified: a later event of the session, or a copy of
+    /// one, is missing, or the requested position leaves a gap before the session's first.
     fn is_gap(&self, client: &Client, arrivals: &Arrivals, session: usize, asked: Option<u64>, place: usize) -> bool {
         if asked.is_some_and(|seq| seq + 1 < self.sessions[session].first_seq) {
             return true;
@@ -227,18 +228,18 @@ impl World {
         let came = |items: &[Item], event| items.iter().filter(|item| **item == Item::Event(event)).count();
         let of_session = || arrivals.places.iter().filter(|(event, _)| self.sent[**event].session == Some(session));
         let (before, behind) = client.log.split_at(place);
-        // What has no position comes as it arrives, whatever is missing before it.
+        // An event without a position is delivered on arrival, even if earlier events are missing.
         let stands = |event: usize| self.sent[event].seq.is_some() && came(before, event) > 0;
         let last = of_session().filter(|(event, _)| stands(**event)).map(|(_, arrived)| arrived).max();
         of_session().any(|(event, arrived)| {
             let (sent, copies) = (&self.sent[*event], came(&client.log, *event));
-            // Of what was sent again, the copy that the gap stands for may be any.
+            // For an event that was resent, the notice may refer to any of its copies.
             let again = sent.resent && (copies < arrivals.counts[event] || came(behind, *event) > 0);
             copies == 0 && Some(arrived) > last || again
         })
     }
 
-    /// Gaps are announced where there are some, ahead of what follows, and nowhere else.
+    /// Checks that gap notices are sent only for real gaps, and before the events that follow them.
     fn check_announcements(&self, index: usize, client: &Client, arrivals: &Arrivals) {
         let [sub] = client.subs.as_slice() else { return };
         let Start::Positions(asked) = &sub.start else {

@@ -1,9 +1,9 @@
-//! The peer's side: what was asked for, and what came back, decoded.
+//! Simulated clients: their subscriptions and the decoded messages that they received.
 
 use crate::protocol::simulation::machine::At;
 use crate::wire::websocket::frame::frame_len;
 
-/// What a filter of the simulation pins; the model's own idea of attr-match.
+/// A filter, with the model's independent implementation of matching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Want {
     Everything,
@@ -35,7 +35,7 @@ impl Want {
     }
 }
 
-/// An event that somebody published.
+/// A published event.
 #[derive(Debug, Clone)]
 pub(super) struct Sent {
     pub(super) raw: String,
@@ -45,11 +45,11 @@ pub(super) struct Sent {
     pub(super) seq: Option<u64>,
     pub(super) droppable: bool,
     pub(super) command: bool,
-    /// How often it was taken in.
+    /// The number of times it was sent, excluding copies that the relay never read.
     pub(super) sends: usize,
-    /// When it was first sent.
+    /// The step at which it was first sent.
     pub(super) step: usize,
-    /// When its first 202 came.
+    /// The step at which its first 202 arrived.
     pub(super) accepted: Option<usize>,
     /// Whether it was sent more than once.
     pub(super) resent: bool,
@@ -60,11 +60,10 @@ pub(super) struct Sent {
 pub(super) enum Start {
     Now,
     All,
-    /// Sessions and positions.
+    /// Session indexes and `seq` values.
     Positions(Vec<(usize, u64)>),
 }
 
-/// A subscription.
 #[derive(Debug, Clone)]
 pub(super) struct Sub {
     pub(super) id: String,
@@ -72,12 +71,12 @@ pub(super) struct Sub {
     pub(super) start: Start,
     pub(super) live: bool,
     pub(super) asked: usize,
-    /// Step, and place in the log.
+    /// The step and the log index at which the confirmation arrived.
     pub(super) answered: Option<(usize, usize)>,
     pub(super) ended: bool,
 }
 
-/// What a peer has been told.
+/// A message that a client received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Item {
     Event(usize),
@@ -90,7 +89,6 @@ pub(super) enum Item {
     Other,
 }
 
-/// A consumer.
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) at: At,
@@ -107,7 +105,7 @@ impl Client {
         Self { at, socket, alive: true, subs: Vec::new(), log: Vec::new(), rest: Vec::new(), next_sub: 0 }
     }
 
-    /// Takes in bytes that have arrived.
+    /// Decodes received bytes into the log.
     pub(super) fn hear(&mut self, bytes: &[u8], step: usize, sent: &[Sent]) {
         self.rest.extend_from_slice(bytes);
         let rest = std::mem::take(&mut self.rest);
@@ -132,7 +130,7 @@ impl Client {
         self.rest = rest[at..].to_vec();
     }
 
-    /// Events in the order in which they came.
+    /// Returns the received events in order.
     pub(super) fn events(&self) -> impl Iterator<Item = usize> {
         self.log.iter().filter_map(|item| if let Item::Event(event) = item { Some(*event) } else { None })
     }
@@ -142,7 +140,7 @@ impl Client {
     }
 }
 
-/// A chunk's length, but not that of the last one.
+/// Returns the length of the next HTTP chunk, unless it is the final one.
 fn chunk(bytes: &[u8]) -> Option<usize> {
     crate::wire::http1::chunk::chunk_len(bytes)
 }

@@ -1,5 +1,5 @@
-//! Cursor consumers are cut at random points while events are evicted and the relay restarts or crashes. Every event
-//! must be delivered or covered by a notice, and none may repeat once a cursor has covered it.
+//! Cursor consumers are disconnected at random points while events are evicted and the relay restarts or crashes. Every
+//! event must be delivered or covered by a notice, and none may repeat once a cursor has covered it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -50,7 +50,7 @@ struct Watcher {
     /// Whether the stream that is being opened must also deliver all earlier events.
     is_owed_all: bool,
     received: BTreeSet<usize>,
-    /// Events that no cursor covers yet, and those that a cut left uncovered. Only the latter may repeat.
+    /// Events that no cursor covers yet, and those that a disconnection left uncovered. Only the latter may repeat.
     uncovered: BTreeSet<usize>,
     repeatable: BTreeSet<usize>,
     /// Events below these indices were published before a `gap` or a `dropped` notice.
@@ -244,7 +244,7 @@ impl CursorWorld {
         watcher.on_cut();
     }
 
-    /// Passes what has arrived to the clients.
+    /// Passes received bytes and responses to the clients.
     fn receive(&mut self) {
         for index in 0..self.watchers.len() {
             let Some(socket) = self.watchers[index].at.and_then(|at| self.machine.socket(at)) else { continue };
@@ -317,7 +317,7 @@ impl CursorWorld {
         let before = gaps(self);
         self.restart(false);
         self.catch_up();
-        // A cramped relay has no room to remember evicted sessions, so it must assume the worst.
+        // With little memory, tombstones do not fit, so the relay must assume a gap.
         assert!(self.is_cramped || gaps(self) == before, "a clean restart caused a gap");
     }
 

@@ -1,7 +1,7 @@
-//! The relays of several cores under one seed: random publishers, consumers, commands, slow sockets, and mail in every
-//! order that FIFO lanes allow; a shadow model says what each consumer must have been told.
+//! A deterministic simulation of several cores, with random publishers, consumers, commands, slow sockets and message
+//! interleavings. A reference model checks what each consumer received.
 //!
-//! A failing run names its seed, cores and step; `AEP_SIMULATION_SEED=17 cargo test simulation` runs that one alone.
+//! A failure prints its seed. `AEP_SIMULATION_SEED=17 cargo test simulation` runs that seed alone.
 
 mod check;
 mod client;
@@ -27,11 +27,11 @@ use crate::protocol::simulation::machine::Machine;
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::Ask;
 
-/// Runs in continuous integration.
+/// The number of seeds in a test run.
 const SEEDS: u64 = 300;
 const STEPS: usize = 400;
 
-/// Relays that draw nothing but from the seed.
+/// Creates relays whose keys and instance id come from `random`.
 fn relays(cores: usize, limits: &Limits, random: &mut Random) -> Machine<Relay> {
     let mut shared = Shared::new(limits.clone(), cores, true);
     shared.budgets = Budgets::tiny();
@@ -43,7 +43,7 @@ fn relays(cores: usize, limits: &Limits, random: &mut Random) -> Machine<Relay> 
     })
 }
 
-/// A text as a value of a query.
+/// Percent-encodes a query value.
 fn query(text: &str) -> String {
     text.bytes().fold(String::new(), |mut encoded, byte| {
         let _infallible = write!(encoded, "%{byte:02X}");
@@ -51,12 +51,12 @@ fn query(text: &str) -> String {
     })
 }
 
-/// A batch of events.
+/// Returns a POST request with an NDJSON body.
 fn publish(lines: Vec<u8>) -> Ask {
     Ask::with_body("POST /events", "Content-Type: application/x-ndjson\r\n", [lines])
 }
 
-/// Answers what the run's peers said and were told, in a number.
+/// Runs one seed, and returns a hash of all traffic.
 fn run(seed: u64) -> u64 {
     let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
     let mut world = World::new(seed, cores);
@@ -90,18 +90,18 @@ fn consumers_are_told_what_the_contract_promises() {
     }
 }
 
-/// Else a seed that failed need not fail again.
+/// Without determinism, a failing seed could not be reproduced.
 #[test]
 fn one_seed_is_one_run_byte_for_byte() {
     let differ: Vec<u64> = (0..SEEDS / 2).filter(|seed| run(*seed) != run(*seed)).collect();
     assert_eq!(differ, [0_u64; 0]);
 }
 
-/// Whatever was taken in before the process ends reaches consumers and gets its answer, commands and what waits for an
-/// eviction on another core included.
+/// Input accepted before the drain is delivered and answered, including commands and writes that wait for an eviction
+/// on another core.
 #[test]
 fn a_drain_in_the_midst_of_commands_and_evictions_loses_nothing() {
-    // Short runs, of which few come to the point.
+    // Use many short runs, since few of them hit the critical interleavings.
     for seed in 0..4 * SEEDS {
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
         let mut world = World::crowded(seed, cores);
@@ -120,7 +120,7 @@ fn a_drain_in_the_midst_of_commands_and_evictions_loses_nothing() {
     }
 }
 
-/// Publishing one event after the other, the sessions held are those written last, whichever core they live on.
+/// With one event published at a time, the most recently written sessions remain, whichever core owns them.
 #[test]
 fn the_session_cap_evicts_exactly_the_least_recently_written() {
     for (seed, cores) in (0..40).zip([1, 2, 4, 4].into_iter().cycle()) {
@@ -145,8 +145,7 @@ fn the_session_cap_evicts_exactly_the_least_recently_written() {
     }
 }
 
-/// What is told of when a connection began is the time of day of that turn, whatever became of the wall clock
-/// meanwhile.
+/// A connection's start time is the wall-clock time of its iteration, even if the clock has jumped.
 #[test]
 fn a_connection_began_when_the_wall_clock_of_its_turn_says() {
     let mut machine = relays(1, &Limits::default(), &mut Random(0));
@@ -158,7 +157,7 @@ fn a_connection_began_when_the_wall_clock_of_its_turn_says() {
     }
 }
 
-/// What the messages of one connection say of its claims holds, in whichever turn they are read.
+/// One connection's claim changes apply in order, even within a single iteration.
 #[test]
 fn a_claim_that_lapses_and_is_made_again_in_one_turn_stands() {
     for seed in 0..20 {

@@ -1,4 +1,4 @@
-//! A replay before a socket that takes nothing.
+//! Tests a replay to a socket that accepts no data.
 
 use super::{publish, relays};
 use crate::limits::Limits;
@@ -7,7 +7,7 @@ use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::Ask;
 use crate::relay::Relay;
 
-/// Several pages of them.
+/// Enough for several pages.
 const EVENTS: usize = 200;
 
 fn send(machine: &mut Machine<Relay>, at: At, text: &str) {

@@ -1,4 +1,4 @@
-//! A fan-out that costs more than a turn may look at is delivered slice by slice.
+//! Tests that a fan-out above the work budget is spread over several event loop iterations.
 
 use super::{publish, relays};
 use crate::limits::Limits;
@@ -10,7 +10,7 @@ use crate::relay::Relay;
 use crate::relay::shared::budgets::Budgets;
 
 const EVENTS: usize = 40;
-/// So many that one event is more than a turn's worth.
+/// Enough for one event to exceed an iteration's budget.
 const SUBSCRIPTIONS: usize = 2 * Budgets::tiny().looks;
 
 const HELLO: &str = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"}}"#;
@@ -26,18 +26,18 @@ fn send(machine: &mut Machine<Relay>, at: At, texts: impl IntoIterator<Item = St
     machine.socket(at).unwrap().inbox.extend(texts.into_iter().map(String::into_bytes));
 }
 
-/// What has come since it was last asked.
+/// Returns the text received since the last call.
 fn heard(machine: &mut Machine<Relay>, at: At) -> String {
     String::from_utf8_lossy(&std::mem::take(&mut machine.socket(at).unwrap().received)).into_owned()
 }
 
-/// Numbers of the events in it, in order.
+/// Returns the numbers of the events in `text`, in order.
 fn events(text: &str) -> Vec<usize> {
     let ids = text.split(r#""id":"e"#).skip(1);
     ids.map(|rest| rest.split('"').next().unwrap().parse().unwrap()).collect()
 }
 
-/// Each session's in order; all of them once.
+/// Asserts that every event arrived once, and each session's in order.
 fn assert_all_in_order(received: &[usize]) {
     let mut sorted = received.to_vec();
     sorted.sort_unstable();
@@ -56,7 +56,7 @@ fn one_connection_with_many_subscriptions_leaves_turns_to_the_others() {
         for at in [many, one, bystander] {
             send(&mut machine, at, [HELLO.into()]);
         }
-        // The same filter over and over, and as many that differ but match everything, too.
+        // Many identical filters, and as many distinct filters that also match everything.
         let same = (0..SUBSCRIPTIONS).map(|n| format!(r#"{{"type":"subscribe","id":"{n}","filter":{{}}}}"#));
         let other = (0..SUBSCRIPTIONS)
             .map(|n| format!(r#"{{"type":"subscribe","id":"o{n}","filter":{{"epoch":[0,{}]}}}}"#, n + 1));
@@ -75,7 +75,7 @@ fn one_connection_with_many_subscriptions_leaves_turns_to_the_others() {
                 machine.turn(core, &mut random);
             }
             let new = events(&heard(&mut machine, one));
-            // With the mail, and in each of at most two goes of the turn.
+            // At most one event when the message arrives, and one in each of up to two calls of `on_turn`.
             assert!(new.len() <= 3, "seed {seed}, {cores} cores: {} events in one turn", new.len());
             to_one.extend(new);
             to_many.extend(events(&heard(&mut machine, many)));

@@ -1,4 +1,4 @@
-//! What happens in a run: publishers, consumers, commands, cuts, all drawn from the seed.
+//! The state and the random steps of one simulation run.
 
 mod consumers;
 mod drain;
@@ -14,14 +14,14 @@ use crate::relay::{Relay, Shared};
 
 pub(super) const AGENTS: u64 = 3;
 
-/// A session of the simulation: `s0`, `s1`, …, each published by one source, ascending.
+/// A simulated session (`s0`, `s1`, …), which one source publishes with increasing `seq`.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) first_seq: u64,
     pub(super) next_seq: u64,
-    /// A POST with its events is under way.
+    /// Whether a POST with its events is in flight.
     busy: bool,
-    /// The party that emits it; others are posted.
+    /// The WebSocket client that publishes it. Sessions without one are published by POST.
     pub(super) emitter: Option<usize>,
     events: Vec<usize>,
 }
@@ -31,7 +31,6 @@ struct Post {
     events: Vec<usize>,
 }
 
-/// One run.
 pub(super) struct World {
     pub(super) machine: Machine<Relay>,
     pub(super) random: Random,
@@ -42,11 +41,11 @@ pub(super) struct World {
     posts: Vec<Post>,
     /// Whether nothing is ever evicted in this run.
     pub(super) roomy: bool,
-    /// Whether the byte budget evicts, too.
+    /// Whether the memory budget is small enough to cause evictions.
     pub(super) cramped: bool,
 }
 
-/// The client that is never slow and sees everything: its order is the order of arrival.
+/// The client that is never slow and receives everything. Its log defines the order of arrival.
 pub(super) const WITNESS: usize = 0;
 
 impl World {
@@ -65,13 +64,14 @@ impl World {
         Self::with(random, cores, limits, roomy, cramped)
     }
 
-    /// Nothing but the session cap evicts.
+    /// Creates a world in which only the session limit evicts.
     pub(super) fn capped(seed: u64, cores: usize, sessions_max: usize) -> Self {
         let limits = Limits { sessions_max, ..Limits::default() };
         Self::with(Random(seed), cores, limits, false, false)
     }
 
-    /// The byte budget holds a few sessions only: nearly every event waits for an eviction, often on another core.
+    /// Creates a world with memory for only a few sessions, so that most events wait for an eviction, often on another
+    /// core.
     pub(super) fn crowded(seed: u64, cores: usize) -> Self {
         let limits = Limits { replay_bytes_max: 12 << 10, ..Limits::default() };
         Self::with(Random(seed), cores, limits, false, true)
@@ -106,7 +106,7 @@ impl World {
         &self.machine.cores[0].protocol.shared
     }
 
-    // ── steps ──
+    // ── Steps ──
 
     pub(super) fn run(&mut self, steps: usize) {
         for _ in 0..steps {
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// What publishers may bring: mostly everything.
+    /// Draws a backpressure level, usually none.
     fn admits(&mut self) -> Admits {
         match self.random.below(10) {
             0 => Admits::Nothing,
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// Lets everything come to its end.
+    /// Runs until the relays are idle.
     pub(super) fn rest(&mut self) {
         for _ in 0..4 {
             self.machine.rest(&mut self.random);
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// Takes in what has reached the clients, and parts from connections that are over.
+    /// Lets the clients read their input, and disconnects those that the relay has closed.
     fn hear(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
             let Some(socket) = self.machine.socket(client.at) else { continue };
@@ -168,7 +168,7 @@ impl World {
         self.hear_answers();
     }
 
-    /// Takes in the answers to POSTs.
+    /// Checks and records the responses to POSTs.
     fn hear_answers(&mut self) {
         let step = self.step;
         let (machine, sent, sessions) = (&mut self.machine, &mut self.sent, &mut self.sessions);
@@ -191,14 +191,14 @@ impl World {
     }
 }
 
-/// Parts from a connection: what the relay has not read of it was never published.
+/// Disconnects a client. Messages that the relay has not read count as never published.
 fn part(client: &mut Client, machine: &mut Machine<Relay>, sent: &mut [Sent]) {
     client.alive = false;
     forget_unread(client, machine, sent);
     let _unseen = machine.disconnect(client.at);
 }
 
-/// The relay reads nothing more of a connection: what waits there was never published.
+/// Discards the messages that the relay has not read from a client, and counts them as never published.
 fn forget_unread(client: &Client, machine: &mut Machine<Relay>, sent: &mut [Sent]) {
     let Some(socket) = machine.socket(client.at) else { return };
     let unread: Vec<Vec<u8>> = socket.inbox.drain(..).collect();

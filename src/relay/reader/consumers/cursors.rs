@@ -28,7 +28,7 @@ impl Consumers {
         class.is_some_and(|class| class.key().cursors)
     }
 
-    /// Returns how many bytes a consumer's class has sent to its members, or `None` if the consumer is no member.
+    /// Returns how many bytes a consumer's class has sent to its members, or `None` if the consumer is not a member.
     pub(crate) fn shared_bytes(&self, conn: ConnId) -> Option<u64> {
         let subscription = self.subscriptions.get(*self.subscriptions.of(conn).first()?)?;
         let class = self.classes.class(subscription.class())?;

@@ -1,20 +1,17 @@
-//! Which position of each session was last handed to a socket, without a map update per delivery (§6.6).
+//! A log of event positions by their offsets in one byte stream (protocol §6.6).
 //!
-//! A log follows one stream of bytes. Each event pushed is a record with the offsets in that stream at which its frame
-//! begins and ends; a connection's share of the stream that has left is a number, so "what did it get" is a cut through
-//! the log. A frame of which a part has left counts as handed over: whatever becomes of the connection, the rest of it
-//! still goes out. Records whose bytes have certainly left everywhere are *settled*: folded into a map from key to
-//! newest position.
+//! Given how many bytes a connection has sent, the log yields the last position of each session. A partly sent frame
+//! counts as sent, because the engine always finishes it.
 //!
-//! To find out what has left everywhere costs a look at every connection, so it is worth it only once the log has
-//! doubled since ([`PositionLog::is_long`]).
+//! Records that every connection has sent are *compacted* into a map from key to latest position. Finding them requires
+//! checking every connection, so it is done only when the log has doubled ([`PositionLog::is_long`]).
 //!
-//! What is adopted from another log keeps the order that it had there: all of it stands at one offset of this stream,
-//! and counts ascending behind that.
+//! Positions adopted from another log all get the same offset, and a counter keeps their order.
 //!
-//! Invariants: records ascend by `end`; a settled entry's `end` is below every record's; only what one frame tells
-//! shares a [`When`], so which are the latest is never left to chance; the map holds at most twice `keys_max` keys, of
-//! which the latest stay.
+//! Invariants:
+//! - Records are sorted by offset, and follow all compacted entries.
+//! - Only the entries of one frame share a [`When`], so the order is deterministic.
+//! - The map holds at most twice `keys_max` keys, and keeps the latest.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -23,19 +20,19 @@ use std::ops::Range;
 use crate::base::footprint;
 use crate::relay::event::Position;
 
-/// Records that are always worth keeping; few in tests, so that the simulation meets the edge.
+/// The smallest log that is compacted. It is small in tests, so that the simulation reaches it.
 const RECORDS_KEPT: usize = if cfg!(test) { 8 } else { 128 };
 
-/// When a position was handed over: later is larger.
+/// The order of a position in its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct When {
-    /// Offset in the stream: where its frame ended, or where the stream stood when it was adopted.
+    /// The offset at which the frame ended, or at which the position was adopted.
     pub end: u64,
-    /// Above 0 for what was adopted: the how-manieth of its log.
+    /// The serial number of an adopted position, otherwise 0.
     adopted: u64,
 }
 
-/// One event of the stream.
+/// An event's byte range in the stream, with its key and position.
 #[derive(Debug, Clone)]
 struct Record<K> {
     frame: Range<u64>,
@@ -48,40 +45,40 @@ struct Record<K> {
 pub struct PositionLog<K> {
     records: VecDeque<Record<K>>,
     settled: HashMap<K, (When, Position)>,
-    /// How many positions were adopted.
+    /// The number of positions adopted so far.
     adopted: u64,
     keys_max: usize,
-    /// Records from which on it is long.
+    /// The number of records at which the next compaction is due.
     long: usize,
 }
 
 impl<K: Hash + Ord + Clone> PositionLog<K> {
-    /// An empty log that reports at most `keys_max` keys.
+    /// Creates an empty log that retains at least the latest `keys_max` keys.
     #[must_use]
     pub fn new(keys_max: usize) -> Self {
         Self { records: VecDeque::new(), settled: HashMap::new(), adopted: 0, keys_max, long: RECORDS_KEPT }
     }
 
-    /// Notes where in the stream the frame of an event at `position` lies.
+    /// Records that the bytes `frame` of the stream hold the event at `position`.
     pub fn push(&mut self, frame: Range<u64>, key: K, position: Position) {
         debug_assert!(self.records.back().is_none_or(|last| last.frame.start <= frame.start));
         self.records.push_back(Record { frame, key, position });
     }
 
-    /// Whether it is time to find out what can be settled.
+    /// Returns whether a compaction is due.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.records.len() >= self.long
     }
 
-    /// Bytes that it takes, beside the keys' own.
+    /// Returns the memory used in bytes, excluding what the keys point to.
     #[must_use]
     pub fn footprint(&self) -> usize {
         self.records.capacity() * size_of::<Record<K>>()
             + footprint::table::<(K, (When, Position))>(self.settled.capacity())
     }
 
-    /// Everything up to `offset` has left for good.
+    /// Compacts the records that end at or before `offset`, which every connection must have sent.
     pub fn settle(&mut self, offset: u64) {
         while self.records.front().is_some_and(|record| record.frame.end <= offset) {
             let Some(Record { frame, key, position }) = self.records.pop_front() else { break };
@@ -102,7 +99,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         }
     }
 
-    /// Takes over what another log tells was handed over, when this stream stood at `offset`.
+    /// Adds sent positions from another log, as if they had been sent at `offset` of this stream.
     pub fn adopt(&mut self, offset: u64, handed: impl IntoIterator<Item = (K, (When, Position))>) {
         let mut handed: Vec<_> = handed.into_iter().collect();
         handed.sort_unstable_by(|(key, (when, _)), (other, (then, _))| when.cmp(then).then_with(|| key.cmp(other)));
@@ -114,7 +111,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         }
     }
 
-    /// The newest position of each key among the frames that end behind `since` and have begun before `handed`.
+    /// Returns each key's latest position among the frames that end after `since` and begin before `handed`.
     #[must_use]
     pub fn handed(&self, since: u64, handed: u64) -> HashMap<K, (When, Position)> {
         let mut newest: HashMap<K, (When, Position)> = self
@@ -130,7 +127,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         newest
     }
 
-    /// Records of frames that begin at `handed` or behind it.
+    /// Returns the records of the frames that begin at or after `handed`.
     pub fn beyond(&self, handed: u64) -> impl Iterator<Item = (Range<u64>, &K, Position)> {
         let first = self.records.partition_point(|record| record.frame.start < handed);
         self.records.iter().skip(first).map(|record| (record.frame.clone(), &record.key, record.position))
@@ -154,7 +151,7 @@ mod tests {
         let mut log = PositionLog::new(10);
         log.push(0..100, "a", at(1));
         log.push(100..200, "b", at(7));
-        // What bears no position lies in between.
+        // Bytes 200 to 250 have no position.
         log.push(250..300, "a", at(2));
         assert_eq!(log.handed(0, 250), HashMap::from([("a", pushed(100, 1)), ("b", pushed(200, 7))]));
         log.settle(200);

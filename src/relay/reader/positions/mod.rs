@@ -1,22 +1,23 @@
-//! Which position of each session a WebSocket consumer was last handed: what its `closing` frame tells (§6.6). No map
-//! is updated per delivery for it. What is pushed is noted along a stream of bytes, and how much of that has left is
-//! asked only when the consumer is told.
+//! Tracks the last position of each session that a WebSocket was sent, for its `closing` frame (protocol §6.6).
 //!
-//! There are two streams. The members of a class take the same bytes, so one log follows the class's stream
-//! ([`PositionLog`]), and a member only knows where it joined. One that is no member keeps a log of its own
-//! ([`OwnPositions`]), and takes those of its class along when it leaves the members:
+//! To avoid a map update per delivery, each event is logged with its offset in a byte stream. How much of that stream
+//! has been sent is determined only when the frame is built.
+//!
+//! The members of a class receive the same bytes, so they share one [`PositionLog`], and each stores only the offset at
+//! which it joined. Any other consumer has its own log ([`OwnPositions`]), to which it copies its part of the class's
+//! log when it stops being a member:
 //!
 //! ```text
-//! the class's   ──[a:1]──[b:7]──[a:2]──▶         one log for all its members
-//!                  ▲ joined      │ leaves, and takes along what it was pushed here
-//! its own                        └─[a:3]──[b:8]──▶
+//! class log   ──[a:1]──[b:7]──[a:2]──▶
+//!                 ▲ joins       │ leaves, and copies the positions pushed so far
+//! own log                       └─[a:3]──[b:8]──▶
 //! ```
 //!
-//! The mark of a push is the offset at which it ends in its stream: the class's, or with [`OWN_MARK`] the consumer's
-//! own. So what the engine has not sent yet tells how much of either was handed over ([`HandedTo`]), and [`Delivered`]
-//! puts the parts together.
+//! Each write queue entry is marked with its end offset in the class's stream or, with [`OWN_MARK`], in the consumer's
+//! own stream. The unsent entries therefore show how much of each stream was sent ([`HandedTo`]), and [`Delivered`]
+//! merges the logs up to those offsets.
 //!
-//! Invariant: of each session the last position handed over is told, whichever log has it.
+//! Invariant: the last position sent is reported for each session, whichever log has it.
 
 mod log;
 mod own;
@@ -35,31 +36,32 @@ use log::When;
 pub use log::PositionLog;
 pub use own::OwnPositions;
 
-/// Marks of pushes that a consumer's own log counts, beside those of its class's stream.
+/// The bit that marks an offset as belonging to the consumer's own stream, not its class's.
 pub const OWN_MARK: u64 = 1 << 63;
 
-/// A session of a subscription, as `closing` names it.
+/// A subscription and a session name.
 type PositionKey = (SubRef, Arc<str>);
 
-/// Up to where a consumer's bytes have been handed to its socket; `u64::MAX` where none are queued.
+/// The stream offsets up to which a consumer's bytes have been written to its socket. An offset is `u64::MAX` if none
+/// of that stream's bytes are queued.
 #[derive(Debug, Clone, Copy)]
 pub struct HandedTo {
-    /// In its class's stream.
+    /// The offset in the class's stream.
     class: u64,
-    /// In what it was pushed by itself.
+    /// The offset in the consumer's own stream.
     own: u64,
 }
 
 impl HandedTo {
-    /// As if nothing were queued.
+    /// Treats all queued bytes as sent.
     pub const EVERYTHING: Self = Self { class: u64::MAX, own: u64::MAX };
 
-    /// What the engine has sent of a connection's bytes.
+    /// Derives the offsets from a connection's unsent queue entries.
     #[must_use]
     pub fn of(out: &dyn Outbox, conn: ConnId) -> Self {
         let mut handed = Self::EVERYTHING;
         out.unsent(conn, &mut |Unsent { mark, bytes }| {
-            // The engine's own pings and pongs bear no mark, and what was pushed before there was a log no count.
+            // The engine's pings and pongs have no offset, and neither do frames pushed before the log existed.
             if mark & !OWN_MARK != 0 {
                 let at = (mark & !OWN_MARK).saturating_sub(bytes as u64);
                 let first = if mark & OWN_MARK == 0 { &mut handed.class } else { &mut handed.own };
@@ -70,28 +72,28 @@ impl HandedTo {
     }
 }
 
-/// Which log a position stands in; what a later one tells was handed over later.
+/// The log that a position comes from. Positions from a later variant were sent later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// The consumer's own, before it last left its class.
+    /// The consumer's own log, from before it last stopped being a member.
     Before,
-    /// What was queued when it left its class.
+    /// The class's frames that were still queued when it stopped being a member.
     Carried,
-    /// The consumer's own, since then.
+    /// The consumer's own log since then.
     Own,
-    /// The class's that it is a member of.
+    /// The log of the class that it is now a member of.
     Class,
 }
 
-/// A position handed to a socket.
+/// A position that was written to a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Handed {
-    /// Which log it stands in and where: later is larger.
+    /// The order in which positions were sent.
     order: (Rank, When),
     position: Position,
 }
 
-/// The newest positions that one consumer was handed.
+/// The latest positions that one consumer was sent.
 #[derive(Debug)]
 pub struct Delivered {
     to: HandedTo,
@@ -99,32 +101,32 @@ pub struct Delivered {
 }
 
 impl Delivered {
-    /// Those of a consumer that was handed its bytes up to there.
+    /// Creates an empty set that counts frames up to the offsets `to` as sent.
     #[must_use]
     pub fn new(to: HandedTo) -> Self {
         Self { to, newest: HashMap::new() }
     }
 
-    /// Adds what it was pushed by itself.
+    /// Adds the positions from the consumer's own log.
     pub fn add_own(&mut self, positions: &OwnPositions) {
         positions.handed(self.to, &mut |key, rank, at| self.note(key, rank, at));
     }
 
-    /// Adds what it had as a member of a class, of whose stream that part was pushed to it for `sub`.
+    /// Adds the positions from a class's log, within the offsets `pushed` during which `sub` was a member.
     pub fn add_class(&mut self, sub: SubRef, log: &PositionLog<Arc<str>>, pushed: Range<u64>) {
         for (session, at) in log.handed(pushed.start, self.to.class.min(pushed.end)) {
             self.note((sub, session), Rank::Class, at);
         }
     }
 
-    /// A position stands in a log of that rank.
+    /// Records a position, unless a later one is known for the key.
     fn note(&mut self, key: PositionKey, rank: Rank, (when, position): (When, Position)) {
         let handed = Handed { order: (rank, when), position };
         self.newest.entry(key).and_modify(|known| *known = (*known).max(handed)).or_insert(handed);
     }
 
-    /// The `closing` frame: under the client's name of each subscription (`id_of`) its latest sessions, at most
-    /// `sessions_max`.
+    /// Builds the `closing` frame with up to `sessions_max` of each subscription's most recent sessions. `id_of` gives
+    /// the client's id for a subscription.
     #[must_use]
     pub fn closing<'a>(
         &self,
@@ -134,7 +136,7 @@ impl Delivered {
         id_of: impl Fn(SubRef) -> Option<&'a str>,
     ) -> Vec<u8> {
         let mut latest: Vec<(&PositionKey, &Handed)> = self.newest.iter().collect();
-        // One event may have been handed over for several subscriptions: these follow each other in one order always.
+        // One event may count for several subscriptions. Breaking ties by key keeps the order deterministic.
         latest.sort_unstable_by(|(key, handed), (other, then)| {
             then.order.cmp(&handed.order).then_with(|| key.cmp(other))
         });

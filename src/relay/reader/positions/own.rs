@@ -1,11 +1,10 @@
-//! The positions of a consumer that is looked at singly.
+//! The position log of a WebSocket with per-event delivery.
 //!
-//! `log` follows what it is pushed by itself. When it leaves its class, what the class's log tells of it goes along:
-//! into `log` what has left the socket, into `carried` the runs that are still queued.
+//! `log` follows the frames pushed to this consumer alone. When the consumer stops being a class member, its positions
+//! are copied from the class's log: those already sent into `log`, and those still queued into `carried`.
 //!
-//! Invariants: what `log` has up to `carried_at` is older than what was carried, and what it has behind that is newer;
-//! `pushed` is one more than the bytes pushed, because what is adopted before the first of them lies at this offset,
-//! and offsets count from above 0.
+//! Invariants: entries of `log` up to `carried_at` are older than those of `carried`, and later entries are newer.
+//! `pushed` starts at 1, because positions adopted before the first push need an offset above 0.
 
 use std::sync::Arc;
 
@@ -15,90 +14,89 @@ use crate::relay::reader::positions::log::PositionLog;
 use crate::relay::reader::positions::log::When;
 use crate::relay::reader::positions::{HandedTo, OWN_MARK, PositionKey, Rank};
 
-/// What one consumer was pushed by itself, and what it took along from its class.
+/// The positions pushed to one consumer individually, and those copied from its class.
 #[derive(Debug)]
 pub struct OwnPositions {
-    /// The offset of `log`.
+    /// The current offset in the stream that `log` follows.
     pushed: u64,
     log: PositionLog<PositionKey>,
-    /// Offsets of the class's stream.
+    /// Uses the offsets of the class's stream.
     carried: PositionLog<PositionKey>,
-    /// Where `pushed` stood when that was carried.
+    /// The value of `pushed` when `carried` was filled.
     carried_at: u64,
-    /// Bytes that it was last counted for.
     counted: usize,
     sessions_max: usize,
 }
 
 impl OwnPositions {
-    /// Empty, for at most `sessions_max` sessions of all subscriptions together.
+    /// Creates an empty log for `sessions_max` sessions across all subscriptions.
     #[must_use]
     pub fn new(sessions_max: usize) -> Self {
         let (log, carried) = (PositionLog::new(sessions_max), PositionLog::new(sessions_max));
         Self { pushed: 1, log, carried, carried_at: 0, counted: 0, sessions_max }
     }
 
-    /// Counts `len` bytes that are pushed next; returns their mark.
+    /// Advances the offset for a push of `len` bytes, and returns the mark for its queue entry.
     pub fn mark(&mut self, len: u32) -> u64 {
         self.pushed += u64::from(len);
         OWN_MARK | self.pushed
     }
 
-    /// The push of `len` bytes, counted last, did not happen.
+    /// Undoes [`OwnPositions::mark`] after a failed push.
     pub fn unmark(&mut self, len: u32) {
         self.pushed -= u64::from(len);
     }
 
-    /// The last `len` bytes counted are the frame of an event, for each of `subs`.
+    /// Records that the last `len` bytes counted are the frame of an event for each of `subs`.
     pub fn note(&mut self, subs: impl Iterator<Item = SubRef>, len: u32, name: &Arc<str>, position: Position) {
         for sub in subs {
             self.log.push(self.pushed - u64::from(len)..self.pushed, (sub, Arc::clone(name)), position);
         }
     }
 
-    /// Settles what has certainly left, now that everything noted has been pushed and at most `queued` bytes of it are
-    /// unsent. Returns the bytes that this takes, before and now.
+    /// Compacts the log if that is due. All logged frames must have been pushed, and at most `queued` bytes be unsent.
+    /// Returns the memory used before and after.
     pub fn settle(&mut self, queued: impl FnOnce() -> usize) -> (usize, usize) {
         if self.log.is_long() {
-            // Queued bytes that are not its own only make this keep more than it must.
+            // Queued bytes from other sources only make the log keep more records than needed.
             self.log.settle(self.pushed.saturating_sub(queued() as u64));
         }
         let now = self.log.footprint() + self.carried.footprint();
         (std::mem::replace(&mut self.counted, now), now)
     }
 
-    /// Bytes that it was last counted for.
+    /// Returns the bytes currently charged for this log.
     #[must_use]
     pub fn counted(&self) -> usize {
         self.counted
     }
 
-    /// Takes along what the log of a class tells: `sub` was a member of it from offset `joined` on and was pushed what
-    /// ends at `before`; of that, `sent` has left.
+    /// Copies the positions of `sub`, which was a member from the offset `joined` to `before`, from its class's log.
+    /// `sent` separates the sent frames from the queued ones.
     pub fn carry(&mut self, sub: SubRef, class: &PositionLog<Arc<str>>, joined: u64, before: u64, sent: HandedTo) {
         let handed = before.min(sent.class);
-        // Frames of its own that are still queued must not hide what has left.
+        // Adopt before any own frames that are still queued, or the sent positions would count as unsent.
         let adopted_at = self.pushed.min(sent.own);
         self.fold_carried();
         let of_class = class.handed(joined, handed).into_iter();
         self.log.adopt(adopted_at, of_class.map(|(session, at)| ((sub, session), at)));
         self.carried_at = self.pushed;
-        // Before its joining nothing was for it: queued runs of a class it was in before may hold an offset below that.
+        // Queued frames from an earlier membership may put `handed` below `joined`.
         let queued = class.beyond(handed.max(joined)).take_while(|(frame, ..)| frame.end <= before);
         for (frame, session, position) in queued {
             self.carried.push(frame, (sub, Arc::clone(session)), position);
         }
     }
 
-    /// One log again. It was a member since: what it was pushed by itself and what it carried has left, and is older
-    /// than what follows.
+    /// Merges `carried` into `log`. The consumer has been a member since, so both are fully sent and older than what
+    /// follows.
     fn fold_carried(&mut self) {
         self.log.settle(u64::MAX);
         let carried = std::mem::replace(&mut self.carried, PositionLog::new(self.sessions_max));
         self.log.adopt(self.carried_at, carried.handed(0, u64::MAX));
     }
 
-    /// Tells what of it was handed over, up to there.
+    /// Passes the latest positions sent up to the offsets `to` to `tell`.
     pub(super) fn handed(&self, to: HandedTo, tell: &mut dyn FnMut(PositionKey, Rank, (When, Position))) {
         for (key, at) in self.log.handed(0, to.own) {
             let rank = if at.0.end <= self.carried_at { Rank::Before } else { Rank::Own };

@@ -1,4 +1,4 @@
-//! Who consumes: streams and parties that subscribe, become slow, go and resume; and the ends of a run.
+//! Consumer actions: subscribing, slowing down, disconnecting and resuming.
 
 use std::collections::HashSet;
 
@@ -32,7 +32,7 @@ impl World {
                     if self.random.chance(1, 3) {
                         let of = &self.sessions[session];
                         let (first, next) = (of.first_seq, of.next_seq);
-                        // Far below all, right below all, or something that was sent.
+                        // Pick a position far before the first event, just before it, or within the session.
                         asked.push((session, self.random.pick(&[0, 3, first - 1, first, (first + next) / 2])));
                     }
                 }
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// A client goes away.
+    /// Disconnects a random client.
     pub(super) fn cut(&mut self) {
         let alive: Vec<usize> = (1..self.clients.len()).filter(|index| self.clients[*index].alive).collect();
         if !alive.is_empty() {
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// A client that has gone comes back with the positions it was told, or has seen.
+    /// Reconnects a client from the positions in its `closing` frame, or else from the last events that it saw.
     pub(super) fn resume(&mut self) {
         let gone: Vec<usize> = (1..self.clients.len())
             .filter(|index| {
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    /// The queues of all connections together are over their budget, and that one's is the largest.
+    /// Simulates exceeding the budget of all write queues, which disconnects the client with the largest queue.
     pub(super) fn overflow(&mut self) {
         let core = self.core();
         let witness = self.clients[WITNESS].at;
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// The process ends in the midst of everything.
+    /// Closes all consumers for shutdown in the middle of a run, and checks their `closing` frames.
     pub(in crate::relay::simulation) fn say_goodbye(&mut self) {
         for node in &mut self.machine.cores {
             while node.protocol.on_goodbye(&mut node.out) == Work::Left {}
@@ -227,7 +227,7 @@ impl World {
         }
     }
 
-    /// Everybody goes.
+    /// Disconnects all clients.
     pub(in crate::relay::simulation) fn part_from_all(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
             part(client, &mut self.machine, &mut self.sent);
@@ -235,7 +235,7 @@ impl World {
         self.machine.rest(&mut self.random);
     }
 
-    /// What the relays hold, by a stream of `live=0`.
+    /// Returns the buffered events, read through a stream with `live=0`.
     pub(in crate::relay::simulation) fn held(&mut self) -> HashSet<usize> {
         let core = self.core();
         let index = self.open_stream(core, Want::Everything, Start::Now, false);
@@ -246,7 +246,6 @@ impl World {
     }
 }
 
-/// Positions as JSON.
 fn positions(asked: &[(usize, u64)]) -> String {
     let position = |(session, seq): &(usize, u64)| format!(r#"{{"session":"s{session}","seq":{seq}}}"#);
     format!("[{}]", asked.iter().map(position).collect::<Vec<_>>().join(","))

@@ -1,10 +1,10 @@
-//! The end of the process in the midst of commands and evictions.
+//! Simulates a graceful shutdown during commands and evictions.
 
 use super::{World, forget_unread};
 use crate::protocol::simulation::machine::drain::Stage;
 
 impl World {
-    /// Steps in which nobody goes or falls behind.
+    /// Runs random steps in which no client disconnects or slows down.
     pub(in crate::relay::simulation) fn stir(&mut self, steps: usize) {
         for _ in 0..steps {
             self.step += 1;
@@ -22,7 +22,7 @@ impl World {
         }
     }
 
-    /// Nothing is under way but commands that their senders' cores have not read yet.
+    /// Lets the relays become idle, then sends commands that no core has read yet.
     pub(in crate::relay::simulation) fn command_out_of_rest(&mut self) {
         self.rest();
         self.step += 1;
@@ -31,8 +31,7 @@ impl World {
         }
     }
 
-    /// The process ends, which one core learns before another: what was taken in is answered and delivered, everybody
-    /// is told.
+    /// Drains the cores, which begin at different times, and asserts that every POST is answered.
     pub(in crate::relay::simulation) fn drain(&mut self) {
         let Self { machine, random, clients, sent, .. } = self;
         machine.drain(random, |machine, random, core| {

@@ -1,4 +1,4 @@
-//! Who publishes: POSTs, emitting parties, senders of commands. Each session has one source, which publishes ascending.
+//! Publisher actions: POSTs, WebSocket events and commands.
 
 use super::{AGENTS, Post, World};
 use crate::relay::simulation::client::Sent;
@@ -43,7 +43,7 @@ impl World {
         event
     }
 
-    /// A new event of a session, or one that was sent before.
+    /// Returns a new event of a session or, sometimes if `again` is set, an earlier one.
     pub(super) fn next_event(&mut self, session: usize, again: bool) -> usize {
         let events = &self.sessions[session].events;
         if again && !events.is_empty() && self.random.chance(1, 8) {
@@ -79,7 +79,7 @@ impl World {
         self.post_events(events);
     }
 
-    /// One POST with one event.
+    /// Publishes one event by POST.
     pub(in crate::relay::simulation) fn post_one(&mut self, session: usize) {
         let event = self.compose(Some(session), "progress.step", true);
         self.sent[event].sends += 1;
@@ -104,7 +104,7 @@ impl World {
         (0..self.clients.len()).filter(|index| self.clients[*index].alive && self.clients[*index].socket).collect()
     }
 
-    /// Any party, if the one drawn is not closing.
+    /// Picks a random WebSocket client. Returns `None` if it is closing.
     fn any_open_party(&mut self) -> Option<usize> {
         let parties = self.parties();
         if parties.is_empty() {
@@ -126,11 +126,11 @@ impl World {
         self.machine.socket(at).is_some_and(|socket| !socket.is_closing())
     }
 
-    /// A party publishes events of a session of its own.
+    /// Makes a WebSocket client publish events to its own session.
     pub(super) fn emit(&mut self) {
         let Some(party) = self.any_open_party() else { return };
         let owned = self.sessions.iter().position(|session| session.emitter == Some(party));
-        // A session that has not been published yet, so that nobody else is on its way with it.
+        // Only an unused session is certain to have no events in flight from another source.
         let fresh = self.sessions.iter().rposition(|session| session.emitter.is_none() && session.events.is_empty());
         let Some(session) = owned.or(fresh) else { return };
         self.sessions[session].emitter = Some(party);
@@ -146,7 +146,7 @@ impl World {
         self.step.is_multiple_of(2)
     }
 
-    /// A command for a session, from any party.
+    /// Sends a command for a random session from a random WebSocket client.
     pub(super) fn command(&mut self) {
         let Some(party) = self.any_open_party() else { return };
         let session = self.random.index(self.sessions.len());
