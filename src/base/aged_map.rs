@@ -1,7 +1,7 @@
-//! A map by name that also knows its order of entry: what is bounded in number or bytes lets the oldest go.
+//! A map by name that also keeps insertion order, so that a cache can evict its oldest entry.
 //!
-//! Invariant: `by_name` and `by_age` list the same entries. Ages only grow and are never given twice, so a walk by age
-//! can go on where it stopped, whatever has come and gone meanwhile.
+//! Invariant: `by_name` and `by_age` have the same entries. An entry's *age* is a serial number that is never reused,
+//! so an iteration by age can resume after any insertions and removals.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,11 +9,10 @@ use std::sync::Arc;
 
 use super::footprint;
 
-/// See the module.
+/// A map that is ordered both by name and by insertion.
 #[derive(Debug)]
 pub struct AgedMap<V> {
     by_name: BTreeMap<Arc<str>, (u64, V)>,
-    /// The lowest was entered first.
     by_age: BTreeMap<u64, Arc<str>>,
     next: u64,
 }
@@ -25,10 +24,10 @@ impl<V> Default for AgedMap<V> {
 }
 
 impl<V> AgedMap<V> {
-    /// Bytes that an entry takes beside the text of its name.
+    /// The memory per entry, without the text of its name.
     pub const ENTRY_BYTES: usize = footprint::item::<(u64, Arc<str>)>() + footprint::item::<(Arc<str>, (u64, V))>();
 
-    /// Enters a value as the newest. A name is entered once, until it is removed.
+    /// Inserts a value as the newest. The name must not be in the map.
     pub fn insert(&mut self, name: Arc<str>, value: V) {
         self.by_age.insert(self.next, Arc::clone(&name));
         let replaced = self.by_name.insert(name, (self.next, value));
@@ -36,44 +35,40 @@ impl<V> AgedMap<V> {
         self.next += 1;
     }
 
-    /// The value of a name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&V> {
         self.by_name.get(name).map(|(_, value)| value)
     }
 
-    /// Takes a value out.
     pub fn remove(&mut self, name: &str) -> Option<V> {
         let (age, value) = self.by_name.remove(name)?;
         self.by_age.remove(&age);
         Some(value)
     }
 
-    /// Takes the oldest out. Returns its name.
+    /// Removes the oldest entry and returns its name.
     pub fn pop_oldest(&mut self) -> Option<Arc<str>> {
         let (_, name) = self.by_age.pop_first()?;
         self.by_name.remove(&name);
         Some(name)
     }
 
-    /// How many there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_name.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }
 
-    /// All in the order of their names, from one on.
+    /// Iterates in name order, starting at `name`.
     pub fn names_from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &V)> {
         self.by_name.range::<str, _>((name, Bound::Unbounded)).map(|(name, (_, value))| (name, value))
     }
 
-    /// All in the order of their entry, from an age on; each with its own.
+    /// Iterates over ages and names in insertion order, starting at `age`.
     pub fn ages_from(&self, age: u64) -> impl Iterator<Item = (u64, &str)> {
         self.by_age.range(age..).map(|(age, name)| (*age, &**name))
     }

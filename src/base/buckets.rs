@@ -1,9 +1,8 @@
-//! From what filters pin down to the few that can match: targets by exact value, and by prefix of a dotted name.
+//! Indexes that find the candidates (*targets*) for a filter match, by exact value or by prefix of a dotted name.
 //!
-//! Entries are counted: a target may be inserted under a key several times and stays until removed as often. It
-//! evaluates nothing: who is found is a candidate.
+//! Entries are reference-counted: a target stays under a key until it has been removed as often as it was inserted.
 //!
-//! Invariants: no bucket in a table is empty; buckets ascend by target; memory follows what is entered, downwards too.
+//! Invariants: no stored bucket is empty, buckets are sorted by target, and memory shrinks with the entries.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashMap};
@@ -13,19 +12,18 @@ use std::sync::Arc;
 
 use super::footprint;
 
-/// Tables keep room for up to this many times their entries before they shrink.
+/// A table shrinks when its capacity exceeds this multiple of its length.
 const SLACK: usize = 4;
 
-/// What becomes of an entry.
+/// A change to a target's reference count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Once more.
     Insert,
-    /// Once less; nothing happens if there is none.
+    /// Does nothing if the target is absent.
     Remove,
 }
 
-/// Targets, ascending, with the number of their insertions.
+/// Sorted targets with their reference counts.
 #[derive(Debug, Clone)]
 pub struct Bucket<T>(Vec<(T, u32)>);
 
@@ -33,8 +31,8 @@ pub struct Bucket<T>(Vec<(T, u32)>);
 #[derive(Debug)]
 pub struct Buckets<K, T>(HashMap<K, Bucket<T>>);
 
-/// Buckets by prefix of a dotted name, each with its trailing dot. Ordered, because all stored prefixes of a name lie
-/// on one descending walk whose length hostile names cannot stretch: each step lands on a stored prefix.
+/// Buckets by prefix of a dotted name, including the trailing dot. The map is ordered, so a lookup steps only through
+/// stored prefixes, and a hostile name cannot lengthen it.
 #[derive(Debug)]
 pub struct PrefixBuckets<T>(BTreeMap<Arc<str>, Bucket<T>>);
 
@@ -61,26 +59,23 @@ impl<T: Copy + Ord> Bucket<T> {
         Self(vec![(target, 1)])
     }
 
-    /// Whether it has no target.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Targets that it has room for.
     #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
         self.0.capacity()
     }
 
-    /// Calls `found` with every target, ascending.
+    /// Calls `found` for each target, in ascending order.
     pub fn each(&self, found: &mut impl FnMut(T)) {
         for (target, _) in &self.0 {
             found(*target);
         }
     }
 
-    /// Changes a target's number of insertions.
     pub fn change(&mut self, target: T, change: Change) {
         let at = self.0.binary_search_by(|(entered, _)| entered.cmp(&target));
         match (at, change) {
@@ -101,25 +96,23 @@ impl<T: Copy + Ord> Bucket<T> {
 }
 
 impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
-    /// Bytes that a key with one target takes, beside what the key refers to.
+    /// Returns the memory for a key with one target, without the key's heap data.
     #[must_use]
     pub const fn entry_footprint() -> usize {
         footprint::allocation(size_of::<(T, u32)>()) + footprint::table_entry::<(K, Bucket<T>)>()
     }
 
-    /// Whether nothing is entered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Keys that it has room for.
     #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
         self.0.capacity()
     }
 
-    /// Calls `found` with every target under that key.
+    /// Calls `found` for each target under `key`.
     pub fn each<Q: Eq + Hash + ?Sized>(&self, key: &Q, found: &mut impl FnMut(T))
     where
         K: Borrow<Q>,
@@ -131,7 +124,6 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
         }
     }
 
-    /// Changes a target's number of insertions under a key.
     pub fn change(&mut self, key: &K, target: T, change: Change) {
         match (self.0.get_mut(key), change) {
             (Some(bucket), _) => {
@@ -150,13 +142,12 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
 }
 
 impl<T: Copy + Ord> PrefixBuckets<T> {
-    /// Whether nothing is entered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Changes a target's number of insertions under a prefix, which ends with a dot.
+    /// Changes a target's reference count under `prefix`, which must end with a dot.
     pub fn change(&mut self, prefix: &Arc<str>, target: T, change: Change) {
         match (self.0.get_mut(prefix), change) {
             (Some(bucket), _) => {
@@ -172,29 +163,29 @@ impl<T: Copy + Ord> PrefixBuckets<T> {
         }
     }
 
-    /// Calls `found` with every target under a prefix of `name`: walks down the stored ones, longest first.
+    /// Calls `found` for each target under a prefix of `name`, longest prefix first.
     pub fn each_prefix_of(&self, name: &str, found: &mut impl FnMut(T)) {
         if self.0.is_empty() {
             return;
         }
-        // No stored prefix of `name` is greater than `rest`.
+        // No remaining prefix of `name` sorts after `rest`.
         let mut rest = name;
         while let Some((prefix, bucket)) = self.0.range::<str, _>((Unbounded, Included(rest))).next_back() {
             let mut shared = prefix.bytes().zip(rest.bytes()).take_while(|(a, b)| a == b).count();
             if shared == prefix.len() {
                 bucket.each(found);
-                // Step over its dot, so that the next one is shorter.
+                // Drops the dot, so that the next prefix is shorter.
                 shared -= 1;
             }
-            // What lies between a stored prefix of `name` and `rest` begins with it, `prefix` too: so every one still
-            // to be found is a part of what `prefix` and `rest` share.
+            // A string that sorts between a prefix of `name` and `rest` starts with that prefix. All remaining matches
+            // are therefore within the part that `prefix` and `rest` share.
             let Some(dot) = rest.as_bytes()[..shared].iter().rposition(|byte| *byte == b'.') else { return };
             rest = rest.get(..=dot).unwrap_or_default();
         }
     }
 }
 
-/// Gives memory back once a table is mostly room.
+/// Shrinks a table that is mostly empty.
 pub fn shrink<K: Eq + Hash, V>(map: &mut HashMap<K, V>) {
     if map.capacity() > SLACK * map.len() {
         map.shrink_to(2 * map.len());

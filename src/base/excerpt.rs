@@ -1,9 +1,8 @@
-//! The beginning of a text that a peer chose, for people to read.
+//! Shortens text from a peer, for logs and error messages.
 
-/// Bytes of it that are shown.
 const BYTES_MAX: usize = 200;
 
-/// The text, or as much of its beginning as is shown. Whoever writes it into a line escapes it.
+/// Truncates `text` to [`BYTES_MAX`] and marks the cut with an ellipsis. The caller must escape the result.
 #[must_use]
 pub fn excerpt(text: &str) -> String {
     let (beginning, rest) = text.split_at(text.floor_char_boundary(BYTES_MAX));

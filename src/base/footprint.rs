@@ -1,15 +1,13 @@
-//! What values cost on the heap: budgets count bytes as the allocator and growing containers take them, not as a peer
-//! sent them.
+//! Estimates the heap memory of values for memory budgets, including allocator overhead and spare capacity.
 //!
-//! Every figure errs upwards: a table counts as if it had just grown, so that what is counted holds whatever the
-//! moment.
+//! The estimates err upwards: a container counts as if it had just grown.
 
-/// The allocator's own word beside each allocation.
+/// The allocator's header per allocation.
 const HEADER_BYTES: usize = size_of::<usize>();
-/// Allocations begin at multiples of this; none is smaller than two of them.
+/// The allocator's alignment. The smallest allocation is twice this.
 const ALIGNMENT_BYTES: usize = 16;
 
-/// An allocation of that many bytes; nothing for none.
+/// Returns the memory that an allocation of `bytes` takes.
 #[must_use]
 pub const fn allocation(bytes: usize) -> usize {
     if bytes == 0 {
@@ -19,25 +17,25 @@ pub const fn allocation(bytes: usize) -> usize {
     if taken < 2 * ALIGNMENT_BYTES { 2 * ALIGNMENT_BYTES } else { taken }
 }
 
-/// A string that is shared by reference count, of that many bytes; however many refer to it.
+/// Returns the memory of an `Arc<str>` of `len` bytes.
 #[must_use]
 pub const fn text(len: usize) -> usize {
     allocation(2 * size_of::<usize>() + len)
 }
 
-/// An entry of a hash table: with its control byte, in a table of which 7 of 16 places are taken, as after its growth.
+/// Returns the memory per hash table entry, with its control byte, at the load factor of 7/16 after growth.
 #[must_use]
 pub const fn table_entry<T>() -> usize {
     (size_of::<T>() + 1) * 16 / 7 + 1
 }
 
-/// A hash table that has room for so many entries: 7 of 8 places may be taken.
+/// Returns the memory of a hash table with this `capacity`, at the maximum load factor of 7/8.
 #[must_use]
 pub const fn table<T>(capacity: usize) -> usize {
     capacity.div_ceil(7) * 8 * (size_of::<T>() + 1)
 }
 
-/// An item of a vector that grows by doubling, or of an ordered tree, whose nodes may be half full.
+/// Returns the memory per item of a vector or B-tree, which may be half empty.
 #[must_use]
 pub const fn item<T>() -> usize {
     2 * size_of::<T>()

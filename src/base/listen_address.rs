@@ -1,25 +1,25 @@
-//! Where something listens: an address of the network, or a socket in the file system.
+//! The address of a listener.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// See the module. Displayed as settings have it.
+/// A TCP address or the path of a Unix socket. It is displayed in the syntax of the settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
     /// An IP address and a port.
     Inet(SocketAddr),
-    /// The socket of that name.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
-/// How the second kind is written.
+/// The syntax of a Unix socket address, for messages.
 pub const UNIX: &str = "unix:/PATH";
 
-/// The path in an address of the second kind.
+/// Returns the absolute path in an address of the form `unix:/PATH`.
 #[must_use]
 pub fn unix_path(text: &str) -> Option<&Path> {
-    // That character stands for bytes that are no text: the path would be another one.
+    // The replacement character stands for invalid UTF-8, so the path would differ from the intended one.
     let is_path = |path: &&str| path.starts_with('/') && !path.contains(char::REPLACEMENT_CHARACTER);
     text.strip_prefix("unix:").filter(is_path).map(Path::new)
 }
@@ -36,7 +36,7 @@ impl ListenAddress {
         self
     }
 
-    /// Whether only programs of this machine reach it.
+    /// Returns whether only this machine can connect to the address.
     #[must_use]
     pub const fn is_local(&self) -> bool {
         match self {

@@ -1,24 +1,22 @@
-//! A queue of byte records in segments of the arena: appended at one end, let go at the other, read anywhere.
+//! A FIFO queue of byte records with random access, stored in segments from a [`SegmentPool`].
 //!
-//! Records lie one behind the other, across the borders of segments, so nothing is lost between them and a record may
-//! be of any length. Segments grow with the log, 1 → 64 KiB, so that a log of two short records holds one or two KiB.
-//! A segment goes back with the last record that has a byte in it.
-//!
-//! Does not know what a record means: a note of the borrower's own kind stands beside each.
+//! Records are packed across segment boundaries, so they can have any length and leave no gaps. Segments grow with the
+//! log from 1 to 64 KiB, which keeps a short log small. A segment is returned with the last record that uses it. Each
+//! record has a *note*: metadata that the caller chooses.
 //!
 //! Invariants:
-//! - Positions count every byte ever appended; segments follow each other without a gap, and so do records.
-//! - The index, of records and of segments, is charged to the pool before it grows.
-//! - An empty log holds nothing.
+//! - A position counts all bytes ever appended. Segments are contiguous in positions, and so are records.
+//! - The indexes of records and segments are charged to the pool before they grow.
+//! - An empty log holds no memory.
 //!
-//! A log that is dropped without [`SegmentLog::clear`] leaves its segments lent.
+//! Dropping a log without [`SegmentLog::clear`] leaks its segments.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::segment_pool::{NoRoom, Segment, SegmentClass, SegmentPool};
 
-/// The index keeps room for up to this many times its items before it shrinks.
+/// An index shrinks when its capacity exceeds this multiple of its length.
 const SLACK: usize = 4;
 
 /// Records, oldest first, each with a note.
@@ -26,7 +24,7 @@ const SLACK: usize = 4;
 pub struct SegmentLog<M> {
     records: ChargedQueue<LogRecord<M>>,
     pieces: ChargedQueue<LogPiece>,
-    /// The position behind the newest record.
+    /// The position after the newest record.
     end: u64,
 }
 
@@ -74,7 +72,7 @@ impl LogPiece {
 #[derive(Debug)]
 struct ChargedQueue<T> {
     items: VecDeque<T>,
-    /// Items that are paid for.
+    /// The capacity that has been charged, in items.
     room: usize,
 }
 
@@ -89,7 +87,6 @@ impl<T> ChargedQueue<T> {
         self.room * size_of::<T>()
     }
 
-    /// Makes room for `count` more items.
     fn reserve(&mut self, pool: &mut SegmentPool, count: usize) -> Result<(), NoRoom> {
         while self.items.len() + count > self.room {
             let more = self.room / 2 + 1;
@@ -100,7 +97,7 @@ impl<T> ChargedQueue<T> {
         Ok(())
     }
 
-    /// Gives memory back once it is mostly room.
+    /// Frees capacity if the queue is mostly empty.
     fn shrink(&mut self, pool: &mut SegmentPool) {
         if self.room > SLACK * self.items.len() {
             let room = 2 * self.items.len();
@@ -118,22 +115,21 @@ impl<M> Default for SegmentLog<M> {
 }
 
 impl<M: Copy> SegmentLog<M> {
-    /// Records in it.
     #[must_use]
     pub fn len(&self) -> usize {
         self.records.items.len()
     }
 
-    /// Bytes it holds of the pool: whole segments, and the index.
+    /// Returns the pool memory held: whole segments and the indexes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes_to(self.limit()) + self.records.bytes() + self.pieces.bytes()
     }
 
-    /// Appends a record that consists of `parts`, one behind the other.
+    /// Appends the concatenation of `parts` as one record.
     ///
     /// # Errors
-    /// [`NoRoom`] if the pool has no memory for it; the log has the records it had.
+    /// [`NoRoom`] if the pool is full. The records are then unchanged.
     pub fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), NoRoom> {
         self.reserve(pool, 1, parts.iter().map(|part| part.len()).sum())?;
         self.records.items.push_back(LogRecord { start: self.end, note });
@@ -185,26 +181,24 @@ impl<M: Copy> SegmentLog<M> {
         self.shrink(pool);
     }
 
-    /// Lets all records go.
     pub fn clear(&mut self, pool: &mut SegmentPool) {
         self.records.items.clear();
         self.pieces.items.drain(..).for_each(|piece| pool.put(piece.segment));
         self.shrink(pool);
     }
 
-    /// What stands beside a record; 0 is the oldest.
+    /// Returns a record's note. Index 0 is the oldest.
     #[must_use]
     pub fn note(&self, index: usize) -> Option<M> {
         self.records.items.get(index).map(|record| record.note)
     }
 
-    /// Bytes of a record; 0 is the oldest.
     #[must_use]
     pub fn record_len(&self, index: usize) -> Option<usize> {
         self.range(index).map(|range| (range.end - range.start) as usize)
     }
 
-    /// Appends a record to `out`, and returns what stands beside it; 0 is the oldest.
+    /// Appends a record to `out` and returns its note. Index 0 is the oldest.
     pub fn read(&self, pool: &SegmentPool, index: usize, out: &mut Vec<u8>) -> Option<M> {
         out.reserve(self.record_len(index)?);
         for (segment, range) in self.span(self.range(index)?) {
@@ -213,29 +207,29 @@ impl<M: Copy> SegmentLog<M> {
         self.note(index)
     }
 
-    /// The positions of a record.
+    /// Returns the positions of a record.
     fn range(&self, index: usize) -> Option<Range<u64>> {
         let start = self.records.items.get(index)?.start;
         Some(start..self.records.items.get(index + 1).map_or(self.end, |next| next.start))
     }
 
-    /// Where the bytes of these positions lie, segment by segment.
+    /// Maps a range of positions to ranges of segments.
     fn span(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = (&Segment, Range<usize>)> {
         let behind = self.pieces.items.partition_point(|piece| piece.start <= start);
         let pieces = self.pieces.items.range(behind.saturating_sub(1)..);
         pieces.take_while(move |piece| piece.start < end).map(move |piece| {
-            // Within a segment, so the casts keep all.
+            // The offsets are within a segment, so the casts are lossless.
             let from = start.saturating_sub(piece.start) as usize;
             (&piece.segment, from..(end.min(piece.end()) - piece.start) as usize)
         })
     }
 
-    /// Bytes from the start of the oldest segment up to this position.
+    /// Returns the bytes from the start of the oldest segment to `position`.
     fn bytes_to(&self, position: u64) -> usize {
         self.pieces.items.front().map_or(0, |oldest| (position - oldest.start) as usize)
     }
 
-    /// The position up to which there are segments.
+    /// Returns the position at which the last segment ends.
     fn limit(&self) -> u64 {
         self.pieces.items.back().map_or(self.end, LogPiece::end)
     }
@@ -269,12 +263,12 @@ impl<M: Copy> SegmentLog<M> {
     }
 }
 
-/// The segments of a log of that many bytes: the room in the last one is less than a quarter of them, or than 1 KiB.
+/// Returns the segment size for a log of `bytes`. It wastes at most a quarter of them, or 1 KiB.
 fn class_for(bytes: usize) -> SegmentClass {
     SegmentClass::ALL.into_iter().find(|class| bytes < 16 * class.bytes()).unwrap_or(SegmentClass::Kib64)
 }
 
-/// Takes a segment, or a smaller one where that is all that is left.
+/// Takes a segment of `class`, or the largest smaller one that is available.
 fn take(pool: &mut SegmentPool, mut class: SegmentClass) -> Result<Segment, NoRoom> {
     loop {
         match (pool.take(class), class.smaller()) {
@@ -313,7 +307,7 @@ mod tests {
         prop::collection::vec(step, 1..200)
     }
 
-    /// Bytes that tell where they belong.
+    /// Returns bytes that depend on `seed` and on their offset.
     fn part(seed: usize, len: usize) -> Vec<u8> {
         (0..len).map(|at| (at * 7 + at / 251 + seed) as u8).collect()
     }
@@ -354,7 +348,7 @@ mod tests {
             assert!(log.bytes() - index < live + (live / 4).max(1024), "{live} bytes hold {}", log.bytes());
         }
         assert!(log.pieces.items.len() < 110, "{}", log.pieces.items.len());
-        // As many come as go: the log stays as large as it is.
+        // With one pop per push, the log does not grow.
         let held = log.bytes();
         for _ in 0..50_000 {
             log.push(&mut pool, (), &[&[0; 300]]).unwrap();
@@ -381,7 +375,7 @@ mod tests {
                         let slices: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
                         match log.push(&mut pool, number, &slices) {
                             Ok(()) => expected.push_back((number, parts.concat())),
-                            // Not refused for want of order: the log, its oldest segment and its index take the rest.
+                            // Fragmentation alone must not cause a failure: the log must nearly fill the budget.
                             Err(NoRoom) => {
                                 let live: usize = expected.iter().map(|(_, record)| record.len()).sum();
                                 let wanted = live + lens.iter().sum::<usize>();

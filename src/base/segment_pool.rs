@@ -1,24 +1,20 @@
-//! The fixed arena of the replay buffers: segments of 1, 4, 16 and 64 KiB, lent and taken back.
+//! The memory pool of the replay buffers, which allocates segments of 1, 4, 16 and 64 KiB.
 //!
-//! One [`PoolBudget`] holds the process to a capacity that is set once. Every core has a [`SegmentPool`] of its own,
-//! plain single-threaded memory, which takes whole 64 KiB chunks against that budget and cuts them into segments of
-//! any class side by side. A chunk goes back to the budget as soon as its last segment has come back, so
-//! capacity strands neither in one size class nor on one core. Index memory that stands beside the segments is
-//! charged to the same budget, which makes the capacity a bound of everything together.
+//! A [`PoolBudget`] sets a fixed capacity for all cores. Each core has a single-threaded [`SegmentPool`], which charges
+//! whole 64 KiB chunks to the budget and divides them into segments of mixed sizes. A chunk is released with its last
+//! segment, so no capacity is stranded in one size class or on one core. Index memory is charged to the same budget.
 //!
-//! A [`Segment`] is a claim, not a pointer: it can be neither copied nor forged, and its bytes are read and written
-//! through the pool that lent it.
-//!
-//! Does not know what the bytes mean, who borrows, or what to evict when there is [`NoRoom`].
+//! A [`Segment`] is a handle that cannot be copied or forged. Its bytes are accessed through its pool. On [`NoRoom`],
+//! the caller decides what to evict.
 //!
 //! Invariants:
-//! - `used ≤ capacity` at all times; `used` is the sum of all pools' `held_bytes`.
+//! - `used ≤ capacity`, and `used` is the sum of all pools' `held_bytes`.
 //! - `held_bytes = chunks in use × 64 KiB + charged`.
-//! - A chunk is listed in `partial[c]` exactly when `c` is the largest class it could still lend; a chunk that
-//!   could lend a whole 64 KiB is not in use at all.
+//! - A chunk is in `partial[c]` exactly when `c` is the largest class that still fits. An entirely free chunk is not in
+//!   use.
 //!
-//! Beside the budget, each core keeps up to [`CHUNKS_CACHED_MAX`] returned chunks to spare the allocator. They count
-//! as free, not as used: no core is refused because another one keeps them.
+//! Each core also caches up to [`CHUNKS_CACHED_MAX`] free chunks, to avoid allocations. They are not charged to the
+//! budget, so they never cause a failure on another core.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,14 +23,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Bytes that a pool takes from its budget at a time; also the largest segment.
 pub const CHUNK_BYTES: usize = 64 << 10;
-/// Bytes for which one bit of a chunk's mask stands; also the smallest segment.
+/// The bytes per bit of a chunk's mask; also the smallest segment.
 const UNIT_BYTES: usize = 1 << 10;
-/// Free chunks that one core keeps at most: 1 MiB.
+/// The maximum number of free chunks that a core caches: 1 MiB.
 pub const CHUNKS_CACHED_MAX: usize = 16;
 
 const _: () = assert!(CHUNK_BYTES / UNIT_BYTES == u64::BITS as usize);
 
-/// The budget does not allow it. Nothing was taken.
+/// The allocation would exceed the memory budget. Nothing was allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoRoom;
 
@@ -46,34 +42,34 @@ impl fmt::Display for NoRoom {
 
 impl std::error::Error for NoRoom {}
 
-/// What all pools of the process may hold together.
+/// The memory limit that several pools share.
 #[derive(Debug)]
 pub struct PoolBudget {
     capacity_bytes: usize,
-    /// Only a count: it publishes no other memory, hence relaxed throughout.
+    /// Relaxed ordering suffices, because the count publishes no other memory.
     used_bytes: AtomicUsize,
 }
 
 impl PoolBudget {
-    /// A budget of this many bytes, for ever.
+    /// Creates a budget with a fixed capacity.
     #[must_use]
     pub fn new(capacity_bytes: usize) -> Arc<Self> {
         Arc::new(Self { capacity_bytes, used_bytes: AtomicUsize::new(0) })
     }
 
-    /// Bytes that may be held.
+    /// Returns the limit in bytes.
     #[must_use]
     pub fn capacity_bytes(&self) -> usize {
         self.capacity_bytes
     }
 
-    /// Bytes that are held, by all cores together.
+    /// Returns the bytes that all pools hold.
     #[must_use]
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that nobody holds.
+    /// Returns the bytes still available.
     #[must_use]
     pub fn free_bytes(&self) -> usize {
         self.capacity_bytes.saturating_sub(self.used_bytes())
@@ -108,19 +104,19 @@ impl SegmentClass {
     /// All classes, smallest first.
     pub const ALL: [Self; 4] = [Self::Kib1, Self::Kib4, Self::Kib16, Self::Kib64];
 
-    /// Bytes of a segment of this class.
+    /// Returns the size of a segment of this class.
     #[must_use]
     pub const fn bytes(self) -> usize {
         self.units() as usize * UNIT_BYTES
     }
 
-    /// The smallest class that holds this many bytes, if one segment can.
+    /// Returns the smallest class that holds `bytes`, if any does.
     #[must_use]
     pub fn smallest_for(bytes: usize) -> Option<Self> {
         Self::ALL.into_iter().find(|class| class.bytes() >= bytes)
     }
 
-    /// The next smaller class.
+    /// Returns the next smaller class.
     #[must_use]
     pub const fn smaller(self) -> Option<Self> {
         match self {
@@ -135,12 +131,12 @@ impl SegmentClass {
         1 << (2 * self as u32)
     }
 
-    /// The mask of a segment of this class at unit 0.
+    /// Returns the mask of a segment of this class at unit 0.
     const fn mask(self) -> u64 {
         u64::MAX >> (u64::BITS - self.units())
     }
 
-    /// The first unit at which a chunk with these free units can lend a segment of this class, aligned to its size.
+    /// Returns the first aligned unit at which a segment of this class fits into the `free` units.
     fn fit(self, free: u64) -> Option<u8> {
         let starts = match self {
             Self::Kib1 => free,
@@ -148,28 +144,28 @@ impl SegmentClass {
             Self::Kib16 => starts_of_16(free),
             Self::Kib64 => u64::from(free == u64::MAX),
         };
-        // Less than 64, so the cast keeps it.
+        // The value is below 64, so the cast is lossless.
         (starts != 0).then(|| starts.trailing_zeros() as u8)
     }
 
-    /// The largest class that a chunk with these free units can lend.
+    /// Returns the largest class that fits into the `free` units.
     fn largest(free: u64) -> Option<Self> {
         Self::ALL.into_iter().rev().find(|class| class.fit(free).is_some())
     }
 }
 
-/// Every fourth bit: set where four free units begin.
+/// Returns a bit at the start of each aligned run of 4 free units.
 fn starts_of_4(free: u64) -> u64 {
     free & free >> 1 & free >> 2 & free >> 3 & 0x1111_1111_1111_1111
 }
 
-/// Every sixteenth bit: set where sixteen free units begin.
+/// Returns a bit at the start of each aligned run of 16 free units.
 fn starts_of_16(free: u64) -> u64 {
     let fours = starts_of_4(free);
     fours & fours >> 4 & fours >> 8 & fours >> 12 & 0x0001_0001_0001_0001
 }
 
-/// A piece of the arena on loan. Give it back with [`SegmentPool::put`]: dropped, it stays lent.
+/// A handle to allocated pool memory. Dropping it without [`SegmentPool::put`] leaks that memory.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "return the segment with SegmentPool::put, or the pool can never reuse its memory"]
 pub struct Segment {
@@ -179,7 +175,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Its size in bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.class.bytes()
@@ -194,16 +190,16 @@ impl Segment {
     }
 }
 
-/// One core's handle on the arena.
+/// One core's segment allocator.
 #[derive(Debug)]
 pub struct SegmentPool {
     budget: Arc<PoolBudget>,
     chunks: Vec<Chunk>,
-    /// Indices into `chunks` whose memory went back.
+    /// Unused indices of `chunks`.
     vacant: Vec<u32>,
     cached: Vec<Box<[u8]>>,
-    /// Chunks that can lend something, by the largest class they can lend; the lowest index is used first, so that
-    /// the others run empty.
+    /// Partly used chunks, by the largest class that fits. The lowest index is used first, so that the others can
+    /// empty.
     partial: [BTreeSet<u32>; 3],
     held_bytes: usize,
 }
@@ -217,7 +213,7 @@ struct Chunk {
 }
 
 impl SegmentPool {
-    /// A pool that holds nothing yet.
+    /// Creates an empty pool.
     #[must_use]
     pub fn new(budget: Arc<PoolBudget>) -> Self {
         Self {
@@ -230,21 +226,21 @@ impl SegmentPool {
         }
     }
 
-    /// The budget it draws from.
+    /// Returns the pool's budget.
     #[must_use]
     pub fn budget(&self) -> &Arc<PoolBudget> {
         &self.budget
     }
 
-    /// Bytes this pool holds of its budget: chunks in use and what was charged.
+    /// Returns this pool's share of the budget: its chunks in use and its charges.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Lends a segment. Its content is whatever was there before.
+    /// Allocates a segment, without clearing its bytes.
     pub fn take(&mut self, class: SegmentClass) -> Result<Segment, NoRoom> {
-        // The tightest chunk first: larger runs of free units stay whole for larger segments.
+        // Best fit keeps long runs of free units for large segments.
         let tightest = self.partial.iter().skip(class as usize).find_map(|chunks| chunks.first().copied());
         let chunk = match tightest {
             Some(chunk) => chunk,
@@ -256,35 +252,35 @@ impl SegmentPool {
         Ok(segment)
     }
 
-    /// Takes a segment back.
+    /// Frees a segment.
     pub fn put(&mut self, segment: Segment) {
         let free = self.free(segment.chunk);
         debug_assert_eq!(free & segment.mask(), 0, "a segment came back twice");
         self.mark(segment.chunk, free | segment.mask());
     }
 
-    /// Charges memory that stands beside the segments.
+    /// Charges other memory, such as an index, to the budget.
     pub fn charge(&mut self, bytes: usize) -> Result<(), NoRoom> {
         self.budget.charge(bytes)?;
         self.held_bytes += bytes;
         Ok(())
     }
 
-    /// Gives back what was charged.
+    /// Reverses a [charge](Self::charge).
     pub fn release(&mut self, bytes: usize) {
         debug_assert!(self.held_bytes >= bytes, "more released than charged");
         self.held_bytes -= bytes;
         self.budget.release(bytes);
     }
 
-    /// The bytes of a segment this pool lent.
+    /// Returns the bytes of one of this pool's segments.
     #[must_use]
     pub fn bytes(&self, segment: &Segment) -> &[u8] {
         let start = segment.start();
         &self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
     }
 
-    /// The bytes of a segment this pool lent, for writing.
+    /// Returns the bytes of one of this pool's segments, for writing.
     pub fn bytes_mut(&mut self, segment: &Segment) -> &mut [u8] {
         let start = segment.start();
         &mut self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
@@ -307,7 +303,7 @@ impl SegmentPool {
         self.chunks[chunk as usize].free
     }
 
-    /// Sets the free units of a chunk in use, and lists it by them or closes it.
+    /// Sets a chunk's free units and updates `partial`. Releases the chunk if all units are free.
     fn mark(&mut self, chunk: u32, free: u64) {
         let before = SegmentClass::largest(std::mem::replace(&mut self.chunks[chunk as usize].free, free));
         let after = SegmentClass::largest(free);
@@ -366,7 +362,6 @@ impl SegmentPool {
 }
 
 impl Drop for SegmentPool {
-    /// A pool that goes takes its chunks along and frees its part of the budget.
     fn drop(&mut self) {
         self.budget.release(self.held_bytes);
     }
@@ -395,7 +390,7 @@ mod tests {
             .into();
         assert_eq!(budget.used_bytes(), CHUNK_BYTES);
         assert_eq!(pool.take(SegmentClass::Kib64), Err(NoRoom));
-        // What the small ones left of their sixteenths can still be lent.
+        // The rest of a partly used 16 KiB range is still available.
         lent.push(pool.take(SegmentClass::Kib4).unwrap());
         pool.check_invariants();
         lent.into_iter().for_each(|segment| pool.put(segment));
@@ -435,7 +430,7 @@ mod tests {
     }
 
     proptest! {
-        /// Segments never overlap, the budget is never passed, and everything comes back.
+        /// Segments never overlap, the budget is never exceeded, and all memory is released.
         #[test]
         fn lending_is_exclusive_and_bounded(steps in prop::collection::vec((0usize..6, any::<prop::sample::Index>()), 1..300)) {
             let budget = PoolBudget::new(3 * CHUNK_BYTES + 5000);

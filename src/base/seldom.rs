@@ -1,7 +1,6 @@
-//! For the log: what may happen thousands of times a second and is said once a minute.
+//! Limits a frequent log message to one line a minute.
 //!
-//! The first time is said at once; from then on it counts, and one line a minute says how often. Shared by threads,
-//! each of which may be the one that says it.
+//! The first occurrence is logged at once. Later lines report the number of occurrences. Threads can share a throttle.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,17 +9,16 @@ use super::time::Now;
 
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Seldom {
-    /// Times that nobody has told of.
+    /// The occurrences since the last line.
     times: AtomicU64,
-    /// When it may be said again, ms.
+    /// The earliest time of the next line, in milliseconds.
     next: AtomicU64,
 }
 
 impl Seldom {
-    /// It has happened. If it is to be said now: how often it has happened since it was last said, 1 or more.
+    /// Counts an occurrence. If a line is due, returns the occurrences since the last line, at least 1.
     pub fn happened(&self, now: Now) -> Option<u64> {
         self.times.fetch_add(1, Ordering::Relaxed);
         let next = self.next.load(Ordering::Relaxed);

@@ -1,42 +1,41 @@
-//! A bucket of tokens that time refills, shared between threads; what one thread has to itself is `token_bucket.rs`.
+//! A token bucket that threads can share. `token_bucket.rs` has the single-threaded one.
 //!
-//! Invariants: it never holds more than its burst; what was taken beyond what there was is owed, and refilled first.
+//! The bucket never holds more than its burst. It can be overdrawn, and a refill pays the debt first.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use crate::base::time::{Deadline, Now};
 
-/// See the module.
 #[derive(Debug)]
 pub struct SharedTokenBucket {
     per_second: u64,
     burst: i64,
-    /// Below 0 after more was taken at once than there was.
+    /// Negative when overdrawn.
     tokens: AtomicI64,
     refilled: AtomicU64,
 }
 
 impl SharedTokenBucket {
-    /// A full bucket of `burst` tokens that gains `per_second`.
+    /// Creates a full bucket of `burst` tokens.
     #[must_use]
     pub fn new(per_second: u64, burst: usize) -> Self {
         let burst = tokens(burst);
         Self { per_second, burst, tokens: AtomicI64::new(burst), refilled: AtomicU64::new(0) }
     }
 
-    /// Whether nothing is left, or something is owed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tokens.load(Ordering::Relaxed) <= 0
     }
 
-    /// What was taken beyond what there was, and is not refilled yet.
+    /// Returns the number of overdrawn tokens.
     #[must_use]
     pub fn owed(&self) -> u64 {
         self.tokens.load(Ordering::Relaxed).min(0).unsigned_abs()
     }
 
-    /// When so much is owed at the most and, where that is nothing, a token is left; unless more are taken.
+    /// Returns when the debt will be at most `owed_max`, if no more tokens are taken. For 0, returns when a token will
+    /// be available.
     #[must_use]
     pub fn owes_less_at(&self, owed_max: u64) -> Deadline {
         let wanted = if owed_max == 0 { 1 } else { -i64::try_from(owed_max).unwrap_or(i64::MAX) };
@@ -45,12 +44,12 @@ impl SharedTokenBucket {
         Deadline(self.refilled.load(Ordering::Relaxed).saturating_add(wait_ms))
     }
 
-    /// Takes tokens, whether there are enough or not.
+    /// Takes tokens, even if that overdraws the bucket.
     pub fn take(&self, count: usize) {
         self.tokens.fetch_sub(tokens(count), Ordering::Relaxed);
     }
 
-    /// Adds what has become due since the last refill, whichever thread made that.
+    /// Adds the tokens earned since the last refill by any thread.
     pub fn refill(&self, now: Now) {
         let before = self.refilled.load(Ordering::Relaxed);
         let due = now.0.saturating_sub(before).saturating_mul(self.per_second) / 1000;

@@ -1,30 +1,26 @@
-//! A slab whose keys name a slot *and* how often that slot had been used before, so that a stale key misses instead of
-//! hitting the slot's next tenant.
+//! A generational slab: a key has a slot and a generation, so a stale key never matches a newer value.
 //!
-//! Owns its values and nothing else; what a key means (a connection, a subscription) is its user's business, who gives
-//! it a type of its own (`slab_key!`), so that no slab is asked with another's.
+//! Each user defines its own key type with `slab_key!`, so keys of different slabs cannot be confused.
 //!
-//! - Entries live in chunks of [`CHUNK_ENTRIES`] and never move: growth costs one chunk and copies nothing, where one
-//!   doubling vector would stop a core for the time of copying all its connections.
-//! - Insertion, removal and look-up are O(1). The slot freed last is used first, so a quiet slab stays in cache.
-//! - Memory is that of the peak, rounded up to a chunk; chunks are kept. Whoever inserts bounds the number.
-//! - Slots handed out = live + on the free list + retired.
+//! - Entries are allocated in chunks of [`CHUNK_ENTRIES`] and never move. Growth therefore never stalls a core with a
+//!   large copy.
+//! - Insertion, removal and lookup are O(1). The slot freed last is reused first, which keeps it in the cache.
+//! - Chunks are never freed, so memory follows the peak. The user must limit the number of entries.
+//! - Each slot is live, on the free list or retired.
 
 use std::marker::PhantomData;
 
-/// Entries that are allocated together.
 pub const CHUNK_ENTRIES: usize = 1024;
 
-/// The end of the free list; therefore no slot has this index.
+/// Ends the free list, so no slot has this index.
 const NO_SLOT: u32 = u32::MAX;
 
-/// See the module.
 #[derive(Debug)]
 pub struct Slab<K, T> {
     chunks: Vec<Vec<SlabEntry<T>>>,
-    /// Slots ever handed out; all below it exist.
+    /// The number of slots ever used.
     slots: u32,
-    /// The slot freed last, head of the list through [`SlotState::Free`].
+    /// The head of the free list.
     free: u32,
     live: usize,
     keys: PhantomData<fn() -> K>,
@@ -42,7 +38,7 @@ enum SlotState<T> {
     Free {
         next: u32,
     },
-    /// All generations are used up; a further tenant could be hit by a stale key.
+    /// The generations are exhausted, so reuse could match a stale key.
     Retired,
 }
 
@@ -53,16 +49,15 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Default for Slab<K, T> {
 }
 
 impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
-    /// An empty slab, which holds no memory.
     #[must_use]
     pub const fn new() -> Self {
         Self { chunks: Vec::new(), slots: 0, free: NO_SLOT, live: 0, keys: PhantomData }
     }
 
-    /// Stores a value. Returns its key.
+    /// Stores a value and returns its key.
     ///
     /// # Panics
-    /// With 2^32 − 1 slots in use; the user's own bound lies far below.
+    /// If 2^32 − 1 slots are in use.
     pub fn insert(&mut self, value: T) -> K {
         self.live += 1;
         let slot = self.free;
@@ -79,7 +74,6 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         K::from((slot, 0))
     }
 
-    /// Takes a value out; its key misses from now on.
     pub fn remove(&mut self, key: K) -> Option<T> {
         let (slot, generation) = key.into();
         let entry = entry_mut(&mut self.chunks, slot)?;
@@ -98,7 +92,6 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         }
     }
 
-    /// The value of that key, if it is still there.
     #[must_use]
     pub fn get(&self, key: K) -> Option<&T> {
         let (slot, generation) = key.into();
@@ -109,7 +102,6 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         }
     }
 
-    /// The value of that key, if it is still there.
     #[must_use]
     pub fn get_mut(&mut self, key: K) -> Option<&mut T> {
         let (slot, generation) = key.into();
@@ -119,7 +111,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         }
     }
 
-    /// All live values with their keys, ascending by slot.
+    /// Iterates over the keys and values, in slot order.
     pub fn iter(&self) -> impl Iterator<Item = (K, &T)> {
         (0..self.slots).zip(self.chunks.iter().flatten()).filter_map(|(slot, entry)| match &entry.state {
             SlotState::Live(value) => Some((K::from((slot, entry.generation)), value)),
@@ -127,13 +119,13 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         })
     }
 
-    /// Slots there are, in use or not.
+    /// Returns the number of slots, including unused ones.
     #[must_use]
     pub const fn slots(&self) -> u32 {
         self.slots
     }
 
-    /// The key of the live value in a slot, if there is one.
+    /// Returns the key of the value in `slot`, if there is one.
     #[must_use]
     pub fn in_slot(&self, slot: u32) -> Option<K> {
         let (chunk, index) = place(slot);
@@ -141,7 +133,6 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         matches!(entry.state, SlotState::Live(_)).then(|| K::from((slot, entry.generation)))
     }
 
-    /// Values held.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.live
@@ -169,7 +160,7 @@ fn entry_mut<T>(chunks: &mut [Vec<SlabEntry<T>>], slot: u32) -> Option<&mut Slab
     chunks.get_mut(chunk)?.get_mut(index)
 }
 
-/// Makes a struct of `slot` and `generation` the key of a slab.
+/// Makes a struct with `slot` and `generation` fields usable as a slab key.
 macro_rules! slab_key {
     ($key:ident) => {
         impl From<(u32, u32)> for $key {

@@ -1,42 +1,34 @@
-//! A hierarchical timer wheel: keys come back when their deadline has passed.
+//! A hierarchical timer wheel, which returns keys once their deadlines have passed.
 //!
-//! Owns the keys and their deadlines; it does not know what they stand for, and is told the time. Its owner sets the
-//! tick. Ground rules:
+//! - Deadlines are rounded up to a tick. A key is never early, and is less than one tick late if the caller asks in
+//!   time.
+//! - **Entries cannot be cancelled.** The caller keeps the real deadline, checks it when the key expires, and inserts
+//!   the key again if the deadline has moved. With one entry per timer, the wheel's size follows the number of timers.
+//! - Insertion is O(1). An entry moves at most once per level, and empty slots cost nothing, so a jump of hours costs
+//!   only as much as its entries.
 //!
-//! - A deadline is rounded up to a tick: a key never comes early and, if the owner asks in time, less than one tick
-//!   late.
-//! - **Entries cannot be cancelled.** Most deadlines of a thing are only ever moved further away, so the owner keeps
-//!   the true deadline, re-checks it when the key comes back and inserts again if it has moved: a stale expiry is a
-//!   no-op. With generational keys the same holds for things that are gone. The owner inserts one entry per thing and
-//!   purpose, so the wheel stays as large as the things are many.
-//! - Insertion is O(1). An entry is touched at most once per level on its way down; an empty slot costs nothing, so a
-//!   jump of the time by hours costs as much as its entries.
-//!
-//! Arithmetic: level `l` has 64 slots, each `64^l` ticks wide. An entry lies on the level of the highest digit (base
-//! 64) in which its tick differs from the present one, in the slot which that digit names. Hence, with `digit(t, l)`
-//! the digit:
-//! - all entries of a level lie in slots behind `digit(present, l)`, so the lowest occupied slot is the next one;
-//! - every entry of a lower level comes before every entry of a higher one.
+//! Level `l` has 64 slots, each `64^l` ticks wide. An entry's level is the highest base-64 digit in which its tick
+//! differs from the present tick, and that digit is its slot. Therefore:
+//! - all entries of a level are in slots after the present tick's digit, so the lowest occupied slot is next;
+//! - every entry of a lower level expires before every entry of a higher one.
 
 use crate::base::time::{Deadline, Now};
 
 const DIGIT_BITS: u32 = 6;
 const SLOTS: usize = 1 << DIGIT_BITS;
 const LEVELS: usize = 7;
-/// The last tick that the wheel tells apart, 139 years after the start with ticks of a millisecond; later deadlines
-/// count as this one.
+/// Later deadlines are clamped to this tick, which is 139 years away with ticks of a millisecond.
 const TICK_LAST: u64 = (1 << (DIGIT_BITS * LEVELS as u32)) - 1;
-/// A drained slot keeps room for this many entries; more would let every slot hold on to the memory of its peak.
+/// The capacity that an emptied slot keeps. Without a limit, every slot would keep its peak memory.
 const SLOT_ENTRIES_KEPT: usize = 64;
 
-/// See the module. `K` is the owner's name for a timer; `TICK_MS` the resolution in milliseconds, part of the type so
-/// that no deadline costs a division.
+/// A timer wheel with keys of type `K`. The resolution `TICK_MS` is a constant, which avoids a division per deadline.
 #[derive(Debug)]
 pub struct TimerWheel<K, const TICK_MS: u64> {
     levels: Vec<WheelLevel<K>>,
-    /// The last tick that has been expired: every entry in a slot is later.
+    /// The last expired tick. Every entry in a slot is later.
     present: u64,
-    /// Keys that were already due when they came.
+    /// Expired keys that [`Self::advance`] has yet to return.
     due: Vec<K>,
     len: usize,
 }
@@ -68,7 +60,6 @@ impl<K: Copy, const TICK_MS: u64> Default for TimerWheel<K, TICK_MS> {
 }
 
 impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
-    /// An empty wheel at time 0.
     #[must_use]
     pub fn new() -> Self {
         const { assert!(TICK_MS > 0, "time goes on from tick to tick") };
@@ -76,14 +67,13 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         Self { levels: (0..LEVELS).map(|_| level()).collect(), present: 0, due: Vec::new(), len: 0 }
     }
 
-    /// Asks for `key` once `deadline` has passed. A deadline already past comes back with the next [`Self::advance`].
+    /// Adds a timer. A deadline before the present tick expires in the next [`Self::advance`].
     pub fn insert(&mut self, deadline: Deadline, key: K) {
         self.len += 1;
         self.place(TimerEntry { tick: deadline.0.div_ceil(TICK_MS).min(TICK_LAST), key });
     }
 
-    /// Moves the time on and appends all keys that are due to `due`, ordered by tick. Time that goes backwards stands
-    /// still.
+    /// Appends the keys that have expired by `now` to `due`, ordered by tick. The wheel's time never goes backwards.
     pub fn advance(&mut self, now: Now, due: &mut Vec<K>) {
         let first = due.len();
         due.append(&mut self.due);
@@ -97,8 +87,8 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         self.len -= due.len() - first;
     }
 
-    /// When [`Self::advance`] has something to do next. Early where the next entry is far away (its slot has to be
-    /// spread over the lower levels first), never late.
+    /// Returns when [`Self::advance`] next has work. This is early for a distant entry, which must first move to a
+    /// lower level, but is never late.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Deadline> {
         if !self.due.is_empty() {
@@ -107,7 +97,6 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         self.next_slot().map(|next| Deadline(next.begins * TICK_MS))
     }
 
-    /// Keys that have not come back yet.
     #[cfg(test)]
     pub const fn len(&self) -> usize {
         self.len
@@ -139,7 +128,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         Some(NextSlot { level, slot, begins })
     }
 
-    /// Empties the slot that begins at the present tick: what is due goes to `due`, the rest down the levels.
+    /// Empties the slot that begins at the present tick. Its entries expire or move to lower levels.
     fn expire(&mut self, next: &NextSlot) {
         let Some(level) = self.levels.get_mut(next.level) else { return };
         level.occupied &= !(1 << next.slot);

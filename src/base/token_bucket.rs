@@ -1,48 +1,47 @@
-//! A bucket of tokens that time refills, for one thread; what threads share is `shared_token_bucket.rs`.
+//! A single-threaded token bucket. `shared_token_bucket.rs` has the one for several threads.
 //!
-//! Small, for there is one or two of them per connection: the rate is given with each call, and kept is only when the
-//! bucket will be full again. Invariant: all calls for a bucket give the same rate.
+//! Connections have their own buckets, so a bucket stores only the time at which it will be full. Every call for one
+//! bucket must pass the same rate.
 
 use crate::base::time::{Deadline, Now};
 
-/// Parts of a token: so many that whatever a millisecond brings is whole.
+/// The parts per token, chosen so that a millisecond earns a whole number of parts.
 const PARTS: u64 = 1000;
 
-/// How fast buckets fill, and how far.
+/// The refill rate and capacity of a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenRate {
-    /// Tokens gained in a second; at least one.
+    /// At least 1.
     pub per_second: u32,
-    /// The most that a bucket holds; at least one.
+    /// The capacity; at least 1.
     pub burst: u32,
 }
 
-/// See the module. It begins full.
+/// A token bucket, which is full by default.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TokenBucket {
-    /// When it is full if nothing more is taken, on a scale that counts the parts gained since the process started.
+    /// When the bucket will be full, measured in parts earned since time 0.
     full_at: u64,
 }
 
 impl TokenBucket {
-    /// Whether there is not one token.
+    /// Returns whether less than one token is available.
     #[must_use]
     pub fn is_empty(self, rate: TokenRate, now: Now) -> bool {
         self.missing(rate, now) > rate.spare()
     }
 
-    /// Whether it holds as much as it can.
     #[must_use]
     pub fn is_full(self, rate: TokenRate, now: Now) -> bool {
         self.missing(rate, now) == 0
     }
 
-    /// Takes tokens, whether there are enough or not: what is owed is refilled first.
+    /// Takes tokens, even if that overdraws the bucket.
     pub fn take(&mut self, count: u32, rate: TokenRate, now: Now) {
         self.full_at = self.full_at.max(rate.gained(now)) + u64::from(count) * PARTS;
     }
 
-    /// Takes a token, if there is one.
+    /// Takes one token. Returns false if there is none.
     pub fn try_take(&mut self, rate: TokenRate, now: Now) -> bool {
         let has_one = !self.is_empty(rate, now);
         if has_one {
@@ -51,25 +50,25 @@ impl TokenBucket {
         has_one
     }
 
-    /// When there is a token, unless more are taken.
+    /// Returns when a token will be available, if no more are taken.
     #[must_use]
     pub fn has_one_at(self, rate: TokenRate) -> Deadline {
         Deadline(self.full_at.saturating_sub(rate.spare()).div_ceil(u64::from(rate.per_second)))
     }
 
-    /// Parts that it could take up.
+    /// Returns the parts that the bucket lacks to be full.
     fn missing(self, rate: TokenRate, now: Now) -> u64 {
         self.full_at.saturating_sub(rate.gained(now))
     }
 }
 
 impl TokenRate {
-    /// Parts gained since the process started.
+    /// Returns the parts earned since time 0.
     fn gained(self, now: Now) -> u64 {
         now.0.saturating_mul(self.per_second.into())
     }
 
-    /// Parts that may be missing from a bucket that has a token.
+    /// Returns how many parts a bucket can lack and still have a token.
     fn spare(self) -> u64 {
         u64::from(self.burst).saturating_sub(1) * PARTS
     }
@@ -81,7 +80,7 @@ mod tests {
 
     const RATE: TokenRate = TokenRate { per_second: 150, burst: 300 };
 
-    /// Tokens that are there, taken one by one.
+    /// Takes all tokens and returns their number.
     fn drain(bucket: &mut TokenBucket, now: Now) -> u32 {
         let mut count = 0;
         while bucket.try_take(RATE, now) {
@@ -94,7 +93,7 @@ mod tests {
     fn a_burst_is_there_at_once_and_then_just_what_time_brings() {
         let mut bucket = TokenBucket::default();
         assert_eq!(drain(&mut bucket, Now(5)), 300);
-        // A token takes 6⅔ ms, of which nothing is lost between two looks.
+        // A token takes 6⅔ ms, and no fraction is lost between calls.
         let gained: u32 = (6..=1005).map(|now| drain(&mut bucket, Now(now))).sum();
         assert_eq!(gained, 150);
         assert_eq!(drain(&mut bucket, Now(1_000_000)), 300, "a long time fills no more than the burst");
