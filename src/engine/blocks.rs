@@ -1,53 +1,47 @@
-//! Delivery blocks: the one copy of what goes out to many connections of a core.
+//! Delivery blocks: the shared memory that a core's write queues refer to.
 //!
-//! Owns the bytes of every run written on this core until the last write queue has handed them to its socket. Each
-//! [`Lane`] appends to an open block of its own, so that the runs of one lane are contiguous; what only one connection
-//! gets goes through one more lane. It does not know connections: write queues hold [`BlockSlice`]s and give each one
-//! back.
+//! Each [`Lane`] appends to its own open block, so that its runs are contiguous. Bytes for a single connection use one
+//! further lane. Write queues hold reference-counted [`BlockSlice`]s and must release each one.
 //!
 //! Invariants:
-//! - `slices` of a block = the slices of it that write queues hold; its bytes are not touched before that is 0.
-//! - A block is cleared or recycled only in [`Blocks::end_turn`]: a [`Run`] is valid within its turn even if nobody
-//!   queues it. A cleared block gets a new age, so that an old run misses.
-//! - `bytes` = capacities of all blocks in use. It is bounded from outside: when it exceeds the bound, the queues that
-//!   still refer to the oldest blocks copy their rest and give the slices back (`WriteQueue::detach`). A long run that
-//!   only one of them refers to it takes over, with the block's memory.
+//! - A block's `slices` counts the slices that write queues hold. Its bytes are not overwritten until the count is 0.
+//! - Blocks are cleared or recycled only in [`Blocks::end_turn`], so a [`Run`] stays valid for its event-loop iteration
+//!   even if it is not queued. A cleared block gets a new age, which invalidates old runs.
+//! - `bytes` is the total capacity of the blocks in use. The caller enforces its limit: queues that refer to the oldest
+//!   blocks move those bytes to their backlogs (`WriteQueue::detach`).
 
 use crate::engine::service::{LANES, Lane, Run};
 
-/// Size of a block. A whole turn's runs of a busy lane fit; one stalled reader pins no more than this per slice.
+/// The size of a block. It holds a busy lane's output of one iteration, and limits what one stalled slice can pin.
 pub(super) const BLOCK_BYTES: usize = 128 << 10;
-/// Memory of this many recycled blocks is kept for the next.
+/// The number of free blocks kept for reuse.
 const POOL_BLOCKS_MAX: usize = 8;
-/// The lane of bytes that only one connection gets.
+/// The lane for bytes that go to a single connection.
 const OWN_LANE: usize = LANES;
-/// Bits of [`Run::block`] that hold the index; the rest is the age.
+/// The bits of [`Run::block`] that hold the index. The rest hold the age.
 const INDEX_BITS: u32 = 24;
 
-/// A piece of one block that a write queue refers to. Counted: see [`Blocks::hold`] and [`Blocks::release`].
+/// A range of a block, counted by [`Blocks::hold`] and [`Blocks::release`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct BlockSlice {
-    /// Index of the block.
     pub(super) block: u32,
-    /// Offset in the block, bytes.
     pub(super) start: u32,
-    /// Length in bytes.
     pub(super) len: u32,
-    /// The mark of the last push in it.
+    /// The mark of the last push in the slice.
     pub(super) mark: u64,
 }
 
-/// See the module.
+/// A core's delivery blocks.
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
     blocks: Vec<Block>,
-    /// Indices without memory.
+    /// Unused indices of `blocks`.
     vacant: Vec<u32>,
     pool: Vec<Vec<u8>>,
     open: [Option<u32>; LANES + 1],
-    /// Blocks written in this turn, or whose last slice came back: looked at when the turn ends.
+    /// The blocks for [`Blocks::end_turn`] to check: those written, sealed or fully released in this iteration.
     touched: Vec<u32>,
-    /// Blocks ever begun; the next one's age.
+    /// The age of the next block.
     begun: u64,
     bytes: usize,
 }
@@ -62,28 +56,28 @@ struct Block {
 }
 
 impl Blocks {
-    /// Appends bytes to the lane's open block. At most 4 GiB, which every bound of a message keeps.
+    /// Appends bytes to the lane's open block. The limits on message size keep them below 4 GiB.
     pub(super) fn write(&mut self, lane: Lane, bytes: &[u8]) -> Run {
         self.write_with(lane, bytes.len(), |block| block.extend_from_slice(bytes))
     }
 
-    /// The same for what `write` appends, which is at most `bytes_max`.
+    /// Lets `write` append at most `bytes_max` bytes to the lane's open block.
     pub(super) fn write_with(&mut self, lane: Lane, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
         debug_assert!(usize::from(lane.0) < LANES, "a core has {LANES} lanes");
         self.append(usize::from(lane.0) % LANES, bytes_max, write)
     }
 
-    /// Stores bytes that only one connection gets.
+    /// Stores bytes for a single connection.
     pub(super) fn write_own(&mut self, bytes: &[u8]) -> Run {
         self.write_own_with(bytes.len(), |block| block.extend_from_slice(bytes))
     }
 
-    /// The same for what `write` appends, which is at most `bytes_max`.
+    /// Lets `write` store at most `bytes_max` bytes for a single connection.
     pub(super) fn write_own_with(&mut self, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
         self.append(OWN_LANE, bytes_max, write)
     }
 
-    /// A slice of the run, counted; none if the run is from an earlier turn.
+    /// Returns a counted slice of `run`, or `None` if its block has been cleared since.
     pub(super) fn hold(&mut self, run: Run, mark: u64) -> Option<BlockSlice> {
         let index = u32::try_from(run.block & ((1 << INDEX_BITS) - 1)).ok()?;
         let block = self.blocks.get_mut(index as usize)?;
@@ -94,7 +88,6 @@ impl Blocks {
         })
     }
 
-    /// Gives a slice back.
     pub(super) fn release(&mut self, slice: BlockSlice) {
         if let Some(block) = self.blocks.get_mut(slice.block as usize) {
             debug_assert!(block.slices > 0, "each slice is released once");
@@ -105,8 +98,8 @@ impl Blocks {
         }
     }
 
-    /// Gives the slice of a long run back for the memory that the run lies in, from its beginning on. None if another
-    /// slice refers to it, or the run is so short that it is as well copied.
+    /// Releases a slice and takes its block's memory, which starts with the slice. Returns `None` if another slice
+    /// refers to the block, or if the block is small enough to copy.
     pub(super) fn take(&mut self, slice: BlockSlice) -> Option<Vec<u8>> {
         let block = self.blocks.get_mut(slice.block as usize)?;
         if block.slices > 1 || block.bytes.len() <= BLOCK_BYTES {
@@ -118,7 +111,6 @@ impl Blocks {
         Some(memory)
     }
 
-    /// The bytes of a held slice.
     pub(super) fn bytes(&self, slice: &BlockSlice) -> &[u8] {
         let range = slice.start as usize..slice.start as usize + slice.len as usize;
         let bytes = self.blocks.get(slice.block as usize).and_then(|block| block.bytes.get(range));
@@ -126,17 +118,16 @@ impl Blocks {
         bytes.unwrap_or_default()
     }
 
-    /// The age of the block that a held slice refers to; older blocks have smaller ages.
+    /// Returns the age of a slice's block. Older blocks have smaller values.
     pub(super) fn age(&self, slice: &BlockSlice) -> u64 {
         self.blocks.get(slice.block as usize).map_or(0, |block| block.age)
     }
 
-    /// Capacity of all blocks in use.
     pub(super) const fn bytes_in_use(&self) -> usize {
         self.bytes
     }
 
-    /// Frees what nobody refers to. Runs of this turn are invalid from now on.
+    /// Frees the blocks that no slice refers to. This iteration's runs must not be used afterwards.
     pub(super) fn end_turn(&mut self) {
         while let Some(index) = self.touched.pop() {
             let Some(block) = self.blocks.get_mut(index as usize) else { continue };
@@ -160,8 +151,7 @@ impl Blocks {
         }
     }
 
-    /// The age below which every block must be freed so that at most `bytes_max` stay in use: the oldest go first.
-    /// Blocks still open are sealed if they are among them.
+    /// Returns the age below which blocks must be freed to leave at most `bytes_max` in use, and seals those blocks.
     pub(super) fn age_to_free(&mut self, bytes_max: usize) -> u64 {
         let mut used: Vec<(u64, usize, u32)> = (0..)
             .zip(&self.blocks)
@@ -198,7 +188,7 @@ impl Blocks {
         run
     }
 
-    /// The lane's open block, or a new one; a run longer than a block gets one of its own, which stays closed.
+    /// Returns the lane's open block, or a new one if `len` bytes do not fit. An oversized run gets a dedicated block.
     fn block_with_room(&mut self, lane: usize, len: usize) -> u32 {
         if len > BLOCK_BYTES {
             return self.begin(Vec::with_capacity(len), false);

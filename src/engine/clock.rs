@@ -1,8 +1,7 @@
-//! The clock: time since the process began, which deadlines are measured by, and the time of day, which people are
-//! told.
+//! The monotonic clock for deadlines, and the wall clock for timestamps.
 //!
-//! Each core has a copy and reads it at both ends of a turn; everybody else is handed [`Now`]. All copies count from
-//! the same moment. No deadline depends on the time of day, which may jump.
+//! Each core has a copy, which it reads before and after polling. Other modules receive the time as [`Now`]. All copies
+//! count from the same instant. No deadline depends on the wall clock, which can jump.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,7 +12,7 @@ use crate::engine::service::CoreId;
 use crate::limits::STANDSTILL_MIN;
 use crate::wire::http1::Date;
 
-/// See the module.
+/// A core's cached clock readings.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     started: Instant,
@@ -25,47 +24,45 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Time begins.
     pub(super) fn start() -> Self {
         let time_of_day = SystemTime::now();
         let date = Date::at(time_of_day);
         Self { started: Instant::now(), exactly: Duration::ZERO, now: Now(0), awake_since: Now(0), time_of_day, date }
     }
 
-    /// When it was last read.
+    /// Returns the last reading.
     #[inline]
     pub(super) const fn now(&self) -> Now {
         self.now
     }
 
-    /// The same exactly, for what is measured and not judged by.
+    /// Returns the last reading at full resolution, for metrics.
     pub(super) const fn exactly(&self) -> Duration {
         self.exactly
     }
 
-    /// How long it is since then, exactly: another look at the clock.
+    /// Reads the system clock and returns the time elapsed since the reading `then`.
     pub(super) fn since(&self, then: Duration) -> Duration {
         self.started.elapsed().saturating_sub(then)
     }
 
-    /// When the core last began to run again after it had stood still.
+    /// Returns when the core last resumed after a stall.
     pub(super) const fn awake_since(&self) -> Now {
         self.awake_since
     }
 
-    /// When this turn began, by the wall clock.
+    /// Returns the wall-clock time at which this iteration began.
     pub(super) const fn time_of_day(&self) -> SystemTime {
         self.time_of_day
     }
 
-    /// The same to the second, for responses.
+    /// Returns the value of the HTTP `Date` header.
     pub(super) const fn date(&self) -> Date {
         self.date
     }
 
-    /// Reads the time for that core. Since the last reading it was to sleep for `asleep` at the most; none: until an
-    /// event. Where far more time has gone by, it stood still: its process was stopped, or waited for memory to come
-    /// back from disk. Returns the time exactly.
+    /// Updates the reading and returns it at full resolution. `asleep` is the poll timeout since the last reading, if
+    /// there was one. A much longer gap counts as a stall, such as a stopped or swapped-out process.
     pub(super) fn read(&mut self, core: CoreId, asleep: Option<Duration>) -> Duration {
         let before = self.now;
         let exactly = self.started.elapsed();
@@ -78,7 +75,6 @@ impl Clock {
         exactly
     }
 
-    /// Reads the time of day.
     pub(super) fn read_time_of_day(&mut self) {
         let time = SystemTime::now();
         if second(self.time_of_day) != second(time) {
@@ -88,7 +84,7 @@ impl Clock {
     }
 }
 
-/// The second of the Unix epoch; 0 before it, which only a clock set wrong shows.
+/// Returns the Unix time in seconds, or 0 before 1970.
 fn second(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -130,7 +130,7 @@ pub(super) struct Compressors {
     replay_work: usize,
 }
 
-/// The first unsent bytes of a queue, which lie in a delivery block.
+/// The first unsent bytes of a queue, if they are in a delivery block.
 struct QueueFront<'a> {
     bytes: &'a [u8],
     origin: FrontOrigin,

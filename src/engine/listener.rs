@@ -1,17 +1,13 @@
-//! Listening and accepting: the port is taken once, then shared by the listeners of all cores.
+//! Binds the listeners of all cores, and accepts sockets from them.
 //!
-//! Owns the listener of one core and the descriptors held in reserve. It does not know what becomes of a connection.
-//!
-//! - Who holds the port is found out by a bind *without* `SO_REUSEPORT`: with it a second process would silently get
-//!   half of the clients. This first socket never listens and stays bound until all listeners do, so the port (a free
-//!   one, for port 0) cannot be lost in between.
-//! - A socket in the file system is for this user alone; whoever wants it otherwise sets its mode. It stays when the
-//!   process ends, and the next one takes its place.
-//! - Readiness is edge-triggered: [`Acceptor::accept`] is called until it has nothing, or again in the next turn.
-//! - Out of descriptors, no edge comes when one is free again: accepting is tried again by time. Meanwhile a client is
-//!   not left hanging: a descriptor of the reserve is given up, and the client accepted on it as a guest
-//!   (`core/accept.rs`). What is given up the other cores may take for connections that stay; so the last one is lent
-//!   for a moment only, and nobody waits for another's end.
+//! - A probe socket first binds *without* `SO_REUSEPORT`, to detect a port that is in use. Otherwise a second process
+//!   would silently get half of the clients. The probe never listens, and stays bound until all listeners do, so that
+//!   the port cannot be lost in between.
+//! - A Unix socket gets mode 0600. Its file remains after exit, and the next process replaces it.
+//! - Readiness is edge-triggered: [`Acceptor::accept`] must be called until it returns nothing.
+//! - No event announces a free file descriptor, so accepting is retried on a timer. Meanwhile, reserved descriptors are
+//!   released to accept clients as guests (`core/accept.rs`). Other cores may take a released descriptor for a
+//!   long-lived connection, so the last one is reclaimed at once.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -35,19 +31,19 @@ use crate::engine::token;
 #[cfg(target_os = "linux")]
 use crate::limits::PEER_SILENCE_MAX;
 
-/// Connections that wait to be accepted, per listener; the kernel may allow fewer.
+/// The length of each listener's accept queue. The kernel may allow fewer.
 const BACKLOG: i32 = 4096;
-/// Descriptors kept for guests when there are no others.
+/// The file descriptors reserved for guests.
 const RESERVE: usize = 8;
-/// How soon accepting is tried again without a free descriptor.
+/// The delay before retrying a failed accept.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// One listener per core, and the address they have.
+/// Returns the bound address and one listener per core.
 pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
     match address {
         ListenAddress::Inet(address) => bind_port(*address, cores),
         ListenAddress::Unix(path) => {
-            // Two that start at once would take each other's place, the one that listens last.
+            // The lock keeps two processes that start together from replacing each other's socket.
             let directory = File::open(path.parent().unwrap_or(path))?;
             directory.lock()?;
             let socket = bound_to_file(path)?;
@@ -71,7 +67,7 @@ fn bind_port(address: SocketAddr, cores: usize) -> io::Result<(ListenAddress, Ve
     Ok((local.into(), listeners))
 }
 
-/// A socket at that path, in place of one that nobody listens on any more.
+/// Binds a Unix socket. Replaces an existing socket file only if no process listens on it.
 fn bound_to_file(path: &Path) -> io::Result<Socket> {
     let socket = || Socket::new(Domain::UNIX, Type::STREAM, None);
     let (address, bound) = (SockAddr::unix(path)?, socket()?);
@@ -92,7 +88,7 @@ fn bound_to_file(path: &Path) -> io::Result<Socket> {
     Ok(bound)
 }
 
-/// A listener per core of a socket that listens already: all of them take from one queue, whoever comes first.
+/// Duplicates a listening socket for each core. The copies share one accept queue.
 pub(super) fn adopt(listener: &std::net::TcpListener, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
     let socket = SockRef::from(listener);
     socket.set_nonblocking(true)?;
@@ -109,12 +105,11 @@ pub(super) fn adopt(listener: &std::net::TcpListener, cores: usize) -> io::Resul
     Ok((address, listeners.collect::<io::Result<Vec<_>>>()?))
 }
 
-/// Bytes that the kernel takes for a socket beyond what it has sent.
+/// The limit on unsent bytes in a socket's kernel buffer.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
-/// A bound socket. `SO_REUSEADDR` lets a restart take the port although old connections of it are still in TIME_WAIT;
-/// it does not share the port with a listener.
+/// Binds a TCP socket. `SO_REUSEADDR` allows a restart despite connections in `TIME_WAIT`, without sharing the port.
 fn bound(address: SocketAddr, shared: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -127,13 +122,13 @@ fn bound(address: SocketAddr, shared: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// What accepted sockets inherit.
+/// Sets the options that accepted sockets inherit.
 #[cfg(target_os = "linux")]
 fn set_accepted(socket: &SockRef<'_>) -> io::Result<()> {
-    // A full socket reports room in small steps, so that a reader that reads is seen to, and a slow one keeps its
-    // backlog here, where it is counted, and not in megabytes of kernel memory.
+    // A full socket then becomes writable in small steps, which shows that its peer is reading. A slow consumer's
+    // backlog also stays in the relay, where it is counted, instead of in megabytes of kernel memory.
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-    // Who vanishes without a word fails its connection. The kernel's own patience is a quarter of an hour.
+    // Detects a vanished peer sooner than the kernel's default of about 15 minutes.
     socket.set_tcp_user_timeout(Some(PEER_SILENCE_MAX))
 }
 
@@ -154,17 +149,17 @@ pub(super) fn waiting_clients<'a>(cores: impl Iterator<Item = &'a [Weak<TcpListe
     ready.fold(0, |bits, ((core, _), _)| bits | 1 << core)
 }
 
-/// The accepting end of one core.
+/// One core's listeners and reserved file descriptors.
 #[derive(Debug)]
 pub(super) struct Acceptor {
     /// Several if the service manager passed several sockets. They share one token. Empty once closed.
     listeners: Vec<Listener>,
-    /// An edge has come and not been used up.
+    /// The accept queues may have clients.
     ready: bool,
     reserve: Vec<File>,
     short_of_descriptors: bool,
     retry_at: Option<Deadline>,
-    /// The port is another process's, which listens on when this one has ended.
+    /// The listener was inherited, and stays open after this process exits.
     is_given: bool,
 }
 
@@ -189,17 +184,15 @@ impl Listener {
     }
 }
 
-/// What accepting brought.
+/// The result of one accept attempt.
 #[derive(Debug)]
 pub(super) enum Accepted {
-    /// A connection.
     Connection(TcpStream),
-    /// A connection on a descriptor of the reserve, which it has to give back soon.
+    /// A connection that uses a reserved descriptor, and must be closed soon.
     WithoutDescriptor(TcpStream),
-    /// A connection on the last one: it, or another that has one of the reserve, is closed now, then
-    /// [`Acceptor::refill`].
+    /// A connection that uses the last reserved descriptor. The caller must close it or another guest now, and then
+    /// call [`Acceptor::refill`].
     OnLastDescriptor(TcpStream),
-    /// None for now.
     Nothing,
 }
 
@@ -226,27 +219,23 @@ impl Acceptor {
         self.listeners.iter().map(|listener| Arc::downgrade(&listener.socket)).collect()
     }
 
-    /// An edge has come.
     pub(super) fn on_ready(&mut self) {
         self.ready = true;
     }
 
-    /// Whether another process listens on the same port.
     pub(super) const fn is_given(&self) -> bool {
         self.is_given
     }
 
-    /// Whether connections may be waiting that need no further edge.
+    /// Returns whether an accept attempt may succeed now.
     pub(super) const fn is_ready(&self) -> bool {
         self.ready && self.retry_at.is_none() && !self.listeners.is_empty()
     }
 
-    /// When accepting is to be tried again.
     pub(super) const fn retry_at(&self) -> Option<Deadline> {
         self.retry_at
     }
 
-    /// The next connection.
     pub(super) fn accept(&mut self, now: Now) -> Accepted {
         if self.retry_at.is_some_and(|at| at.is_due(now)) {
             self.retry_at = None;
@@ -289,7 +278,7 @@ impl Acceptor {
             Ok(stream) if self.reserve.is_empty() => Accepted::OnLastDescriptor(stream),
             Ok(stream) => Accepted::WithoutDescriptor(stream),
             Err(error) => {
-                // Taken back at once, before somebody else has it.
+                // Reclaims the descriptor before another thread takes it.
                 self.refill();
                 self.nothing(now, &error)
             }
@@ -300,7 +289,7 @@ impl Acceptor {
         if error.kind() == io::ErrorKind::WouldBlock {
             self.ready = false;
         } else {
-            // Another core took the descriptor, or the kernel lacks memory: not a reason to spin.
+            // Another core took the descriptor, or the kernel lacks memory. Retrying at once would spin.
             self.retry_at = Some(now.after(RETRY));
         }
         Accepted::Nothing
@@ -319,12 +308,11 @@ impl Acceptor {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    /// Whether something is left of the reserve.
     pub(super) const fn has_reserve(&self) -> bool {
         !self.reserve.is_empty()
     }
 
-    /// Takes free descriptors into the reserve. Whether it is full.
+    /// Refills the reserve of file descriptors. Returns whether it is full.
     pub(super) fn refill(&mut self) -> bool {
         while self.reserve.len() < RESERVE {
             match File::open("/dev/null") {
@@ -336,7 +324,7 @@ impl Acceptor {
     }
 }
 
-/// A connection to a socket in the file system, which `mio` would not take for one.
+/// Accepts from a Unix socket, whose addresses `mio`'s `TcpListener` rejects.
 fn accept_local(listener: &TcpListener) -> io::Result<TcpStream> {
     let (socket, _) = SockRef::from(listener).accept()?;
     socket.set_nonblocking(true)?;
@@ -347,7 +335,7 @@ fn is_passing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted)
 }
 
-/// EMFILE (of the process) and ENFILE (of the machine); `io::ErrorKind` has no name for them.
+/// Returns whether the error is `EMFILE` or `ENFILE`, for which `io::ErrorKind` has no variant.
 fn is_out_of_descriptors(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;

@@ -93,22 +93,22 @@ use crate::ops::proxies::TrustedProxies;
 /// Where an engine listens.
 #[derive(Debug)]
 pub enum Port {
-    /// At that address; port 0 stands for any free one. A socket in the file system is for this user alone.
+    /// Bind this address. Port 0 selects a free port. A Unix socket gets mode 0600.
     At(ListenAddress),
-    /// Where a process listens that has started this one. Whoever has not been accepted at the end is left to it.
+    /// Use a listener inherited from the parent process. Clients that are still in its accept queue at exit stay there.
     Given(std::net::TcpListener),
 }
 
-/// What an engine is started with.
+/// An engine's startup settings.
 #[derive(Debug)]
 pub struct EngineConfig {
     /// Where to listen.
     pub port: Port,
-    /// How many cores, 1 to [`crate::limits::CORES_MAX`].
+    /// The number of cores, from 1 to [`crate::limits::CORES_MAX`].
     pub cores: usize,
-    /// Every bound.
+    /// The limits and timeouts.
     pub limits: Limits,
-    /// Whether somebody may ask what each connection has read and written ([`service::Survey`]).
+    /// Whether to record the details of every connection, for [`service::Survey`].
     pub is_watched: bool,
 }
 
@@ -120,31 +120,30 @@ pub struct Engine {
     threads: Vec<JoinHandle<Outcome>>,
 }
 
-/// What threads that are no cores may do with an engine, before its start and after it; may be cloned and sent
-/// anywhere.
+/// Controls an engine from other threads, before and after its start.
 #[derive(Debug, Clone)]
 pub struct EngineHandle(Arc<Process>);
 
 impl EngineHandle {
-    /// Begins the drain, once.
+    /// Starts a graceful shutdown. Further calls have no effect.
     pub fn stop(&self) {
         self.0.orders.drain.store(true, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::wake);
     }
 
-    /// Has every core call [`Service::on_reload`] in its next turn.
+    /// Makes every core call [`Service::on_reload`] in its next iteration.
     pub fn reload(&self) {
         self.0.orders.reloads.fetch_add(1, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::wake);
     }
 
-    /// Whether the process drains.
+    /// Returns whether a graceful shutdown has been requested.
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.0.orders.drain.load(Ordering::Acquire)
     }
 
-    /// Accepts nobody any more; everything else goes on.
+    /// Closes the listeners. Open connections are still served.
     pub fn close_port(&self) {
         self.0.orders.close_port.store(true, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::rouse);
@@ -174,7 +173,7 @@ impl EngineHandle {
         Ok(client)
     }
 
-    /// Has a core take another turn, whatever it is doing. Whether it lives.
+    /// Makes a core run another event-loop iteration. Returns false if the core does not exist or has exited.
     pub fn rouse(&self, core: CoreId) -> bool {
         let inbox = self.0.inboxes.get(usize::from(core.0)).filter(|inbox| !inbox.has_ended());
         inbox.inspect(|inbox| inbox.rouse()).is_some()
@@ -184,11 +183,11 @@ impl EngineHandle {
 /// Why an engine did not start.
 #[derive(Debug)]
 pub enum StartError {
-    /// The address cannot be listened on: the port is taken, or the address is not of this machine.
+    /// The address is in use, does not belong to this machine, or cannot be bound for another reason.
     Listen(ListenAddress, Error),
-    /// A core could not be set up, mostly for want of descriptors.
+    /// A core could not be set up, usually for lack of file descriptors.
     Core(Error),
-    /// There is no thread for a core, of so many: too little memory, or a limit of processes.
+    /// Threads for this many cores could not be started, because of a limit on memory or threads.
     Thread(usize, Error),
 }
 
@@ -210,7 +209,7 @@ impl fmt::Display for StartError {
 
 impl std::error::Error for StartError {}
 
-/// An engine that has its port and no services yet: nobody is accepted, but its mailboxes take mail.
+/// An engine that has bound its port but has not started. It queues messages, and accepts no clients yet.
 #[derive(Debug)]
 pub struct Bound<M> {
     address: ListenAddress,
@@ -223,7 +222,6 @@ pub struct Bound<M> {
     is_watched: bool,
 }
 
-/// What one core is made of.
 #[derive(Debug)]
 struct Resources<M> {
     poll: Poll,
@@ -232,7 +230,7 @@ struct Resources<M> {
 }
 
 impl<M: Mail> Bound<M> {
-    /// Where it will serve clients. The kernel lets them wait from now on.
+    /// Returns the listen address. The kernel already queues clients that connect to it.
     #[must_use]
     pub const fn address(&self) -> &ListenAddress {
         &self.address
@@ -276,22 +274,22 @@ impl<M: Mail> Bound<M> {
         self
     }
 
-    /// See [`Engine::handle`].
+    /// Returns a handle that controls the engine.
     #[must_use]
     pub fn handle(&self) -> EngineHandle {
         EngineHandle(self.process.clone())
     }
 
-    /// What threads that are no cores send mail with, before the start and after it. What comes before waits for it.
+    /// Returns a sender of messages to the cores, for other threads. Messages sent before the start are queued.
     #[must_use]
     pub fn poster(&self) -> Poster<M> {
         self.poster.clone()
     }
 
-    /// Starts a thread per core, each with a service of its own. When this returns, clients are served.
+    /// Starts one thread per core, each with its own service.
     ///
     /// # Errors
-    /// See [`StartError`]. Cores that have started by then go on until the process ends.
+    /// A core or its thread could not be created. Cores that have already started run until the process exits.
     pub fn start<S: Service<Mail = M> + Send + 'static>(
         self,
         mut service: impl FnMut(CoreId) -> S,
@@ -322,13 +320,13 @@ impl<M: Mail> Bound<M> {
 }
 
 impl Engine {
-    /// Takes the port, and what every core needs.
+    /// Binds the port, and creates each core's poll instance and message queues.
     ///
     /// # Errors
-    /// See [`StartError`].
+    /// The address cannot be bound, or a core cannot be set up.
     ///
     /// # Panics
-    /// With no core, or more than [`crate::limits::CORES_MAX`].
+    /// If the number of cores is 0 or above [`crate::limits::CORES_MAX`].
     pub fn bind<M: Mail>(config: EngineConfig, metrics: &Metrics) -> Result<Bound<M>, StartError> {
         let cores = config.cores;
         let (address, listeners) = match &config.port {
@@ -361,19 +359,19 @@ impl Engine {
         })
     }
 
-    /// Where it listens.
+    /// Returns the listen address.
     #[must_use]
     pub const fn address(&self) -> &ListenAddress {
         &self.address
     }
 
-    /// What ends it, among others.
+    /// Returns a handle that controls the engine.
     #[must_use]
     pub fn handle(&self) -> EngineHandle {
         EngineHandle(self.process.clone())
     }
 
-    /// Waits for the end of all cores.
+    /// Waits until all cores have exited.
     #[must_use]
     pub fn join(self) -> Outcome {
         let outcomes = self.threads.into_iter().map(|thread| thread.join().unwrap_or(Outcome::TimedOut));
@@ -382,8 +380,7 @@ impl Engine {
     }
 }
 
-/// A core's thread.
 fn run<S: Service>(core: Core<S>, ring: Option<SendRing>) -> Outcome {
-    // As a panic, since its message is waited for before the end; the log's lines are not.
+    // A panic's message is written before the process ends. A log line might not be.
     core.run(ring).unwrap_or_else(|error| panic!("cannot poll for socket events: {error}"))
 }

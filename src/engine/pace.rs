@@ -1,9 +1,9 @@
-//! What the cores of a process tell one another of one pace group: whether its publishers have to wait.
+//! The backpressure state of one group, shared by all cores.
 //!
-//! Each core publishes its own judgement (`connections/pacing.rs`), and everybody who publishes in the group reads all
-//! of them at once. A connection that needs time slows down the publishers of its own group and nobody else.
+//! Each core publishes the state of its own consumers (`connections/pacing.rs`), and publishers read the combined
+//! state.
 //!
-//! Invariant: a core's bit is written by that core alone, and only on a change, for the line is read by all.
+//! Invariant: only a core itself writes its bits, and only on a change, because all cores read the cache line.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -12,27 +12,26 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::service::{Admits, CoreId};
 use crate::limits::Limits;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct GroupPace {
-    /// One bit per core that is behind with its consumers: only who publishes little may go on.
+    /// One bit per core that is behind with its writes, so that only light publishers may continue.
     behind: AtomicU64,
-    /// One bit per core that is so far behind that nobody may.
+    /// One bit per core that is so far behind that all publishers must wait.
     far_behind: AtomicU64,
-    /// One bit per core with consumers that need time.
+    /// One bit per core with a slow consumer.
     slows: AtomicU64,
-    /// What may be admitted while some core needs time.
+    /// Limits the publishing rate while a consumer is slow.
     throttle: SharedTokenBucket,
-    /// Backlogs of its connections, all cores.
+    /// The total of the group's backlogs.
     backlog_bytes: AtomicUsize,
 }
 
-/// What a core owes the consumers of a group.
+/// The backpressure from one core's consumers in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Debt {
-    /// What may be published before it has written more.
+    /// The level caused by bytes that the core has yet to write to writable sockets.
     pub(super) admits: Admits,
-    /// Some consumer needs time.
+    /// A consumer is slow but still reading.
     pub(super) slow: bool,
 }
 
@@ -48,17 +47,15 @@ impl GroupPace {
         }
     }
 
-    /// Publishes how far the core is behind with consumers that do read. Returns whether it is less than before: then
-    /// who waits is to be woken.
+    /// Publishes a core's backpressure. Returns whether it has eased, in which case waiting cores must be woken.
     pub(super) fn set_debt(&self, core: CoreId, debt: Debt) -> bool {
         let less = set_bit(&self.behind, core, debt.admits <= Admits::Little);
         let far_less = set_bit(&self.far_behind, core, debt.admits == Admits::Nothing);
         set_bit(&self.slows, core, debt.slow) || less || far_less
     }
 
-    /// What may be published for all that cores have told. While some core asks for time that is everything until what
-    /// may be admitted meanwhile is used up, and little until so much more is owed; and no more than the backlogs of
-    /// the group leave room for.
+    /// Returns the combined backpressure level. While a consumer is slow, the rate limit and the backlog limit apply
+    /// too.
     pub(super) fn admits(&self, limits: &Limits, now: Now) -> Admits {
         let own = if self.far_behind.load(Ordering::Relaxed) != 0 {
             Admits::Nothing
@@ -81,12 +78,12 @@ impl GroupPace {
         own.min(meanwhile).min(self.backlog_admits(limits))
     }
 
-    /// What backlogs leave room for, while a consumer that has one reads.
+    /// Returns the backpressure level that the group's backlogs cause while a consumer is slow.
     pub(super) fn backlog_admits(&self, limits: &Limits) -> Admits {
         Admits::of(self.backlog_bytes.load(Ordering::Relaxed), limits.group_backlog_bytes_max())
     }
 
-    /// When time alone lets more be published, if it does.
+    /// Returns when the rate limit will ease, if it is restricting publishers now.
     pub(super) fn more_at(&self, limits: &Limits) -> Option<Deadline> {
         let overdraft = limits.overdraft_bytes();
         let owed_max = if self.throttle.owed() > overdraft as u64 { overdraft as u64 } else { 0 };
@@ -97,7 +94,7 @@ impl GroupPace {
         self.slows.load(Ordering::Relaxed) != 0
     }
 
-    /// Bytes of events have been admitted.
+    /// Charges accepted events to the rate limit, while it applies.
     pub(super) fn count_admitted(&self, bytes: usize, now: Now) {
         if self.is_slow() {
             self.throttle.refill(now);
@@ -105,7 +102,6 @@ impl GroupPace {
         }
     }
 
-    /// The count of backlog bytes.
     pub(super) const fn backlog(&self) -> &AtomicUsize {
         &self.backlog_bytes
     }

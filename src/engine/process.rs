@@ -1,10 +1,10 @@
-//! What the cores of one process share: plain atomics, no lock, nothing on the path of a single event.
+//! The state that all cores share: atomic counts for the process-wide limits, and control flags. There are no locks.
 //!
-//! Owns the process-wide counts that bounds are checked against. It does not decide: who reads a count and what happens
-//! then is written where the count is used (`listener.rs`, `core/input.rs`, `connections/pacing.rs`, `core/drain.rs`).
+//! The modules that read a count enforce its limit (`core/accept.rs`, `connections/receiving.rs`,
+//! `connections/pacing.rs`).
 //!
-//! Invariants: each count is raised and lowered by the same core for the same thing, so it returns to 0 when all
-//! connections are gone. Counts may be a little stale elsewhere; every bound tolerates one connection per core more.
+//! Invariants: whatever is added to a count is subtracted again, so the counts return to 0 when all connections have
+//! closed. A core may see a slightly stale count; every limit tolerates one extra connection per core.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -22,38 +22,35 @@ use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group};
 use crate::engine::socket::proxy::ProxyPolicy;
 use crate::limits::{BORROWERS_MAX, CORES_MAX, FAVOUR_BYTES_PER_SECOND_MIN, FAVOUR_TIME, Limits, RECEIVE_BYTES_FREE};
 
-/// A core hands accepted sockets over when it has this many connections more than the smallest.
+/// A core hands new sockets over once it has this many more connections than the least loaded core.
 const IMBALANCE_MAX: usize = 8;
 
-/// How long a core leaves the favour that one of its connections had to the other cores, which are woken for it: a core
-/// that knows first would otherwise keep it for its own.
+/// How long a core waits before it takes receive priority again. Without the wait, it would always beat the other
+/// cores.
 const FAVOUR_REST_MS: u64 = 2;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Process {
-    /// What only a start changes; for the rest a core has its own, which a reload replaces.
+    /// The limits at startup. Each core has its own copy for the values that a reload can change.
     pub(super) limits: Limits,
     pub(super) inboxes: Arc<[Inbox]>,
     loads: Vec<Load>,
     connections: AtomicUsize,
     receiving_bytes: AtomicUsize,
-    /// Who has the favour, or had it last; see [`Favour::of`].
+    /// The connection that has receive priority, or had it last (`connections/receiving.rs`).
     favoured: AtomicU64,
-    /// Until when, in milliseconds. From then on whoever waits may take it.
+    /// The time in milliseconds from which a waiting connection may take over the priority.
     favoured_until: AtomicU64,
-    /// Connections that have read beyond the bound and hold that.
+    /// The number of connections that hold memory beyond the receive budget.
     borrowers: AtomicUsize,
-    /// The favoured one is not lent anything, since others have borrowed all there is.
+    /// The connection with priority cannot borrow, because there are too many borrowers.
     wants_back: AtomicBool,
     backlog_bytes: AtomicUsize,
-    /// By group.
     paces: [GroupPace; GROUPS],
-    /// What it was asked for.
     pub(super) orders: Orders,
-    /// The port is another process's.
+    /// The listener was inherited.
     pub(super) is_port_given: bool,
-    /// One bit per core that has not said that it works at nothing, since the process drains.
+    /// One bit per core that has not reported being idle during the shutdown.
     at_work: AtomicU64,
     pub(super) reached: Reached,
     /// Connections that were closed during the drain with bytes still queued.
@@ -81,18 +78,16 @@ pub(super) struct OpeningStatus {
     pub(super) finished: AtomicU64,
 }
 
-/// What the process was asked for from outside. Every core is woken for it.
+/// Requests from an `EngineHandle`, which wakes every core after setting one.
 #[derive(Debug, Default)]
 pub(super) struct Orders {
-    /// To drain.
     pub(super) drain: AtomicBool,
-    /// To accept nobody new, be it that everything else goes on.
     pub(super) close_port: AtomicBool,
-    /// To go by other settings, so many times.
+    /// The number of reloads requested.
     pub(super) reloads: AtomicU64,
 }
 
-/// What one core tells the others, on a cache line of its own.
+/// One core's load, on a dedicated cache line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Load {
@@ -100,20 +95,19 @@ struct Load {
     largest_backlog_bytes: AtomicUsize,
 }
 
-/// What a connection may read.
+/// How much the receive budget lets a connection read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Grant {
-    /// Whatever there is.
+    /// The budget has capacity.
     All,
-    /// So many bytes, which everybody may.
+    /// Only this many bytes, which are exempt from the budget.
     Few(usize),
-    /// Whatever there is, for it is favoured: what it reads is borrowed.
+    /// Any amount, as borrowed memory, because the connection has priority.
     Lent,
-    /// It has to wait.
     Nothing,
 }
 
-/// The name of a connection among all cores.
+/// Identifies a connection across all cores, in one atomic word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Favour(u64);
 
@@ -129,7 +123,7 @@ impl Favour {
         self.0 >> Self::CORE_SHIFT
     }
 
-    /// No connection of the same core: none has the last slot there could be.
+    /// Returns an id on the same core that matches no connection, because no slab uses the last slot.
     const fn nobody(self) -> Self {
         Self(self.0 | ((1 << Self::CORE_SHIFT) - 1))
     }
@@ -166,7 +160,7 @@ impl Process {
         self.loads.len()
     }
 
-    /// A core that drains tells whether it works at something. Answers whether any does.
+    /// Records whether a draining core is busy. Returns whether any core is.
     pub(super) fn tell_work(&self, core: CoreId, is_at_work: bool) -> bool {
         let (all, own) = (u64::MAX >> (64 - self.cores()), 1 << core.0);
         let before = if is_at_work {
@@ -177,8 +171,8 @@ impl Process {
         is_at_work || before & all & !own != 0
     }
 
-    /// Counts a new connection for the core that shall have it, which is `here` unless that core has too many: then the
-    /// one with the fewest. None if the process has its maximum.
+    /// Counts a new connection and returns its core: `here`, or the least loaded core if `here` has too many. Returns
+    /// `None` at the connection limit.
     pub(super) fn place(&self, here: CoreId) -> Option<CoreId> {
         if self.connections.fetch_add(1, Ordering::Relaxed) >= self.limits.connections_max {
             self.connections.fetch_sub(1, Ordering::Relaxed);
@@ -197,7 +191,7 @@ impl Process {
         Some(core)
     }
 
-    /// A connection that [`Self::place`] gave to that core is over.
+    /// Reverses [`Self::place`].
     pub(super) fn unplace(&self, core: CoreId) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         if let Some(load) = self.load(core) {
@@ -205,27 +199,27 @@ impl Process {
         }
     }
 
-    /// Bytes that a connection holds of requests and messages not yet complete, before and now.
+    /// Changes a connection's share of the receive budget from `before` to `now` bytes.
     pub(super) fn count_receiving(&self, before: usize, now: usize) {
         if recount(&self.receiving_bytes, before, now, |bytes| bytes < self.limits.receiving_bytes_max) {
             ring(&self.inboxes, Awaited::RECEIVING);
         }
     }
 
-    /// That core is woken when more may be received, and must look once more after this.
+    /// Registers a core for a wakeup when more may be received. The core must then check once more.
     pub(super) fn wait_to_receive(&self, core: CoreId) {
         if let Some(inbox) = self.inboxes.get(usize::from(core.0)) {
             inbox.wait_for(Awaited::RECEIVING);
         }
     }
 
-    /// Whether there is room for more of these.
+    /// Returns whether the receive budget has capacity.
     pub(super) fn has_room(&self) -> bool {
         self.receiving_bytes.load(Ordering::Relaxed) < self.limits.receiving_bytes_max
     }
 
-    /// What a connection may read that has received so much of a body or message, and has borrowed for it or not; see
-    /// `connections/receiving.rs`.
+    /// Returns how much a connection may read after `received` bytes of its upload, and gives it priority if possible.
+    /// `borrows` means that it already holds borrowed memory.
     pub(super) fn may_receive(&self, received: usize, borrows: bool, favour: Favour, now: Now) -> Grant {
         if self.has_room() {
             return Grant::All;
@@ -243,15 +237,15 @@ impl Process {
         if lends { Grant::Lent } else { Grant::Nothing }
     }
 
-    /// Whether a connection borrows, before and now.
+    /// Updates the number of borrowers for one connection's change.
     pub(super) fn count_borrower(&self, before: bool, now: bool) {
         if recount(&self.borrowers, before.into(), now.into(), |borrowers| borrowers < BORROWERS_MAX) {
             ring(&self.inboxes, Awaited::RECEIVING);
         }
     }
 
-    /// Whether who is favoured needs what this connection has borrowed. Asked for one connection that then gives it
-    /// back: the favoured one asks again if that is not enough.
+    /// Returns whether this borrower must give up its memory for the connection with priority. Only one caller gets
+    /// true; the request is repeated if that is not enough.
     pub(super) fn takes_back(&self, favour: Favour) -> bool {
         !self.is_favoured(favour) && self.wants_back.swap(false, Ordering::Relaxed)
     }
@@ -260,8 +254,8 @@ impl Process {
         self.favoured.load(Ordering::Relaxed) == favour.0
     }
 
-    /// Takes the favour if its holder has let it go, or has not kept it by what it brought. Two cores that meet here
-    /// may both think for one read that it is theirs; then it is the later one's.
+    /// Takes the priority if it has been released or has expired. Two racing cores may both have it for one read, and
+    /// the later one keeps it.
     fn take_favour(&self, favour: Favour, now: Now) -> bool {
         let holder = Favour(self.favoured.load(Ordering::Relaxed));
         let is_held = now.0 < self.favoured_until.load(Ordering::Relaxed) + self.rest_of(favour);
@@ -276,8 +270,8 @@ impl Process {
         self.favoured.compare_exchange(from.0, to.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
-    /// The connection has brought bytes. If it is favoured they keep the favour for as long as they may take at the
-    /// least rate, [`FAVOUR_TIME`] from now at most.
+    /// Extends a connection's priority by the time that `bytes` take at the minimum rate, to at most [`FAVOUR_TIME`]
+    /// from now.
     pub(super) fn extend_favour(&self, favour: Favour, bytes: usize, now: Now) {
         if self.is_favoured(favour) {
             let earned_ms = bytes * 1000 / FAVOUR_BYTES_PER_SECOND_MIN;
@@ -286,29 +280,28 @@ impl Process {
         }
     }
 
-    /// The connection is receiving nothing that could wait any more; another one may be favoured.
+    /// Releases the priority, if this connection has it.
     pub(super) fn unfavour(&self, favour: Favour, now: Now) {
-        // Asked after every read, so the shared line is only read where it need not be written.
+        // This runs after every read, so it avoids needless writes to the shared cache line.
         if self.is_favoured(favour) && self.pass_favour(favour, favour.nobody()) {
             self.favoured_until.store(now.0, Ordering::Relaxed);
             ring(&self.inboxes, Awaited::RECEIVING);
         }
     }
 
-    /// When that connection, which has to wait, may take the favour over, if nobody lets it go before. Not if it has it
-    /// already, and waits for what others have borrowed.
+    /// Returns when a waiting connection may take over the priority, or `None` if it already has it.
     pub(super) fn favour_free_at(&self, favour: Favour) -> Option<Deadline> {
         let until = self.favoured_until.load(Ordering::Relaxed) + self.rest_of(favour);
         (!self.is_favoured(favour)).then_some(Deadline(until))
     }
 
-    /// How much longer than others that connection leaves the favour alone.
+    /// Returns the extra milliseconds that a connection must wait if its core was the last to have priority.
     fn rest_of(&self, favour: Favour) -> u64 {
         let holder = Favour(self.favoured.load(Ordering::Relaxed));
         if holder.core() == favour.core() { FAVOUR_REST_MS } else { 0 }
     }
 
-    /// Bytes of a connection's backlog, before and now, and of what group it is.
+    /// Changes a connection's share of the backlog totals from `before` to `now` bytes.
     pub(super) fn count_backlog(&self, group: Option<Group>, before: usize, now: usize) {
         recount(&self.backlog_bytes, before, now, |_| ());
         let Some(group) = group else { return };
@@ -318,13 +311,13 @@ impl Process {
         }
     }
 
-    /// Whether all backlogs together are over their bound.
+    /// Returns whether the total of all backlogs exceeds its limit.
     pub(super) fn is_backlog_over(&self) -> bool {
         self.backlog_bytes.load(Ordering::Relaxed) > self.limits.backlog_bytes_max
     }
 
-    /// Publishes the core's largest backlog. While all together are over their bound, answers whether it is this core
-    /// that has the largest of all; otherwise wakes the one that has, so that it finds out.
+    /// Publishes the size of a core's largest backlog, and returns whether it is the largest in the process. If another
+    /// core has a larger one, wakes that core.
     pub(super) fn has_largest_backlog(&self, core: CoreId, bytes: usize) -> bool {
         if let Some(load) = self.load(core) {
             load.largest_backlog_bytes.store(bytes, Ordering::Relaxed);
@@ -342,7 +335,6 @@ impl Process {
         }
     }
 
-    /// What cores tell one another of a group.
     pub(super) fn pace(&self, group: Group) -> &GroupPace {
         &self.paces[group.index()]
     }
@@ -394,7 +386,7 @@ mod tests {
         assert!(process.place(CoreId(0)).is_some());
     }
 
-    /// A process at its receiving bound.
+    /// Returns a process whose receive budget is full.
     fn crowded(cores: usize) -> Process {
         let process = process(cores, |limits| limits.receiving_bytes_max = 10);
         process.count_receiving(0, 10);
@@ -440,7 +432,7 @@ mod tests {
             process.count_borrower(false, true);
         }
         assert!(!process.takes_back(conn(0, 0)), "nobody needs it");
-        // The next one is favoured, and has to wait for what others have.
+        // The next connection gets priority, but must wait for a borrower to give way.
         assert_eq!(may(7, false, 50_000), Grant::Nothing);
         assert!(process.is_favoured(conn(0, 7)) && !process.takes_back(conn(0, 7)));
         assert!(process.takes_back(conn(0, 0)) && !process.takes_back(conn(0, 1)), "of one, not of all");
@@ -457,12 +449,12 @@ mod tests {
         let may = |core, slot, now| process.may_receive(LARGE, false, conn(core, slot), Now(now)) == Grant::Lent;
         assert!(may(0, 1, 1_000));
         assert!(!may(1, 1, 1_999));
-        // A second at the least rate, brought in time, is a second more; more than that is no more.
+        // A second's worth at the minimum rate earns one more second. More data earns no more.
         for (now, bytes) in [(1_900, FAVOUR_BYTES_PER_SECOND_MIN), (2_800, 1 << 30)] {
             process.extend_favour(conn(0, 1), bytes, Now(now));
             assert!(!may(1, 1, now + 999));
         }
-        // Half of it does not keep it.
+        // Too little data does not keep the priority.
         process.extend_favour(conn(0, 1), FAVOUR_BYTES_PER_SECOND_MIN / 20, Now(3_700));
         assert!(may(0, 1, 3_900), "as long as nobody takes it");
         assert!(may(1, 1, 3_900));

@@ -1,30 +1,28 @@
-//! The limits of the process by which clients are turned away or cut: that one is reached is logged, once a minute
-//! each.
+//! Warns when a process-wide limit rejects or disconnects clients, at most once a minute per limit.
 
 use tracing::warn;
 
 use crate::base::seldom::Seldom;
 use crate::base::time::Now;
 
-/// A limit of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Limit {
-    /// A connection was accepted that there is no place for.
+    /// A connection exceeded the connection limit.
     Connections,
-    /// A connection was accepted on a descriptor of the reserve.
+    /// A connection needed a reserved file descriptor.
     Descriptors,
-    /// A body or message has waited in vain for memory.
+    /// An upload was rejected for lack of memory.
     Receiving,
-    /// The largest backlog was cut.
+    /// The consumer with the largest backlog was disconnected.
     Backlog,
 }
 
-/// See the module.
+/// One log throttle per [`Limit`].
 #[derive(Debug, Default)]
 pub(super) struct Reached([Seldom; 4]);
 
 impl Reached {
-    /// It was, by one more.
+    /// Counts an occurrence, and logs a warning if one is due.
     pub(super) fn note(&self, limit: Limit, now: Now) {
         let Some(times) = self.0.get(limit as usize).and_then(|seldom| seldom.happened(now)) else { return };
         match limit {

@@ -161,8 +161,8 @@ pub trait Service {
         Who::default()
     }
 
-    /// Returns whether all work that this core accepted has been answered. During a shutdown, the core then tells the
-    /// other cores that it will send no more requests.
+    /// Returns whether all work that this core accepted has been answered. During a shutdown, the core then notifies
+    /// the other cores that it will send no more requests.
     fn is_quiescent(&self) -> bool;
 
     /// Consumes the service when its core exits. No connections remain, and no callback follows.

@@ -1,9 +1,7 @@
-//! The one home of calls on a connection's socket: read, write, shut down, close. Never blocks.
+//! Non-blocking system calls on a connection's socket. Unix sockets use the same type as TCP sockets.
 //!
-//! A socket of the file system is spoken through the same type: what it does, any stream socket bears.
-//!
-//! Interest is registered once, for both directions and edge-triggered, and never changed: who stops reading just does
-//! not read and remembers that it could.
+//! A socket is registered once, edge-triggered and for both directions. To pause input, a core stops reading and
+//! remembers the readiness.
 
 pub(super) mod proxy;
 #[cfg_attr(not(target_os = "linux"), path = "socket/no_ring.rs")]
@@ -34,20 +32,18 @@ pub(super) struct Socket {
     proxy: Option<Box<ProxyState>>,
 }
 
-/// What a read brought.
+/// The result of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Received {
-    /// That many bytes, at least one.
+    /// At least one byte.
     Bytes(usize),
-    /// Nothing before the next readable edge.
     WouldBlock,
-    /// The peer has sent its last byte.
+    /// EOF.
     End,
 }
 
 impl Socket {
-    /// Takes over an accepted stream. Small messages are not held back (`TCP_NODELAY`); a socket that cannot have this
-    /// is broken, which its first use will tell.
+    /// Wraps an accepted stream and sets `TCP_NODELAY`. A failure is ignored; a broken socket fails on first use.
     pub(super) fn new(stream: TcpStream) -> Self {
         let _broken = stream.set_nodelay(true);
         Self { stream, tls: None, proxy: None }
@@ -129,7 +125,7 @@ impl Socket {
         Ok(taken)
     }
 
-    /// Registers both directions. Closing the socket ends it.
+    /// Registers for read and write events, until the socket is closed.
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         registry.register(&mut self.stream, token, Interest::READABLE | Interest::WRITABLE)
     }
@@ -151,7 +147,6 @@ impl Socket {
         let _unsupported = timeout;
     }
 
-    /// Reads what is there, at most as much as fits.
     pub(super) fn read(&mut self, into: &mut [u8]) -> io::Result<Received> {
         match retry(|| self.stream.read(into)) {
             Ok(0) => Ok(Received::End),
@@ -161,28 +156,28 @@ impl Socket {
         }
     }
 
-    /// Writes one slice; answers how much of it was taken, 0 if the socket is full.
+    /// Returns the bytes written, or 0 if the socket is full.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         full_is_zero(retry(|| self.stream.write(bytes)))
     }
 
-    /// Writes several slices with one call; answers how much was taken, 0 if the socket is full.
+    /// Returns the bytes written, or 0 if the socket is full.
     pub(super) fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         full_is_zero(retry(|| self.stream.write_vectored(slices)))
     }
 
-    /// Whether a read would find something, be it the end or a failure.
+    /// Returns whether a read would return data, EOF or an error.
     pub(super) fn has_input(&self) -> bool {
         !matches!(retry(|| self.stream.peek(&mut [0])), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Whether the connection has failed: by a reset, or by its peer's silence. After the peer's end no read tells it
-    /// any more.
+    /// Returns whether the socket has a pending error, such as a reset or a timeout. After EOF, reads no longer report
+    /// it.
     pub(super) fn has_failed(&self) -> bool {
         !matches!(self.stream.take_error(), Ok(None))
     }
 
-    /// Tells the peer that nothing more comes, behind everything written.
+    /// Shuts down the sending side, after the data already written.
     pub(super) fn shut_write(&mut self) {
         let _already_closed = self.stream.shutdown(Shutdown::Write);
     }

@@ -1,25 +1,22 @@
-//! What a readiness event is about: a connection, the listener or the waker, as one `mio::Token`.
+//! The `mio` tokens of the connections, the listener and the waker.
 //!
-//! A connection's token carries slot and generation, so that an event that was already collected when its connection
-//! ended misses the slot's next tenant.
+//! A connection's token includes its generation, so a stale event cannot reach the next connection in the same slot.
 
 use mio::Token;
 
 use crate::engine::service::ConnId;
 
-/// The core's listener. No slab has a slot `u32::MAX`, so no connection has this token.
+/// No slab uses the slot `u32::MAX`, so no connection has this token or [`WAKER`].
 pub(super) const LISTENER: Token = Token(usize::MAX);
-/// The core's waker.
 pub(super) const WAKER: Token = Token(usize::MAX - 1);
 
 const _: () = assert!(usize::BITS == 64, "a token holds slot and generation");
 
-/// The token of a connection.
 pub(super) fn of(conn: ConnId) -> Token {
     Token(((conn.slot as usize) << 32) | conn.generation as usize)
 }
 
-/// The connection of a token that is neither [`LISTENER`] nor [`WAKER`].
+/// Decodes a token that is neither [`LISTENER`] nor [`WAKER`].
 pub(super) fn connection(token: Token) -> ConnId {
     ConnId { slot: (token.0 >> 32) as u32, generation: token.0 as u32 }
 }

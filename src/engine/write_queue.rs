@@ -1,17 +1,16 @@
-//! What waits to be written to one connection: references into the core's delivery blocks and, for a reader that fell
-//! far behind, a backlog of its own (`backlog.rs`).
+//! A connection's unsent output: references to delivery blocks and, for a slow consumer, a private backlog.
 //!
-//! Owns the order and the amount; it knows neither the socket (`connections/flush.rs` writes) nor what the bytes mean,
-//! except that each push consists of whole messages (WebSocket frames, HTTP chunks), so that every *piece* begins with
-//! a message.
+//! Each push must consist of whole messages (WebSocket frames or HTTP chunks). A *piece* is one or more merged pushes,
+//! and therefore begins with a message.
 //!
 //! Invariants:
-//! - The pieces are those of the backlog, then `first`, then `more`; `more` is empty while `first` is.
-//! - `sent` < length of the front piece, or 0 without one; only the front piece is partly sent.
+//! - The pieces are ordered: the backlog, then `first`, then `more`. `more` is empty if `first` is.
+//! - Only the front piece can be partly sent. `sent` is less than its length, or 0 if there is none.
 //! - `bytes` = lengths of all pieces − `sent` + the encrypted or compressed bytes that the socket has not taken.
-//! - While bytes of an HTTP head are unsent (`head_left`), nothing joins a piece: a piece is a head or messages.
+//! - Pushes are not merged while an HTTP head is unsent (`head_left`), so a head never shares a piece with later
+//!   messages.
 //!
-//! An idle queue holds no heap memory beyond a small spill-over.
+//! An empty queue holds heap memory for at most [`SLICES_KEPT`] slices.
 
 mod backlog;
 
@@ -21,15 +20,14 @@ use crate::engine::blocks::{BlockSlice, Blocks};
 use crate::engine::service::{Run, Unsent};
 use crate::engine::write_queue::backlog::{Backlog, QueuedPiece};
 
-/// An emptied queue keeps room for this many slices beyond the first: consumers of a few lanes then never allocate.
+/// The capacity that `more` keeps when the queue empties, so that consumers of a few lanes do not allocate.
 const SLICES_KEPT: usize = 8;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct WriteQueue {
     bytes: usize,
     backlog: Option<Box<Backlog>>,
-    /// The first slice, inline because most consumers never have two; none if its length is 0.
+    /// Inline, because most consumers never have two slices. A length of 0 means that there is none.
     first: BlockSlice,
     more: VecDeque<BlockSlice>,
     sent: u32,
@@ -47,17 +45,16 @@ pub(super) struct FrontOrigin {
 }
 
 impl WriteQueue {
-    /// Bytes that the socket has not taken.
+    /// Returns the unsent bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether everything has been handed to the socket.
     pub(super) const fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// Bytes that lie in this queue's own memory.
+    /// Returns the bytes in private memory rather than in delivery blocks.
     pub(super) fn backlog_bytes(&self) -> usize {
         self.backlog.as_ref().map_or(0, |backlog| backlog.bytes() + backlog.encrypted())
     }
@@ -86,7 +83,7 @@ impl WriteQueue {
         self.backlog.take_if(|backlog| backlog.is_empty());
     }
 
-    /// Queues a run of this turn. Answers false for one of an earlier turn, of which nothing is queued.
+    /// Queues a run. Returns false, and queues nothing, if the run is stale.
     #[must_use]
     pub(super) fn push(&mut self, blocks: &mut Blocks, run: Run, mark: u64) -> bool {
         let Some(slice) = blocks.hold(run, mark) else { return false };
@@ -101,8 +98,8 @@ impl WriteQueue {
         }
         let last = self.more.back_mut().unwrap_or(&mut self.first);
         let adjacent = last.block == slice.block && last.start + last.len == slice.start;
-        // Marks that are offsets of one stream grow by what is pushed. Bytes of two streams must stay apart, or what is
-        // unsent of either could not be told any more.
+        // Marks that are offsets in one stream grow by the pushed length. Different streams must not be merged, or
+        // `unsent` could not report their positions.
         let one_stream = slice.mark == last.mark || slice.mark == last.mark.wrapping_add(u64::from(slice.len));
         if adjacent && one_stream && self.head_left == 0 {
             last.len += slice.len;
@@ -114,14 +111,14 @@ impl WriteQueue {
         true
     }
 
-    /// Queues an HTTP head (with whatever message comes with it). The queue was empty before: a head follows nothing.
+    /// Queues an HTTP head and any content in the same run. Bytes that are already queued count as part of the head.
     pub(super) fn push_head(&mut self, blocks: &mut Blocks, run: Run) {
         let queued = self.push(blocks, run, 0);
         debug_assert!(queued, "a head is written in the turn that queues it");
         self.head_left = u32::try_from(self.bytes - self.encrypted()).unwrap_or(u32::MAX);
     }
 
-    /// Everything unsent, first to last.
+    /// Visits the unsent pieces in order.
     pub(super) fn unsent(&self, visit: &mut dyn FnMut(Unsent)) {
         let mut sent = self.sent;
         let backlog = self.backlog.iter().flat_map(|backlog| backlog.pieces());
@@ -131,7 +128,7 @@ impl WriteQueue {
         }
     }
 
-    /// The unsent bytes in order, in as many parts as they lie in.
+    /// Returns the unsent bytes in order, as contiguous parts.
     pub(super) fn parts<'a>(&'a self, blocks: &'a Blocks) -> impl Iterator<Item = &'a [u8]> {
         let mut sent = self.sent as usize;
         let backlog = self.backlog.iter().flat_map(|backlog| backlog.parts());
@@ -160,7 +157,7 @@ impl WriteQueue {
         scratch
     }
 
-    /// The socket took that many bytes.
+    /// Removes `taken` bytes from the front.
     pub(super) fn advance(&mut self, blocks: &mut Blocks, taken: usize) {
         debug_assert!(taken <= self.bytes, "a socket takes no more than it was given");
         self.bytes = self.bytes.saturating_sub(taken);
@@ -179,8 +176,8 @@ impl WriteQueue {
         self.shrink(if had_head { 0 } else { SLICES_KEPT });
     }
 
-    /// Drops what is unsent, except the rest of a message begun (or of an HTTP head). `message_len` tells the length of
-    /// the message at the start of the bytes; where it cannot, the whole piece stays.
+    /// Drops the unsent bytes, except the rest of a partly sent message or of an HTTP head. If `message_len` cannot
+    /// measure a message, the rest of its piece is kept.
     pub(super) fn cut(&mut self, blocks: &mut Blocks, message_len: fn(&[u8]) -> Option<usize>) {
         let keep = if self.head_left > 0 {
             self.head_left as usize
@@ -190,7 +187,6 @@ impl WriteQueue {
         self.truncate(blocks, keep);
     }
 
-    /// Drops everything.
     pub(super) fn clear(&mut self, blocks: &mut Blocks) {
         for slice in self.slices() {
             blocks.release(*slice);
@@ -198,8 +194,8 @@ impl WriteQueue {
         *self = Self::default();
     }
 
-    /// Moves what lies in blocks below that age into the backlog, together with what comes before it, and gives the
-    /// slices back. Large pieces that are for this queue alone are not copied. Answers the bytes moved.
+    /// Moves all slices up to the last one in a block older than `age` into the backlog. A large block that only this
+    /// queue refers to is moved without copying. Returns the bytes moved.
     pub(super) fn detach(&mut self, blocks: &mut Blocks, age: u64) -> usize {
         let old = self.slices().enumerate().filter(|(_, slice)| blocks.age(slice) < age);
         let Some((last, _)) = old.last() else { return 0 };
@@ -247,7 +243,7 @@ impl WriteQueue {
         }
     }
 
-    /// Keeps that many unsent bytes and drops the rest.
+    /// Keeps the first `keep` unsent bytes.
     fn truncate(&mut self, blocks: &mut Blocks, keep: usize) {
         let mut left = self.sent as usize + keep;
         if let Some(backlog) = &mut self.backlog {
@@ -277,8 +273,8 @@ impl WriteQueue {
         self.advance(blocks, 0);
     }
 
-    /// Gives back an emptied queue's room beyond that many slices. Behind a head all of it: what had to stay apart from
-    /// the head says nothing of what will be queued from now on, and an idle consumer should hold no memory for it.
+    /// Frees an empty queue's capacity if it exceeds `kept` slices. After an HTTP head, `kept` is 0, because the slices
+    /// that could not be merged with the head do not predict later use.
     fn shrink(&mut self, kept: usize) {
         if self.more.capacity() > kept {
             self.more = VecDeque::new();
@@ -286,7 +282,7 @@ impl WriteQueue {
     }
 }
 
-/// Where the message ends that had been begun when `sent` bytes of a piece were sent; `sent` itself if none had.
+/// Returns the first message boundary in `piece` at or after `sent`.
 fn end_of_begun(piece: &[u8], sent: usize, message_len: fn(&[u8]) -> Option<usize>) -> usize {
     let mut end = 0;
     while end < sent {
@@ -463,12 +459,12 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens, what is unsent equals a plain vector treated the same way.
+        /// After any sequence of operations, the unsent bytes equal those of a plain vector.
         #[test]
         fn agrees_with_a_plain_vector(steps in proptest::collection::vec(step(), 1..80)) {
             let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
             let mut model: Vec<u8> = Vec::new();
-            // Bytes at the front of the model that are the rest of a message begun.
+            // The bytes at the front of the model that belong to a partly sent message.
             let mut begun = 0;
             let mut mark = 0;
             for step in steps {

@@ -240,8 +240,8 @@ impl SharedStreams {
         }
     }
 
-    /// Compresses `input`, which lies at or after the end of the log, for a member whose last piece is `last`. Returns
-    /// false if the stream has no compressor, or if `input` would leave a gap and no reset is due.
+    /// Compresses `input`, which starts at or after the end of the log, for a member whose last piece is `last`.
+    /// Returns false if the stream has no compressor, or if `input` would leave a gap and no reset is due.
     pub(super) fn extend(
         &mut self,
         key: StreamKey,

@@ -1,10 +1,9 @@
-//! How far the end of a connection has come, and why it ends.
+//! The progress of closing a connection, and the reason for it.
 //!
 //! Invariants:
-//! - The phase only moves on: Open → Finishing (nothing is queued any more, the peer's input is thrown away) →
-//!   Lingering (our side is shut; read until the peer's end, so that no reset overtakes our last words) → Over.
-//! - The first reason is the one that counts. It may be given while a connection is still open: a WebSocket then waits
-//!   for the peer's close frame.
+//! - The [`Phase`] only moves forward.
+//! - The first reason is kept. It may be set while the connection is still open, as when a WebSocket waits for the
+//!   peer's close frame.
 
 use std::time::Duration;
 
@@ -12,60 +11,55 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::service::Ending;
 use crate::limits::DISCARD_BYTES_MAX;
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Course {
     phase: Phase,
     ending: Option<Ending>,
 }
 
-/// How far the end of a connection has come.
+/// The steps of closing a connection, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum Phase {
-    /// In use.
     Open,
-    /// What is queued is the last.
+    /// The remaining queue is being written. Input is discarded.
     Finishing(Linger),
-    /// Everything was written and our side is shut.
+    /// Our sending side is shut down. Input is discarded until EOF, so that no TCP reset destroys our last bytes.
     Lingering(Linger),
-    /// Nothing more is read or written; the core is about to drop it.
+    /// There is no more I/O. The core is about to drop the connection.
     Over,
 }
 
-/// How long and for how much a peer is waited for at the end.
+/// The limits of a lingering close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) struct Linger {
-    /// How long, from the last progress of the socket; milliseconds.
+    /// The timeout, counted from the last write progress.
     patience_ms: u32,
-    /// The time runs from the beginning instead.
+    /// Write progress does not extend the timeout.
     strict: bool,
-    /// Bytes of input that are still thrown away.
+    /// The input bytes that may still be discarded.
     discard_bytes: u32,
 }
 
 impl Course {
-    /// In use, with no end in sight.
     pub(in crate::engine) const fn new() -> Self {
         Self { phase: Phase::Open, ending: None }
     }
 
-    /// How far it has come.
     pub(in crate::engine) const fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Why it ends; none while that is not decided.
+    /// Returns the reason for closing, once there is one.
     pub(in crate::engine) const fn ending(&self) -> Option<Ending> {
         self.ending
     }
 
-    /// Whether it is in use.
     #[inline]
     pub(in crate::engine) const fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open)
     }
 
-    /// Decides that it ends, and why. Returns false if that was decided before.
+    /// Records the reason for closing. Returns false if there already is one.
     pub(in crate::engine) const fn decide(&mut self, ending: Ending) -> bool {
         let is_first = self.ending.is_none();
         if is_first {
@@ -74,7 +68,7 @@ impl Course {
         is_first
     }
 
-    /// What is queued is the last. Returns false if it was not open.
+    /// Enters [`Phase::Finishing`]. Returns false if the connection was not open.
     pub(in crate::engine) const fn finish(&mut self, linger: Linger) -> bool {
         let was_open = self.is_open();
         if was_open {
@@ -83,21 +77,20 @@ impl Course {
         was_open
     }
 
-    /// Everything queued was written. Returns whether that was the last.
+    /// Handles an emptied write queue. Returns whether the connection entered [`Phase::Lingering`].
     pub(in crate::engine) const fn on_written(&mut self) -> bool {
         let Phase::Finishing(linger) = self.phase else { return false };
         self.phase = Phase::Lingering(linger);
         true
     }
 
-    /// Nothing more is read or written. Returns false if it was over before.
+    /// Enters [`Phase::Over`]. Returns false if the connection was already in that phase.
     pub(in crate::engine) const fn end(&mut self) -> bool {
         let was_over = matches!(self.phase, Phase::Over);
         self.phase = Phase::Over;
         !was_over
     }
 
-    /// What the peer still has; none unless it is waited for at the end.
     pub(in crate::engine) const fn linger_mut(&mut self) -> Option<&mut Linger> {
         match &mut self.phase {
             Phase::Finishing(linger) | Phase::Lingering(linger) => Some(linger),
@@ -107,32 +100,29 @@ impl Course {
 }
 
 impl Linger {
-    /// Patience from the last progress on, and input up to [`DISCARD_BYTES_MAX`].
+    /// Creates limits with a timeout that write progress extends. Up to [`DISCARD_BYTES_MAX`] of input are discarded.
     pub(in crate::engine) fn new(patience: Duration) -> Self {
         Self { patience_ms: milliseconds(patience), strict: false, discard_bytes: DISCARD_BYTES_MAX as u32 }
     }
 
-    /// The same, but the time is not extended by progress.
+    /// Creates limits with a timeout that write progress does not extend.
     pub(in crate::engine) fn strict(patience: Duration) -> Self {
         Self { strict: true, ..Self::new(patience) }
     }
 
-    /// Shortens the patience.
     pub(in crate::engine) fn shorten(&mut self, patience: Duration) {
         self.patience_ms = self.patience_ms.min(milliseconds(patience));
     }
 
-    /// When the patience ends, if the socket made its last progress then.
     pub(in crate::engine) fn deadline(self, progress_at: Now) -> Deadline {
         progress_at.after(Duration::from_millis(u64::from(self.patience_ms)))
     }
 
-    /// Whether progress extends the patience.
     pub(in crate::engine) const fn is_extensible(self) -> bool {
         !self.strict
     }
 
-    /// Input was thrown away. Returns whether more may be.
+    /// Counts discarded input. Returns whether it is within the limit.
     pub(in crate::engine) fn discard(&mut self, bytes: usize) -> bool {
         let left = u32::try_from(bytes).ok().and_then(|bytes| self.discard_bytes.checked_sub(bytes));
         self.discard_bytes = left.unwrap_or(0);

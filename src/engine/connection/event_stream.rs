@@ -1,12 +1,11 @@
-//! The event-stream half of a connection: heartbeats, and how its body is delimited (contract §4). Sans-IO.
+//! The state of an SSE connection: heartbeats and body framing. It does no I/O.
 //!
-//! Owns the framing and when something was last sent. What a client sends on an event stream is read past; this half
-//! only counts it, so that nobody can keep a core busy for ever that way.
+//! Input from the client is discarded, up to a limit, so that a client cannot keep a core busy.
 //!
-//! A client that has ended its side may read on, or be gone altogether: the same packet says both. What is written next
-//! tells, for whoever is gone answers it with a reset; so a silent stream is sent a heartbeat at once.
+//! A FIN may mean a half-close or a client that has gone. Only a write shows which, by provoking a reset, so an idle
+//! stream gets a heartbeat at once.
 //!
-//! A delivery stores its time and no more: the deadline of the heartbeat is looked at when it comes, and moved on then.
+//! A delivery only records its time. The heartbeat timer is moved when it fires.
 
 use std::time::Duration;
 
@@ -17,7 +16,6 @@ use crate::limits::{DISCARD_BYTES_MAX, STANDSTILL_MIN};
 use crate::wire::http1::StreamFraming;
 use crate::wire::http1::chunk::chunk_len;
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct EventStream {
     group: Group,
@@ -29,7 +27,7 @@ pub(in crate::engine) struct EventStream {
     heartbeat_at: Option<Now>,
     stagger: Stagger,
     discarded_bytes: usize,
-    /// The client has ended its side, and that it reads on has been put to the test.
+    /// The client's FIN has been handled.
     probed: bool,
 }
 
@@ -50,12 +48,10 @@ impl EventStream {
         }
     }
 
-    /// Whose publishers wait for it.
     pub(in crate::engine) const fn group(&self) -> Group {
         self.group
     }
 
-    /// How messages are framed, and what ends the body.
     pub(in crate::engine) const fn framing(&self) -> StreamFraming {
         self.framing
     }
@@ -65,25 +61,23 @@ impl EventStream {
         self.heartbeat
     }
 
-    /// Something was queued.
     pub(in crate::engine) const fn on_pushed(&mut self, now: Now) {
         self.sent_at = now;
     }
 
-    /// A heartbeat comes after that much silence from now on.
     pub(in crate::engine) const fn set_interval(&mut self, interval: Duration) {
         self.heartbeat_interval = interval;
     }
 
-    /// When to look whether a heartbeat is due.
+    /// Returns when the next heartbeat is due.
     pub(in crate::engine) fn deadline(&self) -> Deadline {
         let interval = self.heartbeat_interval;
         let follows_heartbeat = self.heartbeat_at == Some(self.sent_at);
         self.sent_at.after(if follows_heartbeat { interval } else { self.stagger.shorten(interval) })
     }
 
-    /// That time has come: appends a heartbeat to `out` if it is due. With bytes still queued (`idle` false) the stream
-    /// is not silent, its client is slow: nothing is added, and the silence begins now at the earliest.
+    /// Appends a heartbeat to `out` if one is due. If bytes are still queued (`idle` is false), only restarts the
+    /// interval.
     pub(in crate::engine) fn on_deadline(&mut self, now: Now, idle: bool, out: &mut Vec<u8>) {
         if self.deadline().is_due(now) {
             if idle {
@@ -95,8 +89,7 @@ impl EventStream {
         }
     }
 
-    /// The client has ended its side: appends a heartbeat to `out`, once, unless bytes are on their way anyway (`idle`
-    /// false).
+    /// Handles the client's FIN. The first call appends a heartbeat to `out` if the queue is empty (`idle`).
     pub(in crate::engine) fn on_client_end(&mut self, now: Now, idle: bool, out: &mut Vec<u8>) {
         if !std::mem::replace(&mut self.probed, true) && idle {
             self.framing.encode(out, self.heartbeat);
@@ -104,14 +97,14 @@ impl EventStream {
         }
     }
 
-    /// The client sent bytes, which nobody wants. Whether it may go on.
+    /// Counts discarded input. Returns whether it is within the limit.
     pub(in crate::engine) const fn discard(&mut self, bytes: usize) -> bool {
         self.discarded_bytes = self.discarded_bytes.saturating_add(bytes);
         self.discarded_bytes <= DISCARD_BYTES_MAX
     }
 }
 
-/// The length of the message at the start of the bytes, for a stream of that framing.
+/// Returns the function that measures the first message in bytes with this framing.
 pub(in crate::engine) const fn message_len(framing: StreamFraming) -> fn(&[u8]) -> Option<usize> {
     match framing {
         StreamFraming::Chunked => chunk_len,
@@ -119,7 +112,7 @@ pub(in crate::engine) const fn message_len(framing: StreamFraming) -> fn(&[u8]) 
     }
 }
 
-/// Up to the blank line that ends an event or comment.
+/// Returns the length of an SSE event or comment, including its blank line.
 fn block_len(bytes: &[u8]) -> Option<usize> {
     memchr::memmem::find(bytes, b"\n\n").map(|end| end + 2)
 }

@@ -1,18 +1,15 @@
-//! The HTTP half of a connection: bytes in, requests and bodies out. Sans-IO.
+//! The HTTP state machine of a connection, which decodes requests and bodies. It does no I/O.
 //!
-//! Owns where a connection stands between two requests and how the present request is to be answered. It knows no
-//! socket, no service and no clock; its driver (`core/input.rs`) calls the service, sends what is due and keeps the
-//! deadlines.
+//! `core/feed.rs` drives it, calls the service and sets the timeouts.
 //!
 //! ```text
 //! Head ──request──▶ Answer ──read_body──▶ Body ──complete──▶ Answer ──answer──▶ Head
 //!                     └──────answer, content unread──────▶ Discard ──complete──┘
 //! ```
-//! - One request at a time: in `Answer` nothing is read, so answers leave in order and pipelined input is bounded by
-//!   what one read brings.
-//! - `answer` succeeds exactly once per request: in `Answer` only.
-//! - Content is discarded only if it ends within [`DISCARD_BYTES_MAX`]; otherwise the connection closes behind the
-//!   answer.
+//! - No input is read in `Answer`. Responses are therefore in order, and buffered pipelined input is limited to one
+//!   read.
+//! - `answer` succeeds once per request, and only in `Answer`.
+//! - An unwanted body is discarded up to [`DISCARD_BYTES_MAX`]. A longer one closes the connection after the response.
 
 use std::time::Duration;
 
@@ -29,10 +26,10 @@ use crate::wire::http1::head::{HeadLimits, HeadSearch};
 use crate::wire::http1::response::ReplyTo;
 use crate::wire::http1::{Framing, RequestHead, Version};
 
-/// Room made for a body at its beginning; more comes with the bytes, for a declared length costs a client nothing.
+/// A body's largest initial capacity. The buffer grows as bytes arrive, because a client can declare any length for
+/// free.
 const BODY_BYTES_FIRST: usize = RECEIVE_BYTES_FREE;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Http {
     state: HttpState,
@@ -57,18 +54,17 @@ enum HttpState {
 #[derive(Debug)]
 struct Exchange {
     to: ReplyTo,
-    /// Its content, as far as nobody has asked for it.
+    /// The framing of a body that the service has not asked for.
     unread: Framing,
     expect_continue: bool,
     /// Whether its body is labelled as gzip.
     gzip: bool,
     /// The compression that the response may use. Empty if compression is off.
     offer: CompressionOffer,
-    /// None as long as nobody has stated them.
     terms: Option<Terms>,
-    /// The service has heard of it.
+    /// The request has been passed to the service.
     heard: bool,
-    /// When its body had come in whole, for whom that is of interest.
+    /// When the body was complete, for the publish latency metric.
     read_at: Option<Duration>,
 }
 
@@ -83,46 +79,44 @@ struct IncomingBody {
     reception: Reception,
 }
 
-/// What the bytes tell.
+/// The result of one decoding step.
 #[derive(Debug)]
 pub(in crate::engine) enum HttpStep<'a> {
-    /// Nothing more before there are more bytes.
+    /// More input is needed.
     Need,
-    /// A request; its answer is awaited.
+    /// A request head, which now needs a response.
     Request(RequestHead<'a>),
-    /// The body that was asked for; its answer is awaited.
+    /// A complete body. Its request now needs a response.
     Body {
-        /// As given to [`Http::read_body`].
+        /// The tag given to [`Http::read_body`].
         tag: u32,
-        /// The content.
         body: Vec<u8>,
     },
-    /// The request cannot be served; its answer is awaited, and is the last.
+    /// The request is invalid. It needs an error response, which closes the connection.
     Fault(HttpFault),
-    /// Content that nobody wanted is at its end; what follows is the next request.
+    /// An unwanted body has ended. The next request follows.
     Discarded,
-    /// Content that nobody wants does not end in time, or ends in nonsense: nothing further can be read.
+    /// An unwanted body is too long or malformed, so the connection must close.
     Abandon,
 }
 
-/// Where the connection stands, for deadlines.
+/// What an HTTP connection waits for, which selects its timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum WaitingFor {
-    /// No byte of a request has come.
+    /// The first byte of a request.
     Request,
-    /// The head has begun.
+    /// The rest of the head.
     Head,
-    /// The answer of the service.
+    /// The service's response.
     Answer,
-    /// More of the body.
+    /// The rest of the body.
     Body,
-    /// The end of content that nobody wants.
+    /// The end of an unwanted body.
     Discard,
 }
 
 impl Http {
-    /// Decodes on, up to the next thing to do. Answers how many bytes were used up; the rest is to come again, with
-    /// more.
+    /// Decodes one step. Returns the bytes consumed; the rest must be passed again.
     pub(in crate::engine) fn next<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
         match &mut self.state {
             HttpState::Head | HttpState::Deferred => self.next_head(input, limits),
@@ -132,17 +126,14 @@ impl Http {
         }
     }
 
-    /// Whether input can be made use of now.
     pub(in crate::engine) const fn takes_input(&self) -> bool {
         !matches!(self.state, HttpState::Answer(_))
     }
 
-    /// Whether the head of a request has come in part.
     pub(in crate::engine) const fn has_partial_head(&self) -> bool {
         matches!(self.state, HttpState::Head) && self.search.is_begun()
     }
 
-    /// What is awaited.
     pub(in crate::engine) const fn waiting(&self) -> WaitingFor {
         match &self.state {
             HttpState::Head if self.search.is_begun() => WaitingFor::Head,
@@ -154,7 +145,7 @@ impl Http {
         }
     }
 
-    /// States the terms of the request whose answer is awaited.
+    /// Sets the CORS headers and metric label for the pending response.
     pub(in crate::engine) fn set_terms(&mut self, terms: Terms) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.terms = Some(terms);
@@ -173,26 +164,24 @@ impl Http {
         if let HttpState::Answer(exchange) = &self.state { exchange.offer } else { CompressionOffer::NONE }
     }
 
-    /// Whether the request whose answer is awaited has its terms.
     pub(in crate::engine) const fn has_terms(&self) -> bool {
         matches!(&self.state, HttpState::Answer(Exchange { terms: Some(_), .. }))
     }
 
-    /// The service is about to hear of the request whose answer is awaited.
+    /// Records that the current request is being passed to the service.
     pub(in crate::engine) fn note_heard(&mut self) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.heard = true;
         }
     }
 
-    /// The body of the request whose answer is awaited has come in whole.
+    /// Records when the current request's body was complete.
     pub(in crate::engine) fn note_read(&mut self, now: Duration) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.read_at = Some(now);
         }
     }
 
-    /// When it had, if it was one with a body that was wanted.
     pub(in crate::engine) const fn read_at(&self) -> Option<Duration> {
         match &self.state {
             HttpState::Answer(exchange) => exchange.read_at,
@@ -200,16 +189,15 @@ impl Http {
         }
     }
 
-    /// Whether the service has heard of the request whose answer is awaited.
     pub(in crate::engine) const fn is_heard(&self) -> bool {
         matches!(&self.state, HttpState::Answer(Exchange { heard: true, .. }))
     }
 
-    /// The content of the present request is wanted, and has that much time. Answers whether the client waits to be
-    /// asked for it.
+    /// Starts receiving the current request's body, with the timeout `time`. Returns whether the client waits for `100
+    /// Continue`.
     ///
     /// # Errors
-    /// It is over `bytes_max`, as its length tells.
+    /// The declared length exceeds `bytes_max`.
     pub(in crate::engine) fn read_body(
         &mut self,
         tag: u32,
@@ -239,8 +227,8 @@ impl Http {
         Ok(ask)
     }
 
-    /// The request cannot be served for a reason found outside: its answer, the last, is awaited. Not while content is
-    /// discarded, for that request has its answer.
+    /// Prepares for an error response that closes the connection. Must not be called while a body is being discarded,
+    /// because that request already has its response.
     pub(in crate::engine) fn fail(&mut self) {
         self.await_answer();
         if let HttpState::Answer(exchange) = &mut self.state {
@@ -248,15 +236,15 @@ impl Http {
         }
     }
 
-    /// The answer is going out now: how it is to be written, `keep_alive` telling whether the connection stays, and
-    /// under which terms. None if no request awaits one.
+    /// Completes the current request. Returns how to encode the response, including whether the connection stays open,
+    /// or `None` if no request awaits a response.
     pub(in crate::engine) fn answer(&mut self, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
         if !matches!(self.state, HttpState::Answer(_)) {
             return None;
         }
         let HttpState::Answer(exchange) = std::mem::take(&mut self.state) else { return None };
-        // Whoever awaits `100 Continue` may or may not send the content after a final answer (RFC 9110 §10.1.1): where
-        // the next request begins cannot be known.
+        // A client that expects `100 Continue` may or may not send its body after a final response (RFC 9110 §10.1.1),
+        // so the start of the next request is unknown.
         let readable = match exchange.unread {
             Framing::None => true,
             Framing::Length(length) => !exchange.expect_continue && length <= DISCARD_BYTES_MAX as u64,
@@ -269,12 +257,12 @@ impl Http {
         Some((to, exchange.terms))
     }
 
-    /// Whether the present request came with content that nobody has asked for.
+    /// Returns whether the current request has a body that the service has not asked for.
     pub(in crate::engine) fn has_unread_content(&self) -> bool {
         matches!(&self.state, HttpState::Answer(exchange) if exchange.unread != Framing::None)
     }
 
-    /// Memory that a body holds, bytes.
+    /// Returns the memory held for the body being received.
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         match &self.state {
             HttpState::Body(body) => body.bytes.capacity() + body.inflater.held_bytes(),
@@ -282,7 +270,6 @@ impl Http {
         }
     }
 
-    /// Bytes of the body being received that have come.
     pub(in crate::engine) fn body_bytes(&self) -> usize {
         match &self.state {
             HttpState::Body(body) => body.bytes.len(),
@@ -290,14 +277,13 @@ impl Http {
         }
     }
 
-    /// What has come so far has come by now.
+    /// Reports the body's progress to its timer.
     pub(in crate::engine) fn note_received(&mut self, now: Now) {
         if let HttpState::Body(body) = &mut self.state {
             body.reception.on_bytes(body.bytes.len(), now);
         }
     }
 
-    /// The body being received.
     pub(in crate::engine) const fn reception(&self) -> Option<&Reception> {
         match &self.state {
             HttpState::Body(body) => Some(&body.reception),
@@ -305,7 +291,6 @@ impl Http {
         }
     }
 
-    /// The same, to be changed.
     pub(in crate::engine) const fn reception_mut(&mut self) -> Option<&mut Reception> {
         match &mut self.state {
             HttpState::Body(body) => Some(&mut body.reception),
@@ -313,7 +298,6 @@ impl Http {
         }
     }
 
-    /// Whether a body is being received.
     pub(in crate::engine) const fn is_receiving(&self) -> bool {
         matches!(self.state, HttpState::Body(_))
     }
@@ -409,7 +393,7 @@ impl Exchange {
         }
     }
 
-    /// For a request of which nothing is known: its connection cannot be read further.
+    /// Returns the state for a request that could not be parsed. Its response closes the connection.
     const fn unreadable() -> Self {
         Self {
             to: ReplyTo { version: Version::Http11, keep_alive: false, head: false },
@@ -451,7 +435,7 @@ mod tests {
     const LIMIT: usize = 20;
     const TIME: Duration = Duration::from_secs(30);
 
-    /// Drives the half as the engine does: asks for every body, answers everything; `cut` is where the input is cut.
+    /// Feeds the input in two parts, split at `cut`. Reads each POST body and responds to every request.
     fn drive(input: &[u8], cut: usize) -> Vec<String> {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
         let mut log = Vec::new();
@@ -581,7 +565,7 @@ mod tests {
         };
         assert_eq!(deadline(b"4e20\r\n", 20_000), 30_500);
         assert_eq!(deadline(&[b'x'; 20_000], 25_000), 36_000);
-        // Framing brings nothing.
+        // Chunk framing does not count as progress.
         assert_eq!(deadline(b"\r\n0\r\n", 35_000), 36_000);
     }
 

@@ -1,40 +1,36 @@
-//! Input of a connection that could not be used yet: the part of a head that has come, or what lies behind a message
-//! after which the service parked the connection.
+//! Input that was read but not yet consumed, such as a partial head or the messages after a pause.
 //!
-//! Invariant: what is *partial* (it needs more bytes before it is decoded again) begins at the start of the memory, so
-//! its length is what the connection holds of it.
+//! Invariant: *partial* input, which cannot be decoded until more arrives, starts at the beginning of the buffer. Its
+//! length is therefore the buffer's length.
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Leftover {
     bytes: Vec<u8>,
-    /// Where it begins in `bytes`.
+    /// The offset of the first unconsumed byte.
     start: usize,
     partial: bool,
 }
 
 impl Leftover {
-    /// A copy of what was left of a read; `partial`: it waits for more bytes, and not to be looked at.
     pub(in crate::engine) fn new(rest: &[u8], partial: bool) -> Self {
         Self { bytes: rest.to_vec(), start: 0, partial }
     }
 
-    /// Whether there is no use in looking at it before more comes.
+    /// Returns whether decoding needs more input.
     pub(in crate::engine) const fn is_partial(&self) -> bool {
         self.partial
     }
 
-    /// More has come.
     pub(in crate::engine) fn extend(&mut self, input: &[u8]) {
         self.bytes.extend_from_slice(input);
     }
 
-    /// What could not be used.
+    /// Returns the unconsumed bytes.
     pub(in crate::engine) fn rest(&mut self) -> &mut [u8] {
         self.bytes.get_mut(self.start..).unwrap_or_default()
     }
 
-    /// So many bytes of the rest were used up. Returns whether anything is left, which is partial or not.
+    /// Consumes `used` bytes and records whether the rest is `partial`. Returns whether any bytes remain.
     pub(in crate::engine) fn use_up(&mut self, used: usize, partial: bool) -> bool {
         self.start += used;
         self.partial = partial;
@@ -45,12 +41,11 @@ impl Leftover {
         is_left
     }
 
-    /// Its bytes, what was used up of them but not given back included.
+    /// Returns the buffer's length, including consumed bytes that are still in it.
     pub(in crate::engine) const fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Memory it holds, bytes.
     pub(in crate::engine) const fn held_bytes(&self) -> usize {
         self.bytes.capacity()
     }

@@ -1,37 +1,36 @@
-//! On which of its core's lists a connection is.
+//! Records which of its core's work lists a connection is on.
 //!
-//! Invariant: whoever puts a connection on a list joins first, so it is there once. A list may still name one that has
-//! left, or is gone (`connections/lists.rs`).
+//! A connection must join a list before it is added, which prevents duplicates. A list may still have stale entries
+//! (`connections/lists.rs`).
 
-/// A list that a connection is on at most once.
+/// One of a core's work lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum OnList {
-    /// It has input that can be used.
+    /// Input can be processed.
     Input = 1,
-    /// Its input waits until the process holds less.
+    /// Input waits for the receive budget.
     Starved = 2,
-    /// Something is queued that its socket may take.
+    /// Output is queued, and the socket may accept it.
     Flush = 4,
-    /// Something is queued that its socket does not take.
+    /// Output is queued, and the socket is full.
     Lagging = 8,
-    /// Much is queued.
+    /// The write queue is large enough to cause backpressure.
     Heavy = 16,
-    /// It has a timer for the write delay.
+    /// The write delay has a timer for the connection.
     Held = 32,
 }
 
-/// See the module.
+/// A bit set of [`OnList`].
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Membership(u8);
 
 impl Membership {
-    /// Whether the connection is on that list.
     #[inline]
     pub(in crate::engine) const fn is_on(&self, list: OnList) -> bool {
         self.0 & list as u8 != 0
     }
 
-    /// Joins the list. Returns false if the connection is on it.
+    /// Returns false if the connection was already on the list.
     #[inline]
     pub(in crate::engine) const fn join(&mut self, list: OnList) -> bool {
         let joins = !self.is_on(list);
@@ -39,7 +38,7 @@ impl Membership {
         joins
     }
 
-    /// Leaves the list. Returns false if the connection was not on it.
+    /// Returns false if the connection was not on the list.
     #[inline]
     pub(in crate::engine) const fn leave(&mut self, list: OnList) -> bool {
         let leaves = self.is_on(list);

@@ -1,11 +1,9 @@
-//! One TCP peer: its socket, what it speaks, what waits to be written and what was left over of what was read.
+//! The state of one connection: its socket, protocol, write queue and unprocessed input.
 //!
-//! A record of parts that are borrowed apart from one another; each keeps its own invariants: how the end comes
-//! (`course.rs`), deadlines (`timers.rs`), lists (`membership.rs`), the queue (`write_queue.rs`). What the bytes mean
-//! is its half's business (`http.rs`, `websocket.rs`, `event_stream.rs`); who reads and writes it, the core's
-//! (`core/input.rs`, `connections/flush.rs`).
+//! The fields are borrowed separately, and each keeps its own invariants. `http.rs`, `websocket.rs` and
+//! `event_stream.rs` interpret the bytes. `core/input.rs` reads the socket, and `connections/flush.rs` writes it.
 //!
-//! Readiness is remembered, since edges come once: `readable` and `writable` are true until a call said otherwise.
+//! Readiness is edge-triggered, so `readable` and `writable` stay set until a system call shows otherwise.
 
 pub(super) mod course;
 pub(super) mod event_stream;
@@ -33,10 +31,9 @@ use crate::limits::{Limits, RECEIVE_BYTES_FREE};
 use crate::ops::metrics::ConnectionKind;
 use crate::wire::websocket::frame::frame_len;
 
-/// Bytes of answers that may wait for the socket before the next pipelined request is taken.
+/// The next pipelined request is not read while more response bytes than this are queued.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Connection {
     pub(in crate::engine) socket: Socket,
@@ -46,11 +43,11 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) leftover: Option<Box<Leftover>>,
     pub(in crate::engine) timers: Timers,
     pub(in crate::engine) membership: Membership,
-    /// When the socket last took something, or something was queued for an idle one.
+    /// When the socket last accepted data, or data was added to an empty queue.
     pub(in crate::engine) progress_at: Now,
-    /// When its queue was last empty.
+    /// When a push last found the queue empty.
     pub(in crate::engine) behind_since: Now,
-    /// What it counts for in the process's receiving bytes.
+    /// The connection's share of the receive budget.
     pub(in crate::engine) receiving_bytes: usize,
     pub(in crate::engine) flags: Flags,
     /// `Some` if its output is compressed.
@@ -61,42 +58,41 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) delayed_bytes: u32,
 }
 
-/// What a connection speaks.
+/// The protocol that a connection currently speaks, with its state.
 #[derive(Debug)]
 pub(in crate::engine) enum Half {
-    /// Boxed, as the one that no idle consumer has.
+    /// Boxed to keep idle consumers small.
     Http(Box<Http>),
     WebSocket(WebSocket),
     EventStream(EventStream),
 }
 
-/// What is true of a connection, apart from its phase.
 #[derive(Debug, Clone, Copy, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts, not a state machine")]
 pub(in crate::engine) struct Flags {
-    /// Something may be there to read.
+    /// The socket may have input.
     pub(in crate::engine) readable: bool,
-    /// The socket may take something.
+    /// The socket may accept data.
     pub(in crate::engine) writable: bool,
-    /// A deadline of it has come, and it has not been read since.
+    /// A timer has expired, and the connection has not been read since.
     pub(in crate::engine) unread: bool,
-    /// The peer's end has been announced, or read.
+    /// The peer has shut down its sending side.
     pub(in crate::engine) peer_ended: bool,
-    /// The service asked that nothing more be handed over.
+    /// Input is paused until `Outbox::resume`.
     pub(in crate::engine) parked: bool,
-    /// The service asked for more, since it was last handed a message.
+    /// `Outbox::resume` was called since the last WebSocket message was decoded.
     pub(in crate::engine) resumed: bool,
-    /// The service was handed a message of its WebSocket.
+    /// The service has received a WebSocket message from this connection.
     pub(in crate::engine) has_spoken: bool,
-    /// It counts as one who holds what was lent to it.
+    /// The connection holds memory borrowed beyond the receive budget.
     pub(in crate::engine) borrows: bool,
-    /// The service has seen it and will hear of its end.
+    /// The service may know this connection, and must be notified when it closes.
     pub(in crate::engine) known: bool,
-    /// The time for the peer's close is not extended by progress.
+    /// Write progress does not extend the timeout of the WebSocket close handshake.
     pub(in crate::engine) strict: bool,
-    /// It has a place and counts toward the connection limit; otherwise it is a guest (`core/accept.rs`).
+    /// The connection counts towards the connection limit. Otherwise it is a guest (`core/accept.rs`).
     pub(in crate::engine) counted: bool,
-    /// The service waits for its queue to run empty.
+    /// The service wants a notification when the write queue is empty.
     pub(in crate::engine) tell_drained: bool,
     /// The service knows that the peer is alive, so a queue that does not shrink is no reason to disconnect it.
     pub(in crate::engine) may_stall: bool,
@@ -105,7 +101,7 @@ pub(in crate::engine) struct Flags {
 }
 
 impl Connection {
-    /// A fresh connection, which speaks HTTP.
+    /// Creates a connection in the HTTP state.
     pub(in crate::engine) fn new(socket: Socket, now: Now) -> Self {
         Self {
             socket,
@@ -133,7 +129,7 @@ impl Connection {
         }
     }
 
-    /// What group it has named; none before it has a stream or WebSocket.
+    /// Returns the backpressure group of an SSE stream or WebSocket.
     pub(in crate::engine) const fn group(&self) -> Option<Group> {
         match &self.half {
             Half::Http(_) => None,
@@ -142,7 +138,6 @@ impl Connection {
         }
     }
 
-    /// Bytes that may be queued toward it.
     pub(in crate::engine) fn queue_bytes_max(&self, limits: &Limits) -> usize {
         match &self.half {
             Half::WebSocket(half) => half.rules().queue_bytes_max,
@@ -150,12 +145,12 @@ impl Connection {
         }
     }
 
-    /// Whether publishers wait while it needs time.
+    /// Returns whether this consumer causes backpressure when it reads slowly.
     pub(in crate::engine) fn slows(&self) -> bool {
         !matches!(&self.half, Half::WebSocket(half) if !half.rules().slows)
     }
 
-    /// Whether frames and messages may be queued.
+    /// Returns whether the service may queue messages.
     pub(in crate::engine) fn takes_pushes(&self) -> bool {
         self.course.is_open()
             && self.course.ending().is_none()
@@ -166,7 +161,7 @@ impl Connection {
             }
     }
 
-    /// Whether input can be made use of now, be it only by throwing it away.
+    /// Returns whether input can be processed or discarded now.
     pub(in crate::engine) fn takes_input(&self) -> bool {
         match (self.course.phase(), &self.half) {
             (Phase::Over, _) => false,
@@ -182,12 +177,12 @@ impl Connection {
         }
     }
 
-    /// Whether there is input to be looked at.
+    /// Returns whether the socket may have input, or buffered input can be decoded.
     pub(in crate::engine) fn has_input(&self) -> bool {
         self.flags.readable || self.leftover.as_ref().is_some_and(|leftover| !leftover.is_partial())
     }
 
-    /// Bytes it has received of the head, body or message under way; none if nothing is kept of what it sends.
+    /// Returns the bytes received of the current head, body or message, or `None` if input is being discarded.
     pub(in crate::engine) fn received_bytes(&self) -> Option<usize> {
         match (self.course.phase(), &self.half) {
             (Phase::Open, Half::Http(half)) if half.has_partial_head() => {
@@ -204,7 +199,7 @@ impl Connection {
         }
     }
 
-    /// What has come of a request that has not come in whole, bytes; none if there is no such request.
+    /// Returns the bytes received of an incomplete HTTP request, if there is one.
     pub(in crate::engine) fn unfinished_bytes(&self) -> Option<usize> {
         let Half::Http(half) = &self.half else { return None };
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.len());
@@ -213,7 +208,7 @@ impl Connection {
         unfinished.then(|| record + leftover + half.body_bytes())
     }
 
-    /// Memory held by what has come in and is not complete, or not done with, bytes.
+    /// Returns the memory held by input that is incomplete or not yet processed.
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.held_bytes());
         let half = match &self.half {
@@ -225,7 +220,7 @@ impl Connection {
         leftover + half
     }
 
-    /// How to tell the length of a message in its queue.
+    /// Returns the function that measures the first message in a queued piece.
     pub(in crate::engine) const fn message_len(&self) -> fn(&[u8]) -> Option<usize> {
         match &self.half {
             Half::WebSocket(_) => frame_len,
@@ -234,7 +229,6 @@ impl Connection {
         }
     }
 
-    /// The body or message that is being received.
     pub(in crate::engine) fn reception(&self) -> Option<&Reception> {
         match &self.half {
             Half::Http(half) => half.reception(),
@@ -254,7 +248,6 @@ impl Half {
         }
     }
 
-    /// The body or message that is being received.
     pub(in crate::engine) fn reception_mut(&mut self) -> Option<&mut Reception> {
         match self {
             Self::Http(half) => half.reception_mut(),
@@ -268,7 +261,7 @@ impl Half {
 mod tests {
     use super::*;
 
-    /// Ten thousand idle consumers are the ordinary case: see what a field costs before adding it.
+    /// Ten thousand idle consumers are normal, so every field counts.
     #[test]
     fn an_idle_consumer_is_small() {
         assert!(size_of::<Connection>() <= 352, "{} bytes", size_of::<Connection>());

@@ -1,67 +1,61 @@
-//! The time of one body or message that is being received: how long it may take, and how long it may wait for us.
+//! The timeouts of one request body or WebSocket message that is being received. `connections/receiving.rs` acts on
+//! them.
 //!
-//! Sans-IO: it is told what came and when, and judges when asked. What happens then is `connections/receiving.rs`'s
-//! business.
-//!
-//! - A reception has its time, whatever it brings. After that it goes on as long as it has brought [`QUOTA_BYTES`]
-//!   (less if all its time is less) within the last [`QUOTA_TIME`]: `until` is moved on by each quota, never by more
-//!   than that time, so what came early earns no standing still.
-//! - While it waits for memory its own pace is not judged. It waits for as long as it may take, in one piece.
-//! - Who has read on borrowed room is looked at every [`FAVOUR_TIME`].
+//! - An upload always gets its initial timeout. Each [`QUOTA_BYTES`] received extend the deadline to [`QUOTA_TIME`]
+//!   from then, and no further, so an early burst does not pay for a later stall. The first quota is smaller if the
+//!   initial timeout is short.
+//! - While an upload waits for memory, its rate is not checked. Each wait has its own timeout.
+//! - An upload that has borrowed memory beyond the receive budget is checked every [`FAVOUR_TIME`].
 
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_TIME, FAVOUR_TIME};
 
-/// Size of the read buffer, and what one connection may bring in one turn.
+/// The size of the read buffer, and the limit on one connection's input per iteration.
 pub(in crate::engine) const CONNECTION_BYTES_MAX: usize = 256 << 10;
-/// What has to come within [`QUOTA_TIME`].
+/// The bytes that must arrive within [`QUOTA_TIME`].
 const QUOTA_BYTES: usize = BODY_BYTES_PER_SECOND_MIN * BODY_RATE_TIME.as_secs() as usize;
-/// A second more than the rate's own time: who sends evenly at just that rate is not late by a piece that is on its
-/// way.
+/// One second longer than the rate's window, so that a sender at exactly the minimum rate survives a delayed packet.
 const QUOTA_TIME: Duration = Duration::from_secs(BODY_RATE_TIME.as_secs() + 1);
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Reception {
-    /// Content that has come.
+    /// The content received so far.
     bytes: usize,
-    /// Content that completes the present quota.
+    /// The value of `bytes` that completes the current quota.
     quota_at: usize,
-    /// When it is late, unless it waits.
+    /// When the sender counts as too slow, unless the upload is waiting for memory.
     until: Deadline,
-    /// When it has waited for too long; some exactly while it waits.
+    /// Set exactly while the upload waits for memory.
     waits_until: Option<Deadline>,
-    /// When it is looked at for the room it has borrowed.
+    /// The next check of whether borrowed memory is needed elsewhere.
     looked_at: Option<Deadline>,
 }
 
-/// What a look tells.
+/// The result of checking an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum Standing {
-    /// It goes on.
     Good,
-    /// The sender is too slow.
     TooSlow,
-    /// There is no memory for it.
+    /// The upload waited too long for memory, or must give up what it borrowed.
     NoRoom,
 }
 
 impl Reception {
-    /// It begins, and has that much time.
+    /// Starts an upload with the initial timeout `time`.
     pub(in crate::engine) fn new(now: Now, time: Duration) -> Self {
         let first = BODY_BYTES_PER_SECOND_MIN * time.min(BODY_RATE_TIME).as_millis() as usize / 1000;
         Self { bytes: 0, quota_at: first.max(1), until: now.after(time), waits_until: None, looked_at: None }
     }
 
-    /// So many bytes of content have come altogether.
+    /// Records the total content received.
     pub(in crate::engine) fn on_bytes(&mut self, bytes: usize, now: Now) {
         if bytes == self.bytes {
             return;
         }
         self.bytes = bytes;
-        // What stood still on our side begins anew.
+        // A wait for memory is not the sender's fault, so a new quota begins.
         let waited = self.waits_until.take().is_some();
         if waited || bytes >= self.quota_at {
             self.quota_at = bytes + QUOTA_BYTES;
@@ -69,32 +63,32 @@ impl Reception {
         }
     }
 
-    /// There is no memory for more, and that is how long it may wait in one piece.
+    /// Starts a wait for memory with the timeout `time`, unless one is in progress.
     pub(in crate::engine) fn on_waiting(&mut self, now: Now, time: Duration) {
         self.waits_until.get_or_insert(now.after(time));
     }
 
-    /// It reads on though the bound is reached.
+    /// Records that the upload is read beyond the receive budget.
     pub(in crate::engine) fn on_borrowing(&mut self, now: Now) {
         self.looked_at.get_or_insert(now.after(FAVOUR_TIME));
     }
 
-    /// Whether it has read beyond the bound.
     pub(in crate::engine) const fn is_borrowing(&self) -> bool {
         self.looked_at.is_some()
     }
 
-    /// When to look at it next.
+    /// Returns the time of the next check.
     pub(in crate::engine) fn deadline(&self) -> Deadline {
         let end = self.waits_until.unwrap_or(self.until);
         self.looked_at.map_or(end, |look| look.min(end))
     }
 
-    /// Looks at it. `has_room`: whether all may be read; `takes_back`: whether what it has borrowed is needed.
+    /// Checks the timeouts. `has_room` means that the receive budget has capacity. `takes_back` means that another
+    /// upload needs the memory that this one has borrowed.
     pub(in crate::engine) fn judge(&mut self, now: Now, has_room: bool, takes_back: bool) -> Standing {
         if has_room {
             self.looked_at = None;
-            // Others have just made way: it is about to be read.
+            // Memory has just become free, so the upload is about to be read.
             if self.waits_until.is_some_and(|until| until.is_due(now)) {
                 self.waits_until = Some(now.after(FAVOUR_TIME));
             }
@@ -158,7 +152,7 @@ mod tests {
         for (bytes_per_second, passes) in [(1024, true), (100 << 10, true), (900, false)] {
             let mut reception = Reception::new(Now(0), TIME);
             let standing = (1..16_384).map(|second| {
-                // Its pieces are up to 0.9 s late now and then.
+                // Some packets are 0.9 s late.
                 let late = if second % 7 == 0 { 900 } else { 0 };
                 let now = Now(second * 1000 + late);
                 let before = reception.judge(now, false, false);
@@ -178,10 +172,10 @@ mod tests {
         assert_eq!(reception.deadline(), Deadline(32_000));
         assert_eq!(at(&mut reception, 31), Standing::Good);
         assert_eq!(at(&mut reception, 32), Standing::NoRoom);
-        // Unless there is room by now.
+        // The wait does not time out if memory has become free.
         assert_eq!(reception.judge(Now(32_000), true, false), Standing::Good);
         assert_eq!(reception.deadline(), Deadline(33_000));
-        // Read on, it has to bring something again, in time for a whole quota.
+        // A new quota begins after the wait.
         reception.on_bytes(101, Now(33_000));
         assert_eq!(reception.deadline(), Deadline(44_000));
         assert_eq!(at(&mut reception, 44), Standing::TooSlow);
@@ -197,7 +191,7 @@ mod tests {
         assert_eq!(reception.judge(Now(1_000), false, false), Standing::Good);
         assert_eq!(reception.deadline(), Deadline(2_000));
         assert_eq!(reception.judge(Now(2_000), false, true), Standing::NoRoom);
-        // Once there is room for all, nothing is owed.
+        // Borrowing ends once the budget has capacity.
         assert_eq!(reception.judge(Now(3_000), true, false), Standing::Good);
         assert!(!reception.is_borrowing());
         assert_eq!(reception.deadline(), Deadline(30_000));

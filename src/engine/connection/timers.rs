@@ -1,21 +1,19 @@
-//! The two deadlines of a connection, and when the timer wheel brings it back for the earlier.
+//! A connection's two timers: the engine's timeout and the service's alarm.
 //!
-//! Invariant: the wheel has an entry for the connection at `armed`, unless that is [`NEVER`]. It may have others, which
-//! have become pointless: an entry is never taken out, for most deadlines are moved on before they come.
+//! Invariant: the timer wheel has an entry for the connection at `armed`, unless that is [`NEVER`]. It may also have
+//! stale entries. Entries are never removed, because most deadlines are postponed before they expire.
 
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 
-/// Never.
 pub(in crate::engine) const NEVER: Deadline = Deadline(u64::MAX);
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Timers {
-    /// The engine's own.
+    /// The engine's timeout.
     deadline: Deadline,
-    /// The service's.
+    /// The service's timer.
     alarm: Deadline,
     armed: Deadline,
 }
@@ -37,7 +35,7 @@ impl Stagger {
     }
 }
 
-/// Which of them have come.
+/// Which timers have expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) struct Due {
     pub(in crate::engine) deadline: bool,
@@ -45,27 +43,25 @@ pub(in crate::engine) struct Due {
 }
 
 impl Timers {
-    /// Nothing is waited for.
     pub(in crate::engine) const fn new() -> Self {
         Self { deadline: NEVER, alarm: NEVER, armed: NEVER }
     }
 
-    /// The engine's deadline.
     pub(in crate::engine) const fn deadline(&self) -> Deadline {
         self.deadline
     }
 
-    /// Sets the engine's deadline. [`Self::arm`] follows.
+    /// Must be followed by [`Self::arm`].
     pub(in crate::engine) const fn set_deadline(&mut self, deadline: Deadline) {
         self.deadline = deadline;
     }
 
-    /// Sets the service's alarm. [`Self::arm`] follows, unless it is [`NEVER`].
+    /// Must be followed by [`Self::arm`], unless `alarm` is [`NEVER`].
     pub(in crate::engine) const fn set_alarm(&mut self, alarm: Deadline) {
         self.alarm = alarm;
     }
 
-    /// For when the wheel is to get an entry; none if it has one that is early enough.
+    /// Returns the time for a new wheel entry, or `None` if the existing entry is early enough.
     pub(in crate::engine) fn arm(&mut self) -> Option<Deadline> {
         let next = self.deadline.min(self.alarm);
         let is_earlier = next < self.armed;
@@ -75,7 +71,7 @@ impl Timers {
         is_earlier.then_some(next)
     }
 
-    /// The wheel has brought an entry back. Returns false for one that has become pointless.
+    /// Handles an expired wheel entry. Returns false if it is stale.
     pub(in crate::engine) fn on_entry(&mut self, now: Now) -> bool {
         let is_due = self.armed.is_due(now);
         if is_due {
@@ -84,7 +80,7 @@ impl Timers {
         is_due
     }
 
-    /// Which have come by now; these are done with. [`Self::arm`] follows.
+    /// Clears and returns the expired timers. Must be followed by [`Self::arm`].
     pub(in crate::engine) fn take_due(&mut self, now: Now) -> Due {
         let take = |at: &mut Deadline| {
             let is_due = at.is_due(now);

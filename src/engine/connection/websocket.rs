@@ -1,16 +1,12 @@
-//! The WebSocket half of a connection: bytes in, messages out, and the frames that the protocol itself asks for (RFC
-//! 6455 §5.5, §7; contract §6). Sans-IO.
+//! The WebSocket state machine of a connection: messages, pings and the close handshake (RFC 6455 §5.5, §7). It does no
+//! I/O; the caller sends the frames that are appended to `out`.
 //!
-//! Owns the state of the close handshake, what has been heard of the peer, and the bound on pongs. It knows no socket
-//! and no service; its driver sends what is put into `out`.
-//!
-//! - OPEN → CLOSING when our close frame is queued first; → CLOSED when the peer's close came, or it broke the RFC.
-//! - Messages are handed over in OPEN only; else they are read past, and nothing of them is kept.
-//! - A message has a reception from its first byte in a read that does not end it, be that of a head; so has a control
-//!   frame, which brings nothing by it. Other control frames inside a message are no progress of it, though the peer is
-//!   heard.
-//! - Pongs that the socket has not taken are at most [`PONG_BYTES_MAX`] and one frame: beyond that no input is taken,
-//!   so a flood of pings fills the kernel's buffers and not ours.
+//! - The state becomes `Closing` when our close frame is queued first, and `Closed` on the peer's close frame or a
+//!   protocol error.
+//! - Messages are delivered only in `Open`. Later ones are skipped without buffering.
+//! - A frame or message that a read leaves incomplete gets an upload timer, even if only its header has begun. Control
+//!   frames do not count as upload progress, but do show that the peer is alive.
+//! - Reading stops while more than [`PONG_BYTES_MAX`] of pongs are unsent, so a ping flood fills only kernel buffers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,32 +19,30 @@ use crate::limits::STANDSTILL_MIN;
 use crate::wire::websocket::frame::{encode_close, encode_ping, encode_pong};
 use crate::wire::websocket::{Incoming, MessageDecoder, Payload};
 
-/// Bytes of pongs that may wait for the socket.
 const PONG_BYTES_MAX: u32 = 64 << 10;
 /// Input within this time after a ping is taken for its pong when the next ping is scheduled.
 const PONG_TIME: Duration = Duration::from_secs(1);
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct WebSocket {
     group: Group,
     rules: Arc<WebSocketRules>,
     decoder: MessageDecoder,
-    /// Of the message under way.
+    /// The timer of the incomplete message.
     reception: Option<Box<Reception>>,
-    /// Bytes of the message behind which it was parked: whoever parks it has that still.
+    /// The size of the message that paused this connection. The service still holds that message.
     parked_bytes: u32,
     state: WebSocketState,
-    /// When something was last heard of the peer.
+    /// The peer's last activity.
     heard_at: Now,
-    /// When a ping was last due: of ticks the last one, and the upgrade before the first.
+    /// The time of the last ping, or of the upgrade. With [`Liveness::Ticks`], this is the scheduled time.
     pinged_at: Now,
     stagger: Stagger,
     /// Whether the last ping kept this connection's place in the schedule. Otherwise the next ping comes early.
     is_staggered: bool,
-    /// Bytes of pongs queued since none was.
+    /// The bytes of pongs queued since the queue last had none.
     pong_bytes: u32,
-    /// Bytes that must leave the queue until the last of them has.
+    /// The queued bytes up to the end of the last pong.
     pongs_end: u32,
 }
 
@@ -59,29 +53,29 @@ enum WebSocketState {
     Closed,
 }
 
-/// What the bytes tell.
+/// The result of one decoding step.
 #[derive(Debug)]
 pub(in crate::engine) enum WebSocketStep<'a> {
-    /// Nothing more before there are more bytes.
+    /// More input is needed, or inflating has paused.
     Need,
     /// A message for the service.
     Text(Payload<'a>),
-    /// The first message is over its bound, which the service has to know. Nothing of it or of what follows is kept.
+    /// The first message exceeds its size limit. It and all later messages are skipped.
     TooLarge,
-    /// A frame that is done with; it may have been answered.
+    /// A frame was handled internally.
     Done,
-    /// Both sides have closed, or the peer cannot be understood: what is queued is the last.
+    /// The peer sent a close frame or violated the protocol. Nothing more may be queued.
     Closed(Ending),
 }
 
-/// What the silence of the peer asks for.
+/// The result of a liveness check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum Silence {
-    /// Ask again then.
+    /// Check again at this time.
     Until(Deadline),
-    /// A ping was put into `out`; ask again then.
+    /// A ping was appended to `out`. Check again at this time.
     Ping(Deadline),
-    /// It has lasted too long.
+    /// The peer has been idle for too long.
     TooLong,
 }
 
@@ -130,18 +124,16 @@ impl WebSocket {
         self.decoder.has_compressed_message()
     }
 
-    /// Whose publishers wait for it.
     pub(in crate::engine) const fn group(&self) -> Group {
         self.group
     }
 
-    /// What it is bound to.
     pub(in crate::engine) fn rules(&self) -> &WebSocketRules {
         &self.rules
     }
 
-    /// Decodes up to the next thing to do. Returns the bytes used: all, unless there is something to do or inflating
-    /// has paused.
+    /// Decodes one step and appends any reply to `out`. Returns the bytes consumed, which are all of them if the step
+    /// is [`WebSocketStep::Need`] and inflating has not paused.
     pub(in crate::engine) fn next<'a>(&mut self, input: &'a mut [u8], out: &mut Vec<u8>) -> (usize, WebSocketStep<'a>) {
         let (used, incoming) = self.decoder.decode(input);
         let open = self.state == WebSocketState::Open;
@@ -177,7 +169,6 @@ impl WebSocket {
         (used, step)
     }
 
-    /// Our close frame is queued.
     pub(in crate::engine) fn on_close_queued(&mut self) {
         if self.state == WebSocketState::Open {
             self.state = WebSocketState::Closing;
@@ -186,37 +177,33 @@ impl WebSocket {
         }
     }
 
-    /// Whether frames of a protocol may be queued.
     pub(in crate::engine) fn is_open(&self) -> bool {
         self.state == WebSocketState::Open
     }
 
-    /// Whether input can be made use of now.
     pub(in crate::engine) const fn takes_input(&self) -> bool {
         self.pong_bytes <= PONG_BYTES_MAX
     }
 
-    /// Memory that a message cut by frames or reads holds, bytes.
+    /// Returns the memory held for an incomplete message.
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         self.decoder.held_bytes()
     }
 
-    /// It is parked behind a message of so many bytes.
     pub(in crate::engine) fn on_parked(&mut self, message_bytes: usize) {
         self.parked_bytes = u32::try_from(message_bytes).unwrap_or(u32::MAX);
     }
 
-    /// Memory that the message holds behind which it was parked last, bytes.
     pub(in crate::engine) const fn parked_bytes(&self) -> usize {
         self.parked_bytes as usize
     }
 
-    /// Bytes of the message under way that have come.
+    /// Returns the bytes received of the current message.
     pub(in crate::engine) fn message_bytes(&self) -> usize {
         self.decoder.message_bytes()
     }
 
-    /// What has come so far of a message has come by now; one that has begun has that much time.
+    /// Reports the current message's progress to its timer. A new message gets the timeout `time`.
     pub(in crate::engine) fn note_received(&mut self, now: Now, time: Duration) {
         if self.state == WebSocketState::Open && self.decoder.is_open() {
             let reception = self.reception.get_or_insert_with(|| Box::new(Reception::new(now, time)));
@@ -226,29 +213,27 @@ impl WebSocket {
         }
     }
 
-    /// The message under way.
     pub(in crate::engine) fn reception(&self) -> Option<&Reception> {
         self.reception.as_deref()
     }
 
-    /// The same, to be changed.
     pub(in crate::engine) fn reception_mut(&mut self) -> Option<&mut Reception> {
         self.reception.as_deref_mut()
     }
 
-    /// Bytes came from the peer, or it took some that it had not taken before.
+    /// Records that the peer sent data or resumed reading.
     pub(in crate::engine) const fn on_heard(&mut self, now: Now) {
         self.heard_at = now;
     }
 
-    /// Frames of [`Self::next`] were queued; the queue now has that many bytes.
+    /// Records the queue's size after replies from [`Self::next`] were queued.
     pub(in crate::engine) fn on_replies_queued(&mut self, queue_bytes: usize) {
         if self.pong_bytes > 0 {
             self.pongs_end = u32::try_from(queue_bytes).unwrap_or(u32::MAX);
         }
     }
 
-    /// The socket took that many bytes.
+    /// Records that `bytes` have left the write queue.
     pub(in crate::engine) fn on_sent(&mut self, bytes: usize) {
         self.pongs_end = self.pongs_end.saturating_sub(u32::try_from(bytes).unwrap_or(u32::MAX));
         if self.pongs_end == 0 {
@@ -256,9 +241,9 @@ impl WebSocket {
         }
     }
 
-    /// Looks at how long the peer has been silent. `read`: whether it is being read, for a peer that is not cannot be
-    /// heard; nor was any before `awake_since`. What was silent before is asked at once and has its whole time to
-    /// answer.
+    /// Sends a ping or reports the idle timeout, if either is due. Idle time does not count while the connection is not
+    /// being `read`, or before `awake_since`. After a stall of the core, the peer is therefore pinged at once and gets
+    /// its full timeout.
     pub(in crate::engine) fn on_deadline(
         &mut self,
         now: Now,
@@ -291,7 +276,7 @@ impl WebSocket {
         if is_ping_due { Silence::Ping(next) } else { Silence::Until(next) }
     }
 
-    /// When to look at it next, if nothing is heard before.
+    /// Returns the time of the next liveness check.
     pub(in crate::engine) fn next_look(&self, awake_since: Now) -> Deadline {
         match self.rules.liveness {
             Liveness::Silence { silence_max, .. } => {
@@ -314,7 +299,7 @@ impl WebSocket {
     }
 }
 
-/// The last of the ticks that count from `from`; a core that comes late leaves out what it has missed.
+/// Returns the latest tick at or before `now`, counting from `from`. A late core skips the ticks that it missed.
 fn last_tick(from: Now, every: Duration, now: Now) -> Now {
     let every_ms = whole_ms(every).max(1);
     Now(now.0 - now.0.saturating_sub(from.0) % every_ms)
@@ -352,7 +337,7 @@ mod tests {
         frame
     }
 
-    /// What the half says to the input cut in two, and what it sends.
+    /// Feeds the input in two parts, split at `cut`. Returns the decoded steps and the replies.
     fn drive(half: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
         let (mut log, mut out) = (Vec::new(), Vec::new());
         for piece in [&input[..cut], &input[cut..]] {
@@ -416,7 +401,7 @@ mod tests {
         assert_eq!(at(&large(0x01)[1..], 35), Some(46));
         assert_eq!(at(&frame(0x89, &[b'p'; 125]).repeat(200), 40), Some(46), "pings");
         assert_eq!(at(&large(0x00), 44), Some(55));
-        // The next message has its own time.
+        // The next message gets a new timeout.
         assert_eq!(at(&[frame(0x80, b""), vec![0x81]].concat(), 50), Some(80));
         half.on_close_queued();
         assert!(half.reception_mut().is_none());
@@ -492,7 +477,7 @@ mod tests {
         websocket_with(100, Liveness::Ticks { every, silence_max })
     }
 
-    /// Seconds from that zero on.
+    /// Returns a time relative to the zero of [`ticking`].
     fn second(second: u64) -> Now {
         Now((second + 10) * 1000)
     }
@@ -505,7 +490,7 @@ mod tests {
         for tick in [20, 50, 80, 110, 140, 170] {
             let (before, next) = (second(tick - 1), Deadline(second(tick + 30).0));
             assert_eq!(half.on_deadline(before, Now(0), true, &mut out), Silence::Until(Deadline(second(tick).0)));
-            // The wheel brings it back a little late, and the ticks stay where they are.
+            // A late timer does not shift the ticks.
             let late = Now(second(tick).0 + 7);
             assert_eq!(half.on_deadline(late, Now(0), true, &mut out), Silence::Ping(next));
         }

@@ -1,7 +1,6 @@
-//! Answering requests: what goes out, and what the connection is afterwards.
+//! Sends HTTP responses, including those that turn a connection into an SSE stream or a WebSocket.
 //!
-//! A request is answered once. Behind an answer that keeps the connection the next request has its time; an upgrade or
-//! a stream is the last answer of its connection.
+//! Each request gets one response. If the connection stays HTTP, the keep-alive timeout starts.
 
 use std::borrow::Cow;
 
@@ -24,7 +23,7 @@ use crate::wire::http1::response::{
 };
 use crate::wire::http1::{StreamFraming, Version};
 
-/// What a publish is answered when it is done, and nothing else is.
+/// Only a completed publish request gets this status.
 const ACCEPTED: u16 = 202;
 /// A protocol adds this header to a response that the engine may compress.
 const VARY: Field = ("vary", Cow::Borrowed("accept-encoding"));
@@ -33,7 +32,7 @@ const GZIP: Field = ("content-encoding", Cow::Borrowed("gzip"));
 const COMPRESSED_BODY_BYTES_MIN: usize = 1 << 10;
 
 impl ConnectionMut<'_> {
-    /// Answers the request that awaits it; nothing if none does. `ending` is the reason if the connection ends with it.
+    /// Responds to the pending request. `ending` is the recorded reason if the response closes the connection.
     pub(in crate::engine) fn answer(&mut self, response: &Response, ending: Ending) {
         let (draining, date) = (self.means.draining, self.means.clock.date());
         // A proxy may abandon a refused upload and reuse the connection. The next client's request would then be
@@ -70,7 +69,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// An answer was given; the next request has its time.
+    /// Starts the timeout for the next request, or for discarding the rest of the body.
     pub(in crate::engine) fn await_request(&mut self) {
         let discarding = matches!(&self.conn.half, Half::Http(half) if half.waiting() == WaitingFor::Discard);
         let time = if discarding { DISCARD_TIME } else { self.means.limits.keep_alive_time };
@@ -78,8 +77,8 @@ impl ConnectionMut<'_> {
         self.schedule_input();
     }
 
-    /// Speaks WebSocket from now on. The request awaits its answer; one that came with content is refused, which would
-    /// be read as frames.
+    /// Responds with 101 and switches to WebSocket. A request with a body gets 400, because the body would be read as
+    /// frames.
     pub(in crate::engine) fn upgrade(&mut self, upgrade: WebSocketUpgrade) {
         let (now, date) = (self.means.clock.now(), self.means.clock.date());
         if matches!(&self.conn.half, Half::Http(half) if half.has_unread_content()) {
@@ -110,7 +109,7 @@ impl ConnectionMut<'_> {
         self.schedule_input();
     }
 
-    /// Answers with an event stream. What came behind its request is read past.
+    /// Responds with an SSE stream. Further input is discarded.
     pub(super) fn open_event_stream(&mut self, open: &EventStreamOpen) {
         let (now, date) = (self.means.clock.now(), self.means.clock.date());
         let offer = offer(self.conn);
@@ -160,7 +159,7 @@ fn offer(conn: &Connection) -> CompressionOffer {
     }
 }
 
-/// The connection speaks something else from now on; its backlog counts there.
+/// Switches the connection's protocol, and moves its gauge and backlog counts along.
 fn speak(conn: &mut ConnectionMut<'_>, half: Half) {
     let (process, metrics) = (&conn.means.process, &conn.means.metrics);
     metrics.connections.lower(conn.conn.kind());
@@ -171,7 +170,7 @@ fn speak(conn: &mut ConnectionMut<'_>, half: Half) {
     metrics.connections.raise(conn.conn.kind());
 }
 
-/// The request whose answer goes out now: how that is written, and under which terms. None if none awaits one.
+/// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.
 fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
     let Half::Http(half) = &mut conn.half else { return None };
     let request = half.answer(close);
@@ -179,15 +178,15 @@ fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<T
     request
 }
 
-/// Writes the one answer to a fresh connection that cannot be heard, here and now. Returns whether it was taken: a
-/// socket that has taken nothing yet takes it whole, unless it is broken.
+/// Writes a response directly to a new socket, without reading a request. Returns whether all of it was written, which
+/// holds unless the socket is broken.
 pub(in crate::engine) fn write_refusal(
     socket: &mut Socket,
     means: &mut Means,
     terms: &Terms,
     response: &Response,
 ) -> bool {
-    // Nothing is known of its client.
+    // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
     let (date, fields) = (means.clock.date(), [means.count_answer(Some(terms), response.status), &response.fields]);
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);

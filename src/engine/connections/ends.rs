@@ -1,7 +1,7 @@
-//! How connections end: behind what is queued, or at once.
+//! Closes connections, either after their queued data or at once.
 //!
-//! The service is told of an end that is decided, and of a connection that is over, by `core/` and once each; here both
-//! are put on their lists.
+//! A connection is put on one list when it starts to close, and on another when it has ended. `core/` notifies the
+//! service once for each.
 
 use std::sync::atomic::Ordering;
 
@@ -19,19 +19,18 @@ use crate::wire::websocket::CloseCode;
 use crate::wire::websocket::frame::encode_close;
 
 impl ConnectionMut<'_> {
-    /// What is queued is the last: it is written, then the peer has its time to read it and to end.
+    /// Writes the remaining queue, then waits a limited time for the peer to close.
     pub(in crate::engine) fn finish(&mut self, ending: Ending) {
         let linger = match self.conn.half {
             _ if !self.conn.flags.counted => Linger::strict(CLOSE_TIME),
-            // A client that is still sending a request which was refused gets longer: it may read our answer only
-            // afterwards.
+            // A client may not read an error response until it has finished sending its request, so it gets longer.
             Half::Http(_) if !self.means.draining => Linger::new(DISCARD_TIME),
             _ => Linger::new(CLOSE_TIME),
         };
         self.finish_within(ending, linger);
     }
 
-    /// The connection is over at once.
+    /// Ends the connection at once, without writing its queue.
     pub(in crate::engine) fn end(&mut self, ending: Ending) {
         if self.conn.course.end() {
             self.decide_end(ending);
@@ -47,7 +46,7 @@ impl ConnectionMut<'_> {
         self.end(ending);
     }
 
-    /// Ends an event stream behind everything queued; `last`, which may be empty, is its last message.
+    /// Ends an SSE stream after its queued data. `last`, which may be empty, is the final message.
     pub(in crate::engine) fn end_event_stream(&mut self, last: &[u8]) {
         let Half::EventStream(half) = &self.conn.half else { return };
         let framing = half.framing();
@@ -83,7 +82,7 @@ impl ConnectionMut<'_> {
         self.schedule_input();
     }
 
-    /// Cuts a consumer for that reason: what is queued goes, but for a message begun.
+    /// Disconnects a consumer and discards its queue, except for a partly sent message.
     pub(super) fn cut(&mut self, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         let conn = &mut *self.conn;
         self.means.cuts.extend(self.means.trails.cut(self.id, conn, ending, &self.means.clock));
@@ -120,7 +119,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// The connection is to end, for that reason unless there was another.
+    /// Records the reason for closing, unless there is one. Cancels the service's timer and queues its notification.
     fn decide_end(&mut self, ending: Ending) {
         if self.conn.course.decide(ending) {
             self.conn.timers.set_alarm(NEVER);

@@ -1,11 +1,10 @@
-//! Writing queues to sockets: answers first, then consumers in turn, under a budget.
+//! Schedules socket writes: responses first, then consumers in FIFO order, within a budget. `output.rs` makes the
+//! calls.
 //!
-//! Owns who is written when; how bytes get from blocks to a socket is `output.rs`'s.
-//!
-//! - A consumer whose turn it is takes everything that is ready for it, so a busy core coalesces by itself.
-//! - The budget counts calls and bytes instead of time: the clock is read once per turn. When it is used up the rest
-//!   stays on its list, in order, and the next turn begins without sleeping.
-//! - A socket that did not take everything is full; nothing more is tried before its next edge.
+//! - A visit writes everything that is queued for a consumer, within the budget, so a busy core batches by itself.
+//! - The budget counts calls and bytes, to avoid reading the clock. When it runs out, the other connections stay on
+//!   their lists, and the next iteration starts without sleeping.
+//! - After a short write, a socket is not written again until its next writable event.
 
 pub(in crate::engine) mod batch;
 mod compressed;
@@ -24,17 +23,17 @@ use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::{ConnId, Ending};
 use crate::ops::metrics::{Label as _, LaggingOver};
 
-/// Write calls of one flush: about a millisecond.
+/// Write calls per flush: about a millisecond.
 const CALLS_MAX: usize = 256;
-/// Bytes of one flush: about a millisecond.
+/// Bytes per flush: about a millisecond.
 const BYTES_MAX: usize = 8 << 20;
-/// Bytes of one connection in one flush; what is left waits for its next turn.
+/// Once a connection has written this many bytes, it waits for the next flush.
 const FAIR_BYTES_MAX: usize = 1 << 20;
 
-/// How often those that lag are counted.
+/// How often the metric of lagging consumers is updated.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What may still be written in this flush.
+/// The remaining budget of one flush.
 #[derive(Debug)]
 struct Flush {
     calls: usize,
@@ -42,11 +41,11 @@ struct Flush {
 }
 
 impl Connections {
-    /// Writes what is ready, to consumers through `batch` if there is one. The rest is written in the next turn.
+    /// Writes queued output within the budget. Consumers are written through `batch` if there is one.
     pub(in crate::engine) fn flush(&mut self, means: &mut Means, mut batch: Option<&mut SendBatch>) {
         let mut flush = Flush { calls: CALLS_MAX, bytes: BYTES_MAX };
         self.release_held(means);
-        // Those that come back to the end of a list wait for the next flush.
+        // A connection that rejoins a list waits for the next flush.
         let (answers, consumers) = self.lists.flushes();
         means.compression.compressors.begin_flush();
         while means.compression.compressors.admits_replay()
@@ -88,7 +87,7 @@ impl Connections {
         self.waits.end_flush(nth.saturating_sub(answers));
     }
 
-    /// Writes what is ready for that one, as far as one call takes it.
+    /// Makes at most one write call for one connection.
     pub(in crate::engine) fn flush_one(&mut self, id: ConnId, means: &mut Means) {
         if let Some(mut conn) = self.find(id, means) {
             let mut flush = Flush { calls: 1, bytes: FAIR_BYTES_MAX };
@@ -96,13 +95,13 @@ impl Connections {
         }
     }
 
-    /// Frees the oldest delivery blocks while they are over their bound: whoever still refers to them copies its rest.
+    /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs.
     pub(in crate::engine) fn reclaim_blocks(&mut self, means: &mut Means) {
         let bytes_max = means.limits.delivery_bytes_max;
         if means.output.blocks().bytes_in_use() <= bytes_max {
             return;
         }
-        // A quarter at once, so that the walk over the laggards is paid once per many blocks.
+        // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
         let age = means.output.blocks().age_to_free(bytes_max - bytes_max / 4);
         self.lists.retain_lagging(&mut self.all, |conn| {
             detach(conn, means, age);
@@ -115,12 +114,12 @@ impl Connections {
         }
     }
 
-    /// The turn ends now: counts how long those had waited who were written to in it.
+    /// Records the delivery latency of the consumers that were written in this iteration.
     pub(in crate::engine) fn count_waits(&mut self, now: Duration, means: &Means) {
         self.waits.end_turn(now, &means.metrics.delivery_seconds);
     }
 
-    /// Counts those that lag, once in a while, and drops those from their list that are gone or have caught up.
+    /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
     pub(in crate::engine) fn count_lagging(&mut self, means: &Means) {
         if self.lists.lagging() == 0 && self.lagging_at.is_none() {
             return;
@@ -138,7 +137,7 @@ impl Connections {
             LaggingOver::members().zip(counts).for_each(|(behind, count)| means.metrics.lagging.set(behind, count));
             self.lagging_at = (self.lists.lagging() > 0).then(|| now.after(COUNT_INTERVAL));
         }
-        // Whoever catches up last is to be seen, too.
+        // The metric must also fall when the last consumer catches up on an idle core.
         if let Some(at) = self.lagging_at {
             means.look_at.note(at);
         }
@@ -150,7 +149,7 @@ impl Flush {
         self.calls > 0 && self.bytes > 0
     }
 
-    /// Writes what is ready for a connection, which leaves its list.
+    /// Takes a connection off its flush list and writes its queue.
     fn write(&mut self, of: &mut ConnectionMut<'_>) {
         let (conn, means) = (&mut *of.conn, &mut *of.means);
         conn.membership.leave(OnList::Flush);
@@ -250,7 +249,7 @@ fn after_write(of: &mut ConnectionMut<'_>, sent: usize) {
     } else {
         of.lists.note_lagging(of.id, conn);
     }
-    // Input that had to wait for the queue to shrink.
+    // Input may have been paused until the queue shrank.
     of.lists.schedule_input(of.id, of.conn);
 }
 

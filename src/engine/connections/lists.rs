@@ -1,9 +1,10 @@
-//! Connections with something to do, in the order in which it came up.
+//! A core's work lists: the connections that need a read, a write or a notification.
 //!
-//! Lists hold [`ConnId`]s, and some may be stale: the connection is gone, or has left the list.
+//! An entry may be stale, because its connection has been removed or has left the list.
 //!
-//! Invariants: a connection is on a list once, which its [`Membership`] tells; one with bytes queued is on a flush
-//! list, or its socket is full and it is on `lagging`, or the write delay holds it (`delay.rs`).
+//! Invariants:
+//! - [`Membership`] keeps a connection from joining a list twice.
+//! - A connection with queued bytes is on a flush list, is on `lagging`, or is held by the write delay (`delay.rs`).
 //!
 //! [`Membership`]: crate::engine::connection::membership::Membership
 
@@ -14,42 +15,41 @@ use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, Half};
 use crate::engine::service::ConnId;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Lists {
-    /// Input may be there and can be used.
+    /// Connections whose input can be processed.
     input: VecDeque<ConnId>,
-    /// Input for a TLS handshake may be there. These have a budget of their own.
+    /// Connections with input for a TLS handshake. These have a separate budget.
     handshakes: VecDeque<ConnId>,
-    /// Input is there; the process receives too much already. Who has waited longest comes first.
+    /// Connections that wait for the receive budget, oldest first.
     starved: VecDeque<ConnId>,
-    /// Answers are queued: these go first.
+    /// HTTP connections with queued output. These are written first.
     answers: VecDeque<ConnId>,
-    /// Messages are queued.
+    /// SSE streams and WebSockets with queued output.
     consumers: VecDeque<ConnId>,
-    /// A replay or a response is queued, and waits for its share of the time for compression.
+    /// Connections whose replay or response waits for the compression budget.
     compressing: VecDeque<ConnId>,
-    /// Bytes are queued and the socket is full.
+    /// Connections with queued output and a full socket.
     lagging: Vec<ConnId>,
-    /// More bytes are queued than a consumer that keeps up ever has.
+    /// Connections whose write queue exceeds `Limits::heavy_bytes`.
     heavy: Vec<ConnId>,
-    /// The queue has run empty, which the service wants to know.
+    /// Connections that need `Service::on_drained`.
     drained: Vec<ConnId>,
-    /// Its end is decided, which the service does not know yet.
+    /// Connections that need `Service::on_closing`.
     closing: Vec<ConnId>,
-    /// It is over.
+    /// Connections that have ended and must be removed.
     ended: Vec<ConnId>,
 }
 
 impl Lists {
-    /// Whether a connection has something to do that no event will announce.
+    /// Returns whether there is work that no readiness event will announce.
     pub(in crate::engine) fn has_work(&self) -> bool {
         self.inputs() != (0, 0) || self.flushes() != (0, 0) || !self.compressing.is_empty() || !self.closing.is_empty()
     }
 
     // ── input ──
 
-    /// Puts a connection on the input list if it has input that can be used.
+    /// Puts a connection on the input list if it has input that can be processed.
     #[inline]
     pub(super) fn schedule_input(&mut self, id: ConnId, conn: &mut Connection) {
         if !conn.membership.is_on(OnList::Starved)
@@ -72,30 +72,28 @@ impl Lists {
         (self.input.len(), self.handshakes.len())
     }
 
-    /// The next that has input. It leaves the list when it is served.
+    /// Pops the next connection with input. The caller clears its membership.
     pub(in crate::engine) fn next_input(&mut self) -> Option<ConnId> {
         self.input.pop_front()
     }
 
-    /// The connection's input waits until others hold less.
     pub(super) fn note_starved(&mut self, id: ConnId, conn: &mut Connection) {
         conn.membership.join(OnList::Starved);
         self.starved.push_back(id);
     }
 
-    /// Whether somebody waits for others to hold less.
+    /// Returns whether a connection may be waiting for the receive budget.
     pub(in crate::engine) fn is_starving(&self) -> bool {
         !self.starved.is_empty()
     }
 
-    /// Who has waited longest.
     pub(super) fn next_starved(&mut self) -> Option<ConnId> {
         self.starved.pop_front()
     }
 
     // ── output ──
 
-    /// Puts a connection on its flush list, if its socket may take something.
+    /// Puts a connection on its flush list, unless its socket is full.
     #[inline]
     pub(super) fn schedule_flush(&mut self, id: ConnId, conn: &mut Connection) {
         if conn.flags.writable && conn.membership.join(OnList::Flush) {
@@ -106,17 +104,17 @@ impl Lists {
         }
     }
 
-    /// How many have answers queued, and how many messages.
+    /// Returns how many HTTP connections and how many consumers wait for a flush.
     pub(super) fn flushes(&self) -> (usize, usize) {
         (self.answers.len(), self.consumers.len())
     }
 
-    /// The next with an answer queued. It leaves the list when it is written.
+    /// Pops the next HTTP connection to write. The caller clears its membership.
     pub(super) fn next_answer(&mut self) -> Option<ConnId> {
         self.answers.pop_front()
     }
 
-    /// The next with messages queued. It leaves the list when it is written.
+    /// Pops the next consumer to write. The caller clears its membership.
     pub(super) fn next_consumer(&mut self) -> Option<ConnId> {
         self.consumers.pop_front()
     }
@@ -133,19 +131,17 @@ impl Lists {
         self.compressing.pop_front()
     }
 
-    /// The socket of a connection with bytes queued is full.
     pub(super) fn note_lagging(&mut self, id: ConnId, conn: &mut Connection) {
         if conn.membership.join(OnList::Lagging) {
             self.lagging.push(id);
         }
     }
 
-    /// How many were lagging when they were last looked at, those gone since included.
+    /// Returns the length of the lagging list, including stale entries.
     pub(super) const fn lagging(&self) -> usize {
         self.lagging.len()
     }
 
-    /// Looks at those who were lagging, and takes off whom `lags` does not keep.
     pub(super) fn retain_lagging(
         &mut self,
         all: &mut Slab<ConnId, Connection>,
@@ -154,17 +150,16 @@ impl Lists {
         retain(&mut self.lagging, OnList::Lagging, all, lags);
     }
 
-    /// Those who may have bytes queued that their socket would take.
+    /// Returns the connections on all flush lists.
     pub(super) fn flushing(&self) -> impl Iterator<Item = &ConnId> {
         self.answers.iter().chain(&self.consumers).chain(&self.compressing)
     }
 
-    /// Consumers who may have bytes queued.
+    /// Returns the consumers that may have a backlog.
     pub(super) fn behind(&self) -> impl Iterator<Item = &ConnId> {
         self.lagging.iter().chain(&self.consumers).chain(&self.compressing)
     }
 
-    /// Much is queued for a connection.
     #[cold]
     pub(super) fn note_heavy(&mut self, id: ConnId, conn: &mut Connection) {
         if conn.membership.join(OnList::Heavy) {
@@ -172,7 +167,6 @@ impl Lists {
         }
     }
 
-    /// Looks at those for whom much was queued, and takes off whom `is_heavy` does not keep.
     pub(super) fn retain_heavy(
         &mut self,
         all: &mut Slab<ConnId, Connection>,
@@ -181,34 +175,28 @@ impl Lists {
         retain(&mut self.heavy, OnList::Heavy, all, is_heavy);
     }
 
-    // ── what the service has to hear ──
+    // ── notifications for the service ──
 
-    /// A queue has run empty, which the service waits for.
     pub(super) fn note_drained(&mut self, id: ConnId) {
         self.drained.push(id);
     }
 
-    /// All whose queue has run empty.
     pub(in crate::engine) fn take_drained(&mut self) -> Vec<ConnId> {
         std::mem::take(&mut self.drained)
     }
 
-    /// The end of a connection is decided that the service knows.
     pub(super) fn note_closing(&mut self, id: ConnId) {
         self.closing.push(id);
     }
 
-    /// One whose end is decided.
     pub(in crate::engine) fn next_closing(&mut self) -> Option<ConnId> {
         self.closing.pop()
     }
 
-    /// A connection is over.
     pub(super) fn note_ended(&mut self, id: ConnId) {
         self.ended.push(id);
     }
 
-    /// One that is over.
     pub(in crate::engine) fn next_ended(&mut self) -> Option<ConnId> {
         self.ended.pop()
     }

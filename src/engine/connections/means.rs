@@ -1,7 +1,6 @@
-//! What acting on any connection of a core may need: the time, the counts, the timers, the bytes on their way out.
+//! The per-core resources that operations on a connection need: the clock, limits, timers, buffers and metrics.
 //!
-//! Its fields are borrowed separately. Every count of the process that connections change has a metric of the core
-//! beside it; both are kept here, so that neither is forgotten.
+//! The fields are borrowed separately. The methods update a process-wide count and its per-core metric together.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -20,44 +19,39 @@ use crate::limits::{Limits, TIMER_TICK_MS};
 use crate::ops::metrics::{CoreMetrics, Endpoint, ExtraMetrics, RequestLabels, StatusClass};
 use crate::wire::http1::response::Field;
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Means {
     pub(in crate::engine) clock: Clock,
     pub(in crate::engine) core: CoreId,
     pub(in crate::engine) process: Arc<Process>,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
-    /// The bounds that hold now.
+    /// The current limits. A reload replaces them.
     pub(in crate::engine) limits: Arc<Limits>,
     pub(in crate::engine) extra_metrics: Arc<ExtraMetrics>,
     pub(in crate::engine) extra_limits: Arc<ExtraLimits>,
-    /// Brings connections back whose time has come.
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
     pub(in crate::engine) compression: CompressedOutput,
     /// Whether the write delay in `extra_limits` is above zero. Every delivery checks this.
     pub(in crate::engine) delays_writes: bool,
     pub(in crate::engine) opening: OpeningOrder,
-    /// The process drains: every answer is the last of its connection.
+    /// A graceful shutdown has begun, so every response closes its connection.
     pub(in crate::engine) draining: bool,
-    /// It does, and the port is open still: the service is asked what it hears.
+    /// The port is still open during the shutdown, so `Service::hears_late` decides which input is served.
     pub(in crate::engine) hears_late: bool,
-    /// What the log will tell of connections.
     pub(in crate::engine) trails: Trails,
-    /// Consumers that were cut, and are to be told of.
+    /// Disconnected consumers that have not been logged yet.
     pub(in crate::engine) cuts: Vec<CutConnection>,
-    /// When the core has to look again at what it judged or was told in this turn, and time alone changes.
     pub(in crate::engine) look_at: LookAt,
 }
 
 impl Means {
-    /// The name of the connection among all cores.
     pub(super) const fn favour(&self, id: ConnId) -> Favour {
         Favour::of(self.core, id)
     }
 
-    /// What a connection holds of requests and messages that are not complete has changed to `now`, as has whether it
-    /// has borrowed for it.
+    /// Sets a connection's share of the receive budget to `now` bytes, and records whether it `borrows` beyond the
+    /// budget.
     pub(super) fn count_receiving(&self, conn: &mut Connection, now: usize, borrows: bool) {
         let before = std::mem::replace(&mut conn.receiving_bytes, now);
         if before != now {
@@ -69,7 +63,7 @@ impl Means {
         self.process.count_borrower(borrowed, borrows);
     }
 
-    /// A connection's backlog has changed; it was so many bytes before.
+    /// Updates the backlog totals for a connection whose backlog had `before` bytes.
     #[inline]
     pub(super) fn count_backlog(&self, conn: &Connection, before: usize) {
         let now = conn.queue.backlog_bytes();
@@ -80,7 +74,7 @@ impl Means {
         }
     }
 
-    /// Counts an answer under its terms. Returns the fields that it bears by them.
+    /// Counts a response, and returns its CORS headers.
     pub(super) fn count_answer<'a>(&self, terms: Option<&'a Terms>, status: u16) -> &'a [Field] {
         let endpoint = terms.map_or(Endpoint::Other, |terms| terms.endpoint);
         self.metrics.requests.increment(RequestLabels { endpoint, status: StatusClass::of(status) });
@@ -96,22 +90,21 @@ pub(super) fn leave_shared_stream(means: &mut Means, conn: &mut Connection) {
     }
 }
 
-/// When a core has to look again at what time alone changes: the earliest of what was noted in a turn.
+/// The earliest wakeup that this iteration has requested, for conditions that change with time alone.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct LookAt(Cell<Option<Deadline>>);
 
 impl LookAt {
-    /// The core has a turn at that time, or before.
+    /// Requests an iteration no later than `at`.
     pub(super) fn note(&self, at: Deadline) {
         self.0.set(Some(self.0.get().map_or(at, |before| before.min(at))));
     }
 
-    /// What was noted, if anything was.
     pub(in crate::engine) fn get(&self) -> Option<Deadline> {
         self.0.get()
     }
 
-    /// A turn begins, in which everything is looked at again.
+    /// Clears the request at the start of an iteration, which checks all conditions again.
     pub(in crate::engine) fn clear(&self) {
         self.0.set(None);
     }

@@ -1,11 +1,10 @@
-//! A core's connections: all of them, and what can be done to one.
+//! A core's connection table, and the operations on a connection.
 //!
-//! [`Connections`] owns them and the lists of those with something to do. A [`ConnectionMut`] is one of them, found
-//! once, together with whatever acting on it may touch. Nothing here calls the service: what it has to hear of (drained
-//! queues, connections that are over) is put on a list, and `core/` tells it between calls.
+//! [`Connections`] owns the connections and their work lists. A [`ConnectionMut`] borrows one connection together with
+//! the core's resources. This module never calls the service. It puts notifications on lists, which `core/` delivers
+//! between callbacks.
 //!
-//! Invariants: code that changes what a connection waits for, or has to write, also puts it on the list for that and
-//! arms its timer. A connection that is over takes nothing more.
+//! Invariant: code that changes what a connection waits for or has to write also updates its lists and its timer.
 
 pub(super) mod answers;
 mod delay;
@@ -36,19 +35,17 @@ use crate::engine::connections::waits::Waits;
 use crate::engine::service::ConnId;
 use crate::engine::write_queue::WriteQueue;
 
-/// See the module.
 #[derive(Debug)]
 pub(in crate::engine) struct Connections {
     all: Slab<ConnId, Connection>,
     lists: Lists,
     held: HeldWrites,
-    /// How long consumers wait for their turn.
     waits: Waits,
-    /// When those that lag are counted next; none while there are none.
+    /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
 }
 
-/// A connection of a core, and the means to act on it.
+/// A connection, borrowed together with its core's lists and resources.
 #[derive(Debug)]
 pub(in crate::engine) struct ConnectionMut<'a> {
     id: ConnId,
@@ -58,13 +55,11 @@ pub(in crate::engine) struct ConnectionMut<'a> {
 }
 
 impl Connections {
-    /// None.
     pub(in crate::engine) fn new() -> Self {
         let (lists, held, waits) = (Lists::default(), HeldWrites::default(), Waits::default());
         Self { all: Slab::new(), lists, held, waits, lagging_at: None }
     }
 
-    /// Adds a new connection.
     pub(in crate::engine) fn insert(&mut self, conn: Connection, means: &mut Means) -> ConnId {
         means.opening.unread += 1;
         self.all.insert(conn)
@@ -87,50 +82,43 @@ impl Connections {
         Some(conn)
     }
 
-    /// That connection, to be looked at.
     #[inline]
     pub(in crate::engine) fn get(&self, id: ConnId) -> Option<&Connection> {
         self.all.get(id)
     }
 
-    /// That connection, to be acted on.
     #[inline]
     pub(in crate::engine) fn find<'a>(&'a mut self, id: ConnId, means: &'a mut Means) -> Option<ConnectionMut<'a>> {
         let conn = self.all.get_mut(id)?;
         Some(ConnectionMut { id, conn, lists: &mut self.lists, means })
     }
 
-    /// All of them.
     pub(in crate::engine) fn iter(&self) -> impl Iterator<Item = (ConnId, &Connection)> {
         self.all.iter()
     }
 
-    /// How many slots there are, in use or not.
+    /// Returns the number of slots, including unused ones.
     pub(in crate::engine) const fn slots(&self) -> u32 {
         self.all.slots()
     }
 
-    /// The connection that has a slot, if one does.
     pub(in crate::engine) fn in_slot(&self, slot: u32) -> Option<ConnId> {
         self.all.in_slot(slot)
     }
 
-    /// How many there are.
     pub(in crate::engine) const fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// Those with something to do.
     pub(in crate::engine) const fn lists(&self) -> &Lists {
         &self.lists
     }
 
-    /// The same, for who takes the next.
     pub(in crate::engine) const fn lists_mut(&mut self) -> &mut Lists {
         &mut self.lists
     }
 
-    /// The connection with the largest backlog, and its size.
+    /// Returns the consumer with the largest backlog, and the backlog's size.
     pub(in crate::engine) fn largest_backlog(&self) -> Option<(ConnId, usize)> {
         let bytes = |id: &ConnId| self.get(*id).map_or(0, |conn| conn.queue.backlog_bytes());
         let behind = self.lists.behind().map(|id| (*id, bytes(id)));
@@ -153,29 +141,29 @@ impl DerefMut for ConnectionMut<'_> {
 }
 
 impl ConnectionMut<'_> {
-    /// Sets the engine's deadline.
+    /// Sets the engine's timeout.
     pub(in crate::engine) fn set_deadline(&mut self, deadline: Deadline) {
         self.conn.timers.set_deadline(deadline);
         self.arm();
     }
 
-    /// Has the wheel bring the connection back for its next deadline.
+    /// Adds a timer wheel entry for the next deadline, if one is needed.
     pub(in crate::engine) fn arm(&mut self) {
         if let Some(at) = self.conn.timers.arm() {
             self.means.wheel.insert(at, self.id);
         }
     }
 
-    /// Puts the connection on the input list if it has input that can be used.
+    /// Puts the connection on the input list if it has input that can be processed.
     pub(in crate::engine) fn schedule_input(&mut self) {
         self.lists.schedule_input(self.id, self.conn);
     }
 
-    /// The socket takes bytes again.
+    /// Handles a writable readiness event.
     pub(in crate::engine) fn on_writable(&mut self) {
         let was_full = !std::mem::replace(&mut self.conn.flags.writable, true);
         if was_full && let Half::WebSocket(half) = &mut self.conn.half {
-            // Room in a full socket is a sign of life: the peer has acknowledged something.
+            // New space in a full socket shows that the peer has acknowledged data.
             half.on_heard(self.means.clock.now());
         }
         // Every readiness event reports a writable socket, which is no reason to end the write delay.
@@ -184,7 +172,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// Queues bytes of the engine's own, whatever the connection's phase: what it has to say itself, or somebody else.
+    /// Queues the bytes that `encode` writes, regardless of the close phase and the queue limit.
     pub(in crate::engine) fn queue<R>(&mut self, encode: impl FnOnce(&mut Connection, &mut Vec<u8>) -> R) -> R {
         let (result, run) = self.means.output.encode(|out| encode(self.conn, out));
         if let Some(run) = run {
@@ -196,7 +184,7 @@ impl ConnectionMut<'_> {
         result
     }
 
-    /// Queues an HTTP head and what comes with it.
+    /// Queues an HTTP head and any content that `encode` writes with it.
     fn queue_head(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         if let ((), Some(run)) = self.means.output.encode(encode) {
             self.enqueue(|queue, blocks| queue.push_head(blocks, run));

@@ -31,7 +31,7 @@ const ROUNDS: u8 = 3;
 /// Timeout for all rounds together, so that a stalled core or stream request cannot stall publishers.
 const TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Tells the other cores that this one is about to take new connections.
+/// Announces to the other cores that this one is about to accept connections.
 pub(in crate::engine) fn before_accept(means: &Means) {
     status(means).is_opening.store(true, SeqCst);
 }
@@ -125,7 +125,7 @@ fn finish_round(connections: &Connections, means: &mut Means) {
     }
 }
 
-/// Tells the other cores whether this one has unread connections or unanswered stream requests.
+/// Announces to the other cores whether this one has unread connections or unanswered stream requests.
 fn announce(means: &Means) {
     let is_opening = means.opening.unread > 0 || !means.opening.streams.is_empty();
     if status(means).is_opening.load(SeqCst) != is_opening {

@@ -1,7 +1,7 @@
-//! What a service may ask of its core: the [`Outbox`] and the [`Post`], on a core's [`Context`].
+//! Implements [`Outbox`] and [`Post`] for a core's [`Context`].
 //!
-//! Each call finds its connection and does nothing if that is gone, over, or not of the kind that the call is for. What
-//! is done then is the business of `push.rs`, `answers.rs` and `ends.rs`.
+//! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `answers.rs` and `ends.rs` do the
+//! work.
 
 mod survey;
 
@@ -26,24 +26,23 @@ use crate::limits::{PEER_SILENCE_MAX, Room};
 use crate::ops::metrics::ExtraMetrics;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 
-/// What a service is called with: everything of its core but the service itself and the poll.
+/// The part of a core that service callbacks receive.
 #[derive(Debug)]
 pub(in crate::engine) struct Context<M> {
     pub(in crate::engine) connections: Connections,
     pub(in crate::engine) means: Means,
     pub(in crate::engine) mailbox: Mailbox<AnyMail<M>>,
-    /// The cores whose ingest lane the service has asked about in this turn, a bit each, by group.
+    /// For each group, one bit per core whose ingest capacity the service has checked in this iteration.
     asked: Cell<[u64; GROUPS]>,
 }
 
 impl<M: Mail> Context<M> {
-    /// Of a core without connections.
     pub(in crate::engine) fn new(means: Means, mailbox: Mailbox<AnyMail<M>>) -> Self {
         Self { connections: Connections::new(), means, mailbox, asked: Cell::default() }
     }
 }
 
-/// Mail leaves, who sends more asks for room again, and memory that nobody refers to is free.
+/// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
 pub(in crate::engine) fn end_turn<M: Mail>(context: &mut Context<M>) {
     let Context { means, mailbox, asked, .. } = context;
     mailbox.dispatch();
@@ -54,7 +53,7 @@ pub(in crate::engine) fn end_turn<M: Mail>(context: &mut Context<M>) {
     means.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
 }
 
-/// The connection, if frames and messages may be queued for it.
+/// Returns the connection if it accepts pushes.
 fn open<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<ConnectionMut<'_>> {
     context.connections.find(id, &mut context.means).filter(|conn| conn.takes_pushes())
 }
@@ -204,7 +203,7 @@ impl<M: Mail> Outbox for Context<M> {
     fn notify_drained(&mut self, id: ConnId) {
         if let Some(mut conn) = open(self, id) {
             conn.flags.tell_drained = true;
-            // An empty queue drains in the coming flush, which therefore has to see it.
+            // The notification comes from the flush, so even an empty queue must be flushed.
             conn.schedule_flush();
         }
     }
@@ -303,12 +302,12 @@ fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: ExtraLane, mail: An
     }
 }
 
-/// How many bytes are to be written, and how.
+/// Returns the length of `bytes`, and a function that writes them unchanged.
 fn as_they_are(bytes: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
     (bytes.len(), |out| out.extend_from_slice(bytes))
 }
 
-/// The same for a text as a frame; its head is shorter than allowed for.
+/// Returns an upper limit on the length of `text` as a WebSocket frame, and a function that writes the frame.
 fn framed(text: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
     (HEAD_BYTES_MAX + text.len(), |out| encode_text(out, text))
 }

@@ -1,9 +1,7 @@
-//! The bytes on their way out: where they are encoded, the blocks they lie in, and how they get from there to a socket
-//! in as few calls and copies as possible.
+//! Writes a queue to its socket with as few system calls and copies as possible.
 //!
-//! - A queue that lies in one part is written with a single `write`. Several parts go out through one gathering call,
-//!   where parts under [`COPY_BYTES_MAX`] are copied together first: at that size an iovec costs more than the copy.
-//! - Both buffers belong to the core and are empty between calls.
+//! A contiguous queue needs one `write`. Several parts use one vectored write. Parts shorter than [`COPY_BYTES_MAX`]
+//! are joined first, because an iovec costs more than such a copy.
 
 mod tls;
 
@@ -16,22 +14,21 @@ use crate::engine::service::Run;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
 
-/// Parts handed over with one call.
+/// The maximum number of iovecs per call.
 const PARTS_MAX: usize = 64;
-/// Parts under this size are copied together.
 const COPY_BYTES_MAX: usize = 1 << 10;
-/// Bytes gathered for one call: beyond that no socket buffer takes more.
+/// A call gets no further part once it has this many bytes. No socket buffer accepts more.
 const GATHER_BYTES_MAX: usize = 4 << 20;
-/// The buffer for what is about to be queued keeps no more room than this.
+/// The capacity that `scratch` keeps between uses.
 const SCRATCH_BYTES_KEPT: usize = 64 << 10;
 
-/// See the module.
+/// A core's delivery blocks and output buffers.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Output {
     blocks: Blocks,
-    /// Where the engine's own bytes are encoded.
+    /// Holds the engine's own output while it is encoded. Empty between calls.
     scratch: Vec<u8>,
-    /// Where small parts are copied together.
+    /// Holds the joined small parts of one write.
     gathered: Vec<u8>,
     tls: TlsWriter,
 }
@@ -51,13 +48,12 @@ impl CompressedOutput {
 }
 
 impl Output {
-    /// The blocks that write queues refer to.
     #[inline]
     pub(in crate::engine) const fn blocks(&mut self) -> &mut Blocks {
         &mut self.blocks
     }
 
-    /// Stores what `encode` writes, for one connection; no run if that is nothing.
+    /// Stores what `encode` writes, for a single connection. The run is `None` if nothing was written.
     pub(super) fn encode<R>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> R) -> (R, Option<Run>) {
         let result = encode(&mut self.scratch);
         let run = (!self.scratch.is_empty()).then(|| self.blocks.write_own(&self.scratch));
@@ -66,8 +62,7 @@ impl Output {
         (result, run)
     }
 
-    /// Writes what `encode` writes to a socket that has taken nothing yet. Returns how many bytes it took, and whether
-    /// these were all.
+    /// Sends what `encode` writes directly to a new socket. Returns the bytes written, and whether they were all.
     pub(super) fn write_at_once(&mut self, socket: &mut Socket, encode: impl FnOnce(&mut Vec<u8>)) -> (usize, bool) {
         encode(&mut self.scratch);
         let taken = socket.write(&self.scratch).unwrap_or(0);
@@ -76,7 +71,7 @@ impl Output {
         (taken, all)
     }
 
-    /// Makes one write call and advances the queue. Returns how many bytes were taken, and how many offered.
+    /// Makes one write call and advances the queue. Returns the bytes written and the bytes offered.
     #[inline]
     pub(super) fn write(&mut self, socket: &mut Socket, queue: &mut WriteQueue) -> io::Result<(usize, usize)> {
         if socket.tls().is_some() {
@@ -102,18 +97,18 @@ impl Output {
     }
 }
 
-/// Where a piece of a gathering call lies.
+/// The source of one iovec.
 #[derive(Clone, Copy)]
 enum IoPart<'a> {
     Part(&'a [u8]),
-    /// In the gathering buffer.
+    /// A range of the buffer of joined parts.
     Copied {
         start: usize,
         end: usize,
     },
 }
 
-/// Arranges parts for one call: small neighbours copied together, large ones as they lie.
+/// Builds the iovecs for one call, and passes them to `write` with their total length. Joins adjacent small parts.
 fn gather<'a, R>(
     parts: impl Iterator<Item = &'a [u8]>,
     gathered: &mut Vec<u8>,

@@ -1,26 +1,25 @@
-//! Which publishers have to wait, and why: the one judgement (contract §9: a consumer that reads is never cut because
-//! the relay itself is behind). Its bounds are in `limits.rs`.
+//! Backpressure: decides which publishers must wait, so that a reading consumer is never disconnected because the relay
+//! itself is behind.
 //!
-//! All of this is per pace group: no consumer of one group makes a publisher of another wait. Heavy publishers may fill
-//! only a part of each bound; the rest is reserved for light ones, who so find room however much the others bring.
-//! Which publisher is which, and how it waits, is the business of the service ([`Outbox::admits`],
-//! [`Post::ingest_room`]).
+//! Each backpressure group is independent. Heavy publishers may use only part of each limit, which reserves the rest
+//! for light ones. The service classifies and pauses its publishers ([`Outbox::admits`], [`Post::ingest_room`]).
 //!
-//! | a publisher waits while | a heavy one, from | a light one, from |
+//! | Condition | Heavy publishers wait from | Light publishers wait from |
 //! |---|---|---|
-//! | *a lane is full*: a core has not dealt with what it was sent | half of the bound | the bound |
-//! | *we are in debt*: bytes are queued toward a consumer whose socket would take them | [`Limits::heavy_bytes`] | a quarter of its queue |
-//! | *a reader needs time*, and more is published than | [`Limits::slowed_bytes_per_second`] | [`Limits::overdraft_bytes`] beyond that |
-//! | the same, and the backlogs of the group hold | half of [`Limits::group_backlog_bytes_max`] | all of it |
+//! | Unprocessed bytes in an inter-core queue | half of its limit | its limit |
+//! | Bytes queued for a writable socket | [`Limits::heavy_bytes`] | a quarter of the queue's limit |
+//! | Publishing rate, while a consumer is slow | [`Limits::slowed_bytes_per_second`] | [`Limits::overdraft_bytes`] beyond that |
+//! | The group's backlogs, while a consumer is slow | half of [`Limits::group_backlog_bytes_max`] | all of it |
 //!
-//! A consumer needs time if it took bytes within [`READING_TIME`], was caught up within [`CATCH_UP_TIME`], and either
-//! its socket is full and its queue over a quarter full, or it has a backlog while those of its group are crowded. What
-//! may be published in that time is less than what is left of its queue. So a burst waits for a reader that reads,
-//! while one that does not read costs a steady flow nothing. Nor does one whose protocol says that it slows nobody.
+//! A consumer is *slow* if it is still reading, and either its socket is full and its queue over a quarter full, or it
+//! has a backlog while the group's backlogs are at half their limit. It is *reading* if its socket is writable or
+//! accepted bytes within [`READING_TIME`], and it was caught up within [`CATCH_UP_TIME`]. Less can be published in that
+//! time than its queue has left. A burst therefore waits for a reading consumer, while a stalled one does not delay a
+//! steady flow. A protocol can exempt its WebSockets (`WebSocketRules::slows`).
 //!
-//! Nothing polls. Whoever lowers a count under its bound wakes the cores that wait for it (`mailbox/ring.rs`). Where
-//! only time can change the verdict, the core schedules a turn for that moment ([`LookAt`]). The judgement costs one
-//! look per heavy connection and turn, and nothing while there is none.
+//! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/ring.rs`). If only time
+//! can change the result, the core schedules a wakeup ([`LookAt`]). The cost per iteration is one check for each
+//! connection with a large queue.
 //!
 //! [`Outbox::admits`]: crate::engine::service::Outbox::admits
 //! [`Post::ingest_room`]: crate::engine::service::Post::ingest_room
@@ -36,7 +35,7 @@ use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group, Mail};
 use crate::limits::{CATCH_UP_TIME, Limits, READING_TIME};
 
 impl Connections {
-    /// Judges this core's consumers, and tells the publishers of each group.
+    /// Computes the backpressure from this core's consumers, and publishes it for each group.
     pub(in crate::engine) fn pace(&mut self, means: &Means) {
         let (now, limits) = (means.clock.now(), &means.limits);
         let mut debts = [Debt { admits: Admits::Everything, slow: false }; GROUPS];
@@ -63,7 +62,7 @@ impl Connections {
         }
     }
 
-    /// Whether a connection of the group that has a backlog reads.
+    /// Returns whether a consumer in `group` has a backlog and is still reading.
     fn has_reader_behind(&self, group: Group, means: &Means) -> bool {
         let reads = |id: &ConnId| {
             let conn = self.get(*id).filter(|conn| conn.group() == Some(group));
@@ -74,7 +73,7 @@ impl Connections {
     }
 }
 
-/// What may be published in that group, as far as consumers are concerned.
+/// Returns which publishers may continue, given the group's consumers and fan-out queues.
 pub(super) fn admits<M: Mail>(means: &Means, mailbox: &Mailbox<M>, group: Group) -> Admits {
     let (limits, pace) = (&means.limits, means.process.pace(group));
     let admits = ask(mailbox, group, || {
@@ -89,12 +88,12 @@ pub(super) fn admits<M: Mail>(means: &Means, mailbox: &Mailbox<M>, group: Group)
     admits
 }
 
-/// What that core has room for, of that group.
+/// Returns which of the group's publishers may send to the ingest queue of core `to`.
 pub(super) fn ingest_room<M: Mail>(means: &Means, mailbox: &Mailbox<M>, to: CoreId, group: Group) -> Admits {
     ask(mailbox, group, || Admits::of(mailbox.ingest_bytes(to, group), means.limits.stage_bytes()))
 }
 
-/// Who is told less than everything is woken when it may be more.
+/// Computes a backpressure level. If it is restrictive, registers for a wakeup and computes it again, to avoid a race.
 fn ask<M: Mail>(mailbox: &Mailbox<M>, group: Group, judge: impl Fn() -> Admits) -> Admits {
     let admits = judge();
     if admits == Admits::Everything {
@@ -104,7 +103,7 @@ fn ask<M: Mail>(mailbox: &Mailbox<M>, group: Group, judge: impl Fn() -> Admits) 
     judge()
 }
 
-/// Adds what one heavy connection adds.
+/// Adds the backpressure from one connection with a large queue.
 fn owe(debt: &mut Debt, conn: &Connection, now: Now, limits: &Limits, look_at: &LookAt) {
     let is_quarter_full = conn.queue.bytes() > conn.queue_bytes_max(limits) / 4;
     if conn.flags.writable {
@@ -114,8 +113,7 @@ fn owe(debt: &mut Debt, conn: &Connection, now: Now, limits: &Limits, look_at: &
     }
 }
 
-/// Whether its socket would take something, or has not long ago, and it has not been behind for ever. When time alone
-/// makes that untrue, the core looks again.
+/// Returns whether a consumer is still reading, and schedules a wakeup for when that expires.
 fn is_reading(conn: &Connection, now: Now, look_at: &LookAt) -> bool {
     let patience = conn.behind_since.after(CATCH_UP_TIME);
     let until = if conn.flags.writable { patience } else { patience.min(conn.progress_at.after(READING_TIME)) };

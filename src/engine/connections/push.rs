@@ -1,7 +1,6 @@
-//! Pushing: what a service queues for a stream or WebSocket, as far as its queue has room.
+//! Adds a service's messages to write queues, within their limits.
 //!
-//! A delivery to a thousand consumers comes through [`Connections::push`] a thousand times: it finds its connection
-//! once, and touches nothing that an idle consumer does not need.
+//! [`Connections::push`] runs once per event and consumer. It looks the connection up once and touches little else.
 
 use crate::engine::connection::{Connection, Half};
 use crate::engine::connections::Connections;
@@ -10,8 +9,8 @@ use crate::engine::service::{ConnId, Pushed, Run};
 use crate::limits::{Limits, Room};
 
 impl Connections {
-    /// Queues a run, if it may be; without `room` whatever is queued.
-    // As a call of its own it costs a delivery 3 % more instructions, and builds differ in what they make of it.
+    /// Queues a run. Without `room`, the queue's limit does not apply.
+    // A real call adds 3 % to a delivery's instructions, and the compiler does not inline it reliably.
     #[inline(always)]
     pub(super) fn push(&mut self, means: &mut Means, id: ConnId, run: Run, room: Option<Room>, mark: u64) -> Pushed {
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.takes_pushes()) else {
@@ -38,8 +37,7 @@ impl Connections {
         Pushed::Queued
     }
 
-    /// Queues for that connection alone what `write` writes, at most so many bytes, if they may be; without `room`
-    /// whatever is queued.
+    /// Queues at most `bytes` from `write` for this connection alone. Without `room`, the queue's limit does not apply.
     pub(super) fn push_own(
         &mut self,
         means: &mut Means,
@@ -48,7 +46,7 @@ impl Connections {
         room: Option<Room>,
         mark: u64,
     ) -> Pushed {
-        // Nothing is stored for who does not get it.
+        // Checking first avoids storing bytes that would be rejected.
         match self.get(id).filter(|conn| conn.takes_pushes()) {
             None => self.why_not(id),
             Some(conn) if is_full(conn, bytes, room, &means.limits) => Pushed::Full,
@@ -59,7 +57,7 @@ impl Connections {
         }
     }
 
-    /// Why nothing may be pushed to that connection.
+    /// Returns why a connection accepts no pushes.
     #[cold]
     fn why_not(&self, id: ConnId) -> Pushed {
         match self.get(id) {

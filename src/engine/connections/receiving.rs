@@ -1,25 +1,19 @@
-//! Who may read on while the bodies and messages under way are more than memory is set aside for, who waits, and for
-//! how long.
+//! Enforces the receive budget: the process-wide limit on memory for incomplete input.
 //!
-//! Counted is what connections hold of heads, bodies and messages that are not complete, over all cores (`process.rs`),
-//! and the message behind which a WebSocket is parked: the service has that until it reads on. While the sum is below
-//! its bound, everybody is read. At the bound
+//! The budget counts incomplete heads, bodies and messages, and the message that paused a WebSocket, which the service
+//! holds until it resumes. Below the limit, all connections are read. At the limit:
 //!
-//! - the first [`RECEIVE_BYTES_FREE`] of a head, body or message are read all the same, a few at a time. So requests,
-//!   WebSockets between messages, and small bodies and messages never wait for what others receive;
-//! - one connection of the process, the *favoured* one, is read on: without it all could wait for each other. What it
-//!   brings is borrowed. It has the favour until it is complete or brings less than [`FAVOUR_BYTES_PER_SECOND_MIN`]
-//!   while others wait: then one of these takes it over. [`BORROWERS_MAX`] may hold what they have borrowed; if the
-//!   favoured one needs more, one who has lost the favour is refused;
-//! - the others wait, in turn: read again as soon as there is room, refused when they have waited for a body's time.
+//! - The first [`RECEIVE_BYTES_FREE`] of each head, body or message are still read, so small requests never wait.
+//! - One connection in the process has *priority* and is still read, which prevents deadlock and lets any permitted
+//!   body be received. It *borrows* memory beyond the limit. It keeps priority until its upload is complete, or until
+//!   it falls below [`FAVOUR_BYTES_PER_SECOND_MIN`] and a waiting connection takes over. Other cores get the first
+//!   chance to take over.
+//! - At most [`BORROWERS_MAX`] connections hold borrowed memory. If the connection with priority would exceed that
+//!   number, an earlier borrower is rejected.
+//! - Other connections wait in FIFO order, and are rejected if a wait exceeds the body timeout.
 //!
-//! Nobody waits for ever: what is held stands still for no longer than a body's time and the rate's window
-//! (`connection/reception.rs`); then its connection ends, and what it held is free. Who waits meanwhile hears so in its
-//! own time. The favour goes round: it is nobody's who brings too little, and a core leaves it to the others first. And
-//! a body that is alone is favoured, whatever the bound: any body that may be sent can be received.
-//!
-//! Held are at most the bound, what one read of each core adds to it, [`BORROWERS_MAX`] bodies, and what is always
-//! read.
+//! A stalled upload times out and frees its memory (`connection/reception.rs`). Total memory is at most the limit, plus
+//! one read per core, [`BORROWERS_MAX`] bodies, and each connection's exempt bytes.
 //!
 //! [`BORROWERS_MAX`]: crate::limits::BORROWERS_MAX
 //! [`RECEIVE_BYTES_FREE`]: crate::limits::RECEIVE_BYTES_FREE
@@ -34,11 +28,11 @@ use crate::engine::process::Grant;
 use crate::engine::reached::Limit;
 use crate::limits::RECEIVE_BYTES_FREE;
 
-/// Connections that are looked at again in one turn: many may wait, and most of them in vain.
+/// The waiting connections that are retried per iteration. Many may wait, and most retries fail.
 const WOKEN_MAX: usize = 64;
 
 impl Connections {
-    /// Has the connections that have waited longest looked at again.
+    /// Retries the connections that have waited longest for the receive budget.
     pub(in crate::engine) fn wake_waiting(&mut self, means: &mut Means) {
         let mut left = WOKEN_MAX;
         while left > 0
@@ -55,7 +49,7 @@ impl Connections {
 }
 
 impl ConnectionMut<'_> {
-    /// How many bytes the connection may bring now; none: it has to wait.
+    /// Returns how many bytes the connection may read now, or 0 if it must wait.
     pub(in crate::engine) fn room(&mut self) -> usize {
         let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };
         let (favour, now) = (self.means.favour(self.id), self.means.clock.now());
@@ -83,7 +77,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// Its input waits until others hold less, or for long enough.
+    /// Pauses input until the receive budget has capacity or the wait times out.
     pub(in crate::engine) fn wait_for_room(&mut self) {
         if let Some(reception) = self.conn.half.reception_mut() {
             reception.on_waiting(self.means.clock.now(), self.means.limits.body_time);
@@ -91,7 +85,7 @@ impl ConnectionMut<'_> {
         self.lists.note_starved(self.id, self.conn);
     }
 
-    /// The connection's half has made use of input, of which so many bytes were read just now.
+    /// Records upload progress after decoding. `read` is the number of bytes just read from the socket.
     pub(in crate::engine) fn note_received(&mut self, read: usize) {
         let now = self.means.clock.now();
         match &mut self.conn.half {
@@ -104,7 +98,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// Brings what the connection counts for in the process up to date.
+    /// Updates the connection's share of the receive budget, and releases its priority if it no longer needs it.
     pub(in crate::engine) fn count_receiving(&mut self) {
         let keeps = self.conn.flags.parked && self.conn.flags.borrows;
         let borrows = keeps || self.conn.reception().is_some_and(Reception::is_borrowing);
@@ -114,7 +108,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// A body or message is looked at in time.
+    /// Brings the connection's deadline forward to its upload's next check.
     pub(in crate::engine) fn watch_reception(&mut self) {
         let deadline = self.conn.reception().map(Reception::deadline);
         if let Some(deadline) = deadline.filter(|deadline| *deadline < self.conn.timers.deadline()) {
@@ -122,7 +116,7 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// Looks at the body or message that the connection is sending; none if it sends none.
+    /// Checks the timeouts of the current upload, if there is one.
     pub(in crate::engine) fn judge_reception(&mut self) -> Option<Standing> {
         let (now, process) = (self.means.clock.now(), &self.means.process);
         let reception = self.conn.half.reception_mut()?;

@@ -1,12 +1,10 @@
-//! What the log and who watches the process are told of connections: where each came from, what it asked for, how much
-//! it moved, why it ended.
+//! Records connection details for the log and the admin API: peer address, last request, byte counts and close reason.
 //!
-//! A trail is kept of connections that are accepted while `debug` is logged, or where the process is watched and
-//! somebody may ask for it; beside them, so that nothing of this costs a connection memory or a core time as long as
-//! nobody wants to know. The address has to be asked for at the beginning: once a connection is closed, or reset, the
-//! system does not know it any more.
+//! Details are recorded only for connections accepted while debug logging or the admin API is on. They are stored
+//! outside `Connection`, so that they cost nothing otherwise. The peer's address is read at accept time, because the
+//! kernel forgets it after a reset.
 //!
-//! Never in a line: fields, queries and bodies, for these hold tokens and payloads.
+//! Headers, query strings and bodies are never logged, because they contain tokens and payloads.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -24,7 +22,7 @@ use crate::wire::http1::RequestHead;
 use crate::wire::json;
 use crate::wire::url::Target;
 
-/// The trails of a core's connections, by slot; none while nobody is to be told.
+/// The details of a core's connections, and its recent disconnects.
 #[derive(Debug)]
 pub(in crate::engine) struct Trails {
     by_slot: Vec<Option<Box<Trail>>>,
@@ -32,10 +30,9 @@ pub(in crate::engine) struct Trails {
     is_watched: bool,
 }
 
-/// Connections that were cut, of which is told later.
+/// The number of recent disconnects that the admin API can list.
 const CUTS_KEPT: usize = 256;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Trail {
     pub(super) peer: Option<SocketAddr>,
@@ -49,12 +46,12 @@ pub(super) struct Trail {
 }
 
 impl Trails {
-    /// Of no connection yet; of all, if the process is watched.
+    /// With `is_watched`, details are recorded at any log level.
     pub(in crate::engine) const fn new(is_watched: bool) -> Self {
         Self { by_slot: Vec::new(), cuts: VecDeque::new(), is_watched }
     }
 
-    /// A connection was accepted.
+    /// Starts recording a new connection, if details are wanted.
     pub(in crate::engine) fn begin(&mut self, id: ConnId, socket: &Socket, now: Now) {
         if !self.is_watched && !enabled!(Level::DEBUG) {
             return;
@@ -68,7 +65,6 @@ impl Trails {
         }
     }
 
-    /// What there is of a connection.
     pub(super) fn get(&self, id: ConnId) -> Option<&Trail> {
         self.by_slot.get(id.slot as usize)?.as_deref()
     }
@@ -77,26 +73,23 @@ impl Trails {
         self.by_slot.get_mut(id.slot as usize)?.as_deref_mut()
     }
 
-    /// Whether its end will be told.
+    /// Returns whether the connection's end will be logged.
     pub(in crate::engine) fn has(&mut self, id: ConnId) -> bool {
         enabled!(Level::DEBUG) && self.of(id).is_some()
     }
 
-    /// A request has come.
     pub(in crate::engine) fn note_request(&mut self, id: ConnId, head: &RequestHead<'_>) {
         if let Some(trail) = self.of(id) {
             trail.request = excerpt(&format!("{} {}", head.method, Target::parse(head.target).path));
         }
     }
 
-    /// A WebSocket is told why it is closed.
     pub(super) fn note_close(&mut self, id: ConnId, reason: &str) {
         if let Some(trail) = self.of(id) {
             trail.close = excerpt(reason);
         }
     }
 
-    /// So many bytes were read.
     #[inline]
     pub(in crate::engine) fn note_read(&mut self, id: ConnId, bytes: usize) {
         if !self.by_slot.is_empty() {
@@ -104,7 +97,6 @@ impl Trails {
         }
     }
 
-    /// So many bytes were written.
     #[inline]
     pub(super) fn note_written(&mut self, id: ConnId, bytes: usize) {
         if !self.by_slot.is_empty() {
@@ -112,7 +104,7 @@ impl Trails {
         }
     }
 
-    /// Apart, so that reads and writes that nobody is told of pay for one comparison and no more.
+    /// Kept out of line, so that unrecorded reads and writes cost only one comparison.
     #[cold]
     fn count(&mut self, id: ConnId, bytes_in: usize, bytes_out: usize) {
         if let Some(trail) = self.of(id) {
@@ -121,7 +113,7 @@ impl Trails {
         }
     }
 
-    /// A request was refused.
+    /// Logs an error response.
     pub(super) fn tell_refusal(&mut self, core: CoreId, id: ConnId, response: &Response) {
         if let Some(trail) = self.of(id) {
             debug!(
@@ -135,7 +127,7 @@ impl Trails {
         }
     }
 
-    /// A connection is over.
+    /// Logs a closed connection and drops its details.
     pub(in crate::engine) fn end(&mut self, core: CoreId, id: ConnId, conn: &Connection, ending: Ending, who: &Who) {
         let Some(trail) = self.by_slot.get_mut(id.slot as usize).and_then(Option::take) else { return };
         debug!(
@@ -152,8 +144,8 @@ impl Trails {
         );
     }
 
-    /// How it stands with a connection that is about to be cut; nothing if nobody is to be told. Its service says who
-    /// it is, later in the turn.
+    /// Captures the state of a connection that is about to be disconnected, if it will be logged or listed. The
+    /// client's identity is added later in the iteration.
     pub(super) fn cut(&self, id: ConnId, conn: &Connection, ending: Ending, clock: &Clock) -> Option<CutConnection> {
         let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
         (self.is_watched || enabled!(Level::INFO)).then(|| CutConnection {
@@ -169,7 +161,7 @@ impl Trails {
         })
     }
 
-    /// One line: who was cut, how far behind, since when. Where the process is watched it is kept.
+    /// Logs a disconnect, and keeps it for the admin API.
     pub(in crate::engine) fn tell_cut(&mut self, core: CoreId, cut: CutConnection) {
         info!(
             conn = %ConnName(core, cut.conn),
@@ -191,7 +183,7 @@ impl Trails {
         }
     }
 
-    /// The last of them, the newest at the end.
+    /// Returns the recent disconnects, oldest first.
     pub(super) const fn cuts(&self) -> &VecDeque<CutConnection> {
         &self.cuts
     }
@@ -201,8 +193,7 @@ fn some(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
-/// The code in a refusal, whichever protocol's: `{"error":"…"}`, or `{"error":{"code":"…"}}`. Nothing else of a body is
-/// told.
+/// Extracts the code from an error body: `{"error":"…"}` or `{"error":{"code":"…"}}`.
 fn code_of(body: &[u8]) -> Option<String> {
     let document = json::scan(body).ok()?;
     let error = document.root.member("error")?;

@@ -1,27 +1,25 @@
-//! For how long consumers wait until they are written to, as a metric.
+//! Measures how long consumers wait on the flush list, for the `delivery_seconds` metric.
 //!
-//! Consumers are written in the order in which something was queued for them, so it is enough to know how many came in
-//! which turn: nothing is noted of any one of them, and a write costs nothing more. Who waits for its own socket to
-//! take bytes is not among them; that is what `lagging` tells.
+//! The list is FIFO, so it is enough to count how many consumers joined in each iteration. Nothing is stored per
+//! consumer. Time spent waiting for a full socket is not included; the `lagging` metric covers that.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::ops::metrics::Histogram;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
-    /// When turns began, and how many consumers came in each that have not been written to; first to last.
+    /// Each iteration's start, and how many consumers that joined in it are still waiting. Oldest first.
     waiting: VecDeque<(Duration, usize)>,
-    /// The sum of these.
+    /// The total number of consumers in `waiting`.
     count: usize,
-    /// How many were written to in this turn.
+    /// The consumers written in this iteration.
     written: usize,
 }
 
 impl Waits {
-    /// A flush begins, of a turn that began then, with so many consumers to be written to.
+    /// Records the length of the flush list at the start of a flush.
     pub(super) fn begin_flush(&mut self, turn_began: Duration, consumers: usize) {
         if consumers > self.count {
             self.waiting.push_back((turn_began, consumers - self.count));
@@ -29,12 +27,11 @@ impl Waits {
         }
     }
 
-    /// So many of them have been written to.
     pub(super) const fn end_flush(&mut self, written: usize) {
         self.written += written;
     }
 
-    /// The turn ends now.
+    /// Adds the waits of the consumers written in this iteration to `times`.
     pub(super) fn end_turn(&mut self, now: Duration, times: &Histogram) {
         while self.written > 0 {
             let Some((since, consumers)) = self.waiting.front_mut() else { break };
@@ -60,7 +57,7 @@ mod tests {
     fn each_waits_from_the_turn_in_which_it_came() {
         let (metrics, ms) = (Metrics::new(1), Duration::from_millis);
         let (times, mut waits) = (&metrics.core(0).delivery_seconds, Waits::default());
-        // 300 come at 0 ms, 50 more at 10 ms; 200 are written by 9 ms, the others by 19 ms.
+        // 300 join at 0 ms and 50 more at 10 ms. 200 are written by 9 ms, and the others by 19 ms.
         waits.begin_flush(ms(0), 300);
         waits.end_flush(200);
         waits.end_turn(ms(9), times);

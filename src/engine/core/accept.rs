@@ -1,12 +1,11 @@
-//! New connections: who of the cores takes them on, and who is turned away.
+//! Accepts connections, balances them across cores and enforces the connection limit.
 //!
-//! Owns the listener, the way of accepted sockets to other cores, and the guests. A place is counted before the core is
-//! chosen, so the limit is exact and two cores do not both see the same gap.
+//! A connection is counted before its core is chosen, so the limit is exact.
 //!
-//! A connection that there is no place or descriptor for is a *guest*: it is heard for one request and a moment. What
-//! the service answers even then ([`Service::answers_guests`]) is answered, so that a relay that is full can be
-//! watched; anything else, and who asks for nothing, is turned away. Guests are bounded too: under a rush the eldest
-//! goes, never its answer.
+//! A *guest* is a connection beyond the connection limit or the file descriptor limit. It has a short time to send one
+//! request. Requests that [`Service::answers_guests`] allows are served, so that a full relay can still be monitored.
+//! Other requests, and guests that send none, are rejected. If there are too many guests, the oldest gets its response
+//! and is closed.
 
 use std::collections::VecDeque;
 
@@ -30,50 +29,46 @@ use crate::engine::token;
 use crate::limits::CLOSE_TIME;
 use crate::ops::metrics::ConnectionKind;
 
-/// Connections accepted in one turn.
+/// The maximum number of connections accepted per iteration.
 const ACCEPTS_MAX: usize = 64;
-/// Guests that are heard, or waited for so that they can read their answer; beyond it the eldest goes. They are more
-/// than one turn accepts.
+/// The maximum number of open guests per core. It exceeds what one iteration accepts.
 const GUESTS_MAX: usize = 256;
 
-/// The way of accepted sockets to cores with fewer of them. Their places are already counted.
+/// Channels that pass accepted sockets to less loaded cores. The sockets are already counted.
 #[derive(Debug)]
 pub(in crate::engine) struct Migration {
     pub(in crate::engine) to: Vec<Sender<TcpStream>>,
     pub(in crate::engine) incoming: Receiver<TcpStream>,
 }
 
-/// See the module.
+/// A core's listener, handover channels and guests.
 #[derive(Debug)]
 pub(super) struct Acceptance {
     acceptor: Acceptor,
     migration: Migration,
-    /// Connections without a place, the eldest first. Some may be over.
+    /// Oldest first. Some entries may be stale.
     guests: VecDeque<ConnId>,
 }
 
 impl Acceptance {
-    /// Accepts what that acceptor brings.
     pub(super) const fn new(acceptor: Acceptor, migration: Migration) -> Self {
         Self { acceptor, migration, guests: VecDeque::new() }
     }
 
-    /// An edge of the listener has come.
     pub(super) fn on_ready(&mut self) {
         self.acceptor.on_ready();
     }
 
-    /// Whether connections may be waiting that no event will announce.
+    /// Returns whether the accept queue may still have clients.
     pub(super) const fn is_ready(&self) -> bool {
         self.acceptor.is_ready()
     }
 
-    /// When accepting is to be tried again.
     pub(super) const fn retry_at(&self) -> Option<Deadline> {
         self.acceptor.retry_at()
     }
 
-    /// Whether another core has handed over connections that were not taken on yet.
+    /// Returns whether sockets from other cores wait to be registered.
     pub(super) fn is_given_connections(&self) -> bool {
         !self.migration.incoming.is_empty()
     }
@@ -94,8 +89,7 @@ impl Acceptance {
         }
     }
 
-    /// Takes everyone who waits to be accepted, and stops listening. Where another process listens on, they are left to
-    /// it.
+    /// Empties the accept queue and stops listening. An inherited listener's queue is left for the next process.
     pub(super) fn accept_all<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake, registry: &Registry) {
         if !self.acceptor.is_given() {
             self.acceptor.on_ready();
@@ -104,12 +98,12 @@ impl Acceptance {
         self.acceptor.close(registry);
     }
 
-    /// Stops listening, whoever waits.
+    /// Stops listening without emptying the accept queue.
     pub(super) fn close_port(&mut self, registry: &Registry) {
         self.acceptor.close(registry);
     }
 
-    /// Returns whether there may be a next one.
+    /// Accepts one connection. Returns false if there was none.
     fn accept_next<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake, registry: &Registry) -> bool {
         let now = hosted.now();
         let (process, core) = (&hosted.context().means.process, hosted.context().means.core);
@@ -156,7 +150,7 @@ impl Acceptance {
         }
     }
 
-    /// A guest.
+    /// Registers a guest, and closes the oldest one if there are too many.
     fn hear<S: Service>(
         &mut self,
         hosted: &mut Hosted<S>,
@@ -179,8 +173,8 @@ impl Acceptance {
         }
     }
 
-    /// Closes the connection of the first guest. It is read once more, for its request may have come; besides, closing
-    /// over unread input would send a reset, which takes the answer away from some clients.
+    /// Closes the oldest guest. Reads it first, because its request may have arrived, and because closing with unread
+    /// input sends a reset, which makes some clients lose the response.
     fn let_go_of_eldest<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake) {
         let connections = &hosted.context().connections;
         let mut eldest = std::iter::from_fn(|| self.guests.pop_front());
@@ -201,7 +195,7 @@ impl Acceptance {
     }
 }
 
-/// A connection whose place is counted.
+/// Registers a connection that already counts towards the limit.
 fn take_on<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpStream) {
     let id = register(hosted, registry, stream);
     let means = &hosted.context().means;
@@ -213,7 +207,7 @@ fn take_on<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpS
     means.metrics.connections.raise(ConnectionKind::Http);
     let is_tls = hosted.context().connections.get(id).is_some_and(|conn| conn.socket.is_handshaking());
     let time = if is_tls { means.limits.head_time } else { means.limits.keep_alive_time };
-    // In a drain it may have missed the closing of idle connections.
+    // During a shutdown, the connection may have missed the closing of idle connections.
     let time = if means.draining { CLOSE_TIME } else { time };
     let until = means.clock.now().after(time);
     if let Some(mut conn) = hosted.find(id) {
@@ -222,7 +216,7 @@ fn take_on<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpS
     }
 }
 
-/// There is no room for one that cannot be heard either.
+/// Rejects a connection without waiting for its request, because its file descriptor is needed.
 fn turn_away_at_once<S: Service>(hosted: &mut Hosted<S>, intake: &mut Intake, stream: TcpStream) {
     let (terms, response) = (hosted.service().terms(None), hosted.service().refusal(HttpFault::Busy, None));
     let means = &mut hosted.context_mut().means;

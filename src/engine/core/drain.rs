@@ -1,27 +1,22 @@
-//! The end of a process, by markers and not by time (contract §1, Shutdown).
+//! A core's graceful shutdown (*drain*). Cores synchronize through end markers in their queues, not through delays.
 //!
-//! Owns the stages of one core; each is entered when the one before is complete, and none is skipped:
+//! Each core passes through these stages in order:
 //!
-//! 1. *Work*: where there is time for that ([`Limits::drain_work_time`]), the port stays open while any core works at
-//!    something, and what the service hears late ([`Service::hears_late`]) is answered. All else is refused from now
-//!    on.
-//! 2. *Sweep*: the accept queue is emptied, the listener closed; what has already come in is read once more. Requests
-//!    that are not served yet are refused, also those that come from now on. Connections without one are kept a moment
-//!    longer, whatever the stage: a request may be on its way, and closing would answer it with a reset.
-//! 3. *Answer*: bodies in flight may come to their end for half of the drain time, as long as they bring something; one
-//!    that stands still is refused at once, for everybody else's goodbye waits for it. Everything taken in is answered.
-//!    Then this core ends its ingest lane.
-//! 4. *Own*: mail of other cores is still admitted, until every core has ended its ingest lane, no work is left and
-//!    nothing here waits for another core (answers arrive also behind the end of a lane). Then this core ends its
-//!    fan-out lane.
-//! 5. *Deliver*: until every core has ended its fan-out lane and no work is left. Then the service says goodbye, to
-//!    some in each turn, so that everyone's time to leave begins when it is told.
-//! 6. *Leave*: queues are written, peers have their time to close, be it beyond the drain time. The core is done when
-//!    its last connection is over. The drain fails if this stage is not reached within the drain time, which begins
-//!    when that for work is over, or if a peer goes on reading for longer than that.
+//! 1. *Work*: for up to [`Limits::drain_work_time`], the port stays open while any core is busy. Only input that
+//!    [`Service::hears_late`] accepts is served.
+//! 2. *Sweep*: the core empties its accept queue, closes its listener and reads pending input. All new requests are
+//!    rejected. Idle connections stay open briefly, in any stage, because closing would reset a request in transit.
+//! 3. *Answer*: bodies in flight get half of the drain timeout. A stalled one is rejected sooner, because it delays
+//!    every client's closing message. When all accepted requests have responses, the core ends its ingest lane.
+//! 4. *Own*: the core processes messages until all cores have ended their ingest lanes and it awaits no replies, which
+//!    may arrive after an end marker. It then ends its fan-out lane.
+//! 5. *Deliver*: the core works until all cores have ended their fan-out lanes. The service then sends its closing
+//!    messages, a few per iteration, so that each client's close timeout starts with its own message.
+//! 6. *Leave*: the core writes its queues and exits when its last connection has closed. Peers get their close timeout
+//!    even beyond the drain timeout.
 //!
-//! A service's part is in [`Service`]: after the beginning no request and no message is handed over but what it hears
-//! late, and bodies.
+//! The drain timeout starts when the time for *Work* is over. The drain fails if *Leave* is not reached by then, or if
+//! a peer keeps reading beyond it.
 //!
 //! [`Limits::drain_work_time`]: crate::limits::Limits::drain_work_time
 
@@ -38,37 +33,36 @@ use crate::engine::core::hosted::Hosted;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service, WebSocketClose, Work};
 use crate::limits::CLOSE_TIME;
 
-/// How often a draining core looks at what it waits for, where no event would tell it.
+/// How often a draining core checks conditions that no event announces.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// For how long connections without a request are kept, so that one on its way is refused and not cut off; half of the
-/// drain time, if that is less.
+/// How long idle connections stay open, so that a request in transit gets a response. At most half the drain timeout.
 const IDLE_TIME: Duration = Duration::from_millis(100);
-/// The part of the drain time in which a request that has begun has to bring something.
+/// An incomplete request must make progress within the drain timeout divided by this.
 const STANDING_SHARE: u32 = 50;
-/// How long peers have from the goodbye on at the least: to be told, to answer, and for this core to see that they do
-/// not.
+/// The minimum time for the last stage: the close timeout, plus time to send the closing messages and notice the
+/// expiry.
 const LEAVE_TIME: Duration = CLOSE_TIME.saturating_add(Duration::from_millis(500));
 
-/// How a core, or all of them, came to an end.
+/// How a graceful shutdown ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Everybody was told, and gone.
+    /// All connections were closed in time.
     Drained,
-    /// The drain time was over before.
+    /// The drain timeout expired first.
     TimedOut,
 }
 
-/// How far the drain of a core has come.
+/// The progress of a core's graceful shutdown.
 #[derive(Debug)]
 pub(super) struct Drain {
     stage: DrainStage,
-    /// When connections without a request are closed; none before the port is, and once they are.
+    /// When to close idle connections. Set from the closing of the port until then.
     idle_until: Option<Deadline>,
     bodies_until: Deadline,
-    /// Requests that have not come in whole, and how much had come of them when they were last looked at; ascending.
+    /// Incomplete requests and their received bytes at the last check, sorted.
     unfinished: Vec<(ConnId, usize)>,
-    /// How often they are looked at, and when next.
+    /// The interval between checks for stalled requests.
     look_interval: Duration,
     look_at: Deadline,
     until: Deadline,
@@ -76,9 +70,9 @@ pub(super) struct Drain {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DrainStage {
-    /// At most until then.
+    /// Holds the stage's deadline.
     Work(Deadline),
-    /// At most until then: who goes on sending without a pause does not hold up the others.
+    /// Holds the stage's deadline, so that a client that never stops sending cannot delay the others.
     Sweep(Deadline),
     Answer,
     Own,
@@ -100,29 +94,26 @@ impl DrainStage {
     }
 }
 
-/// What a look at the present stage tells.
+/// The result of checking the current stage.
 enum DrainStep {
-    /// It is complete.
     To(DrainStage),
-    /// It is not.
     Wait,
-    /// It was the last.
     Done(Outcome),
 }
 
-/// What is done to the connections of a core at some point of the drain.
+/// An action that the drain applies to all of a core's connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Measure {
-    /// Those without a request go.
+    /// Close HTTP connections that have no request.
     CloseIdle,
-    /// Those with a request that has not come in whole are refused.
+    /// Also reject incomplete requests.
     RefuseUnfinished,
-    /// Everyone goes.
+    /// Also close SSE streams and WebSockets.
     CloseAll,
 }
 
 impl Drain {
-    /// Begins it, with the port open.
+    /// Starts the shutdown, with the port still open.
     pub(super) fn begin<S: Service>(hosted: &mut Hosted<S>) -> Self {
         let now = hosted.now();
         let means = &mut hosted.context_mut().means;
@@ -143,14 +134,14 @@ impl Drain {
         }
     }
 
-    /// Whether the port is to be closed now.
+    /// Returns whether the port must be closed now. Also reports to the other cores whether this one is busy.
     pub(super) fn closes_port<S: Service>(&self, hosted: &Hosted<S>) -> bool {
         let DrainStage::Work(until) = self.stage else { return false };
         let means = &hosted.context().means;
         until.is_due(hosted.now()) || !means.process.tell_work(means.core, is_at_work(hosted))
     }
 
-    /// The port is closed by now.
+    /// Enters the sweep stage, after the port has been closed.
     pub(super) fn sweep<S: Service>(&mut self, hosted: &mut Hosted<S>) {
         let now = hosted.now();
         let means = &mut hosted.context_mut().means;
@@ -165,15 +156,15 @@ impl Drain {
                 let until = linger.deadline(now);
                 conn.set_deadline(until);
             } else if conn.course.is_open() && matches!(conn.half, Half::Http(_)) {
-                // Its edge may not have been seen yet: what it has sent before now is to be answered.
+                // Input that has already arrived needs a response, even if its readiness event has not been seen.
                 conn.flags.readable = true;
             }
             conn.schedule_input();
         }
     }
 
-    /// Goes on through the stages, as far as each is complete. `expects_more`: connections are on their way to this
-    /// core. Some once the core is done.
+    /// Advances through all completed stages. `expects_more` means that other cores have handed over sockets that are
+    /// not registered yet. Returns the outcome once the core can exit.
     pub(super) fn go_on<S: Service>(&mut self, hosted: &mut Hosted<S>, expects_more: bool) -> Option<Outcome> {
         loop {
             hosted.remove_ended();
@@ -192,7 +183,7 @@ impl Drain {
         }
     }
 
-    /// When it has to be looked at next, apart from events.
+    /// Returns the time of the next check.
     pub(super) fn deadline(&self, now: Now) -> Deadline {
         match self.stage {
             DrainStage::Leave => self.until,
@@ -252,8 +243,7 @@ impl Drain {
         }
     }
 
-    /// Refuses requests that have not come in whole and have brought nothing since the last look, if that is due. What
-    /// has arrived and was not read yet counts as brought.
+    /// Periodically rejects incomplete requests that have made no progress. Unread input counts as progress.
     fn refuse_standing<S: Service>(&mut self, hosted: &mut Hosted<S>) {
         let now = hosted.now();
         if !self.look_at.is_due(now) {
@@ -280,7 +270,7 @@ fn has_work_left<S: Service>(hosted: &Hosted<S>) -> bool {
     hosted.work() != Work::Idle || hosted.context().mailbox.has_mail()
 }
 
-/// Whether something is to be answered, or is coming in.
+/// Returns whether the core has pending work, an unanswered request or an incomplete body.
 fn is_at_work<S: Service>(hosted: &Hosted<S>) -> bool {
     has_work_left(hosted) || !hosted.service().is_quiescent() || is_any_http(hosted, Http::is_receiving)
 }
@@ -304,7 +294,7 @@ fn apply<S: Service>(hosted: &mut Hosted<S>, measure: Measure, id: ConnId) {
     let Some(mut conn) = hosted.find(id).filter(|conn| conn.course.is_open()) else { return };
     let waiting = match &conn.half {
         Half::Http(half) => half.waiting(),
-        // Who is ending anyway has its own time for it.
+        // A connection that is already closing has its own timeout.
         Half::EventStream(_) | Half::WebSocket(_) if measure != Measure::CloseAll || !conn.takes_pushes() => return,
         Half::EventStream(_) => return conn.end_event_stream(b""),
         Half::WebSocket(_) => {
@@ -316,7 +306,7 @@ fn apply<S: Service>(hosted: &mut Hosted<S>, measure: Measure, id: ConnId) {
         (_, WaitingFor::Request | WaitingFor::Discard) => conn.finish(Ending::Drain),
         (Measure::CloseIdle, _) | (Measure::RefuseUnfinished, WaitingFor::Answer) => {}
         (Measure::CloseAll, WaitingFor::Answer) => {
-            // It would keep its connection, and the drain, for nobody can send an answer any more.
+            // No response can come any more, so the connection would block the shutdown.
             debug_assert!(false, "a quiescent service has answered every request");
             hosted.refuse(id, HttpFault::Draining);
         }

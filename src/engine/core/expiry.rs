@@ -1,14 +1,11 @@
-//! Deadlines that have come: what each means depends on what its connection waits for.
+//! Handles expired timers: timeouts, heartbeats, pings and the service's alarms.
 //!
-//! Owns the connections whose deadline has come and that are not judged yet, and the table from state to consequence.
-//!
-//! - A connection whose deadline has come is read and written before it is judged: while the process was stopped, or
-//!   busy, what it was waited for may have arrived, or room in its socket. It is judged behind its next turn, however
-//!   many others come before it; and if that leaves more to be read or written, behind a further one, up to
-//!   [`TURNS_MAX`], so that nobody puts its deadline off by going on. With whom nothing can be done it is judged at
-//!   once. So is the service's alarm for a WebSocket that has sent a message: it is not for what the peer has yet to
-//!   say, and a paced update costs one look and one write.
-//! - The peer of a WebSocket is not blamed for the time in which the core itself stood still (`Clock::awake_since`).
+//! - A connection with pending I/O is read and written before its timeout is enforced, because the awaited data may
+//!   have arrived while the process was busy or stopped. If I/O remains, the check is postponed again, at most
+//!   [`TURNS_MAX`] times, so that a client cannot postpone it for ever.
+//! - An alarm on a WebSocket that has already sent a message fires at once. Such an alarm does not wait for the peer,
+//!   and a paced update then costs only one check and one write.
+//! - A stall of the core does not count as a peer's idle time (`Clock::awake_since`).
 
 use std::collections::VecDeque;
 
@@ -23,28 +20,27 @@ use crate::engine::core::hosted::Hosted;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service};
 use crate::limits::{CLOSE_TIME, PEER_SILENCE_MAX};
 
-/// Turns of a connection before it is judged, if it has that much to read or write: 16 MiB of input, which is more than
-/// the kernel holds for it, and than any head or first message may have.
+/// How often a timeout may be postponed for pending I/O. This allows 16 MiB of input, which is more than the kernel
+/// buffers and more than any head or first message.
 const TURNS_MAX: usize = 64;
 /// Expired timers that one iteration handles. Each may cause a write, so this is about half a millisecond. The others
 /// wait for the next iteration, which lets events pass a burst of heartbeats.
 const TIMERS_PER_TURN: usize = 64;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
-    /// Connections that the wheel has brought back; empty between calls.
+    /// Receives the wheel's expired entries. Empty between calls.
     due: Vec<ConnId>,
     /// Connections whose timer has expired and has not been handled yet, oldest first.
     expired: VecDeque<ConnId>,
-    /// Those that have their turn before they are judged.
+    /// Connections whose timers wait for their pending I/O.
     late: Vec<Late>,
 }
 
 #[derive(Debug)]
 struct Late {
     id: ConnId,
-    /// Turns that it has before it is judged.
+    /// The remaining postponements.
     turns: usize,
 }
 
@@ -78,7 +74,7 @@ impl Expiry {
         }
     }
 
-    /// Acts on the deadlines of those who have had their turn meanwhile.
+    /// Handles the postponed timers of connections that have been read and written since.
     pub(super) fn judge_late<S: Service>(&mut self, hosted: &mut Hosted<S>) {
         self.late.retain_mut(|late| {
             let waits = hosted.find(late.id).is_some_and(|mut conn| late.awaits_its_turn(&mut conn));
@@ -96,7 +92,7 @@ impl Late {
         if conn.membership.is_on(OnList::Input) && !was_read {
             return true;
         }
-        // On a list again: more is left than a turn takes.
+        // Still being on a list means that the I/O exceeded one iteration's budget.
         self.turns -= 1;
         self.turns > 0 && has_a_turn(conn)
     }
@@ -107,15 +103,15 @@ fn has_a_turn(conn: &ConnectionMut<'_>) -> bool {
 }
 
 fn has_a_turn_first(conn: &mut ConnectionMut<'_>, now: Now) -> bool {
-    // Nothing that the client of an event stream sends counts for it.
+    // Input never affects an SSE stream's timers.
     if conn.course.is_open() && matches!(conn.half, Half::EventStream(_)) {
         return false;
     }
     if conn.flags.has_spoken && !conn.timers.deadline().is_due(now) {
         return false;
     }
-    // Its edges may be behind others that have not been noted yet. Who sent nothing is not served: that would count as
-    // waiting for memory.
+    // The readiness event may not have been polled yet. A connection without input is not scheduled, because it could
+    // be counted as waiting for memory.
     conn.flags.readable = conn.flags.readable || conn.socket.has_input();
     conn.flags.unread = true;
     conn.schedule_input();
@@ -165,9 +161,9 @@ fn on_http_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
                 conn.watch_reception();
             }
         }
-        // It is reading a long answer, slowly.
+        // The client is still reading a long response.
         WaitingFor::Request if !conn.queue.is_empty() && !read_until.is_due(now) => conn.set_deadline(read_until),
-        // It does not read the answer it got.
+        // The client has stopped reading its response.
         WaitingFor::Request if !conn.queue.is_empty() => conn.end(Ending::Timeout),
         WaitingFor::Request => conn.end(Ending::Idle),
         WaitingFor::Discard => conn.end(Ending::Timeout),
@@ -192,10 +188,10 @@ fn on_websocket_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
             conn.set_deadline(next);
             conn.watch_reception();
         }
-        // CLOSING: the peer has its time from the moment the socket took our close frame.
+        // The close handshake's timeout counts from the last write progress.
         None => {
             let until = conn.progress_at.after(CLOSE_TIME);
-            // Who slows down nobody holds up no drain either.
+            // A consumer that causes no backpressure does not delay a shutdown either.
             let is_strict = conn.flags.strict || (draining && !conn.slows());
             if is_strict || until.is_due(now) {
                 conn.give_up(Ending::Service);
@@ -209,7 +205,7 @@ fn on_websocket_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
 fn on_event_stream_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     let (now, awake_since) = (hosted.now(), hosted.context().means.clock.awake_since());
     let Some(mut conn) = hosted.find(id) else { return };
-    // Over the network the kernel ends who takes nothing of what waits for it. In the file system nobody does.
+    // The kernel times out a TCP peer that accepts no data, but not the peer of a Unix socket.
     let stuck_since = conn.progress_at.max(conn.behind_since).max(awake_since);
     if !conn.queue.is_empty() && !conn.flags.may_stall && stuck_since.after(PEER_SILENCE_MAX).is_due(now) {
         conn.end(Ending::Silent);

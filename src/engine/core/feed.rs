@@ -1,7 +1,6 @@
-//! What the bytes of a connection mean: one step of its half, and what follows from it, be it a call of the service.
+//! Feeds input to a connection's protocol state, and passes the decoded requests and messages to the service.
 //!
-//! A step uses bytes up, or needs more than there are. Nothing is handed over of a connection that may not be read
-//! ([`Connection::takes_input`]); what comes behind the end of one is thrown away within bounds.
+//! Decoding stops when [`Connection::takes_input`] is false. A closing connection's input is discarded, up to a limit.
 //!
 //! [`Connection::takes_input`]: crate::engine::connection::Connection::takes_input
 
@@ -19,15 +18,15 @@ use crate::wire::http1::RequestHead;
 use crate::wire::http1::head::HeadLimits;
 use crate::wire::http1::response::encode_interim_continue;
 
-/// What became of input.
+/// The result of [`feed`].
 pub(super) struct Fed {
-    /// Bytes used up.
+    /// The bytes consumed.
     pub(super) used: usize,
-    /// The rest waits for more bytes (otherwise it waits to be looked at).
+    /// The rest cannot be decoded until more input arrives.
     pub(super) partial: bool,
 }
 
-/// Uses input up as far as it goes.
+/// Consumes as much of `input` as possible.
 pub(super) fn feed<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &mut [u8]) -> Fed {
     let all = Fed { used: input.len(), partial: false };
     let mut used = 0;
@@ -67,7 +66,7 @@ pub(super) fn feed<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &mut [
     }
 }
 
-/// One step of the HTTP half: bytes used, and whether it needs more.
+/// Runs one HTTP decoding step. Returns the bytes consumed, and whether more input is needed.
 fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (usize, bool) {
     let limits = &*hosted.context().means.limits;
     let (head_limits, head_until) = (HeadLimits::from(limits), hosted.now().after(limits.head_time));
@@ -79,7 +78,7 @@ fn feed_http<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &[u8]) -> (u
     match step {
         HttpStep::Need if half.is_inflating() => return (used, used == input.len()),
         HttpStep::Need => {
-            // A head has its time from its first byte on; a guest's whole time runs from the accept.
+            // The head timeout starts at the first byte. A guest keeps the timeout that started when it was accepted.
             if !had_begun && half.has_partial_head() && conn.flags.counted {
                 conn.set_deadline(head_until);
             }
@@ -189,7 +188,7 @@ fn read_body<S: Service>(hosted: &mut Hosted<S>, id: ConnId, tag: u32, bytes_max
     }
 }
 
-/// One step of the WebSocket half.
+/// Runs one WebSocket decoding step. Returns the bytes consumed, and whether more input is needed.
 fn feed_websocket<S: Service>(hosted: &mut Hosted<S>, id: ConnId, input: &mut [u8]) -> (usize, bool) {
     let is_heard = hosted.hears(LateInput::Message(id));
     let means = &hosted.context().means;

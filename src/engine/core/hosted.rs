@@ -1,10 +1,9 @@
-//! The service of a core, and the connections and mail that it is called with.
+//! Holds a core's service and its context, and makes all calls into the service.
 //!
-//! Every call of the service goes through here. Invariants:
-//! - It is never called while a connection is being changed: what it has to hear of is put on lists, and told
-//!   afterwards.
-//! - After any call it is asked for its work ([`Service::on_turn`]) before the core sleeps. Only the goodbye is not
-//!   followed by that.
+//! Invariants:
+//! - The service is never called in the middle of a change to a connection. Notifications are queued on lists and
+//!   delivered afterwards.
+//! - [`Service::on_turn`] runs after any other callback and before the core sleeps, except after `on_goodbye`.
 
 use tracing::debug;
 
@@ -21,21 +20,20 @@ use crate::engine::service::{
     ConnId, CoreId, CutConnection, Ending, HttpFault, LateInput, Outbox, Service, WebSocketClose, Who, Work,
 };
 
-/// Letters taken from the ingest lane in one turn. Of fan-out all that is there is taken: it is what makes room.
+/// The ingest messages processed per iteration. Fan-out messages have no such limit, because they free capacity.
 const INGEST_LETTERS_MAX: usize = 512;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Hosted<S: Service> {
     service: S,
     context: Context<S::Mail>,
-    /// What the service said when it was last asked; [`Work::Left`] if it was called since.
+    /// The last result of `on_turn`, or [`Work::Left`] if the service has been called since.
     work: Work,
     ends: Ends,
     closing: CloseQueue,
 }
 
-/// Cores that have ended their lanes. Another core may have done so before this one knows that the process drains.
+/// How many cores have ended each lane. End markers can arrive before this core has seen the shutdown request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Ends {
     pub(super) ingest: usize,
@@ -43,37 +41,31 @@ pub(super) struct Ends {
 }
 
 impl<S: Service> Hosted<S> {
-    /// A service that has not been called yet.
     pub(super) fn new(service: S, context: Context<S::Mail>) -> Self {
         Self { service, context, work: Work::Idle, ends: Ends::default(), closing: CloseQueue::default() }
     }
 
-    /// The service, to be asked.
     pub(super) const fn service(&self) -> &S {
         &self.service
     }
 
-    /// What it is called with.
     pub(super) const fn context(&self) -> &Context<S::Mail> {
         &self.context
     }
 
-    /// The same, to be changed.
     pub(super) const fn context_mut(&mut self) -> &mut Context<S::Mail> {
         &mut self.context
     }
 
-    /// The time of this turn.
     pub(super) const fn now(&self) -> Now {
         self.context.means.clock.now()
     }
 
-    /// That connection, to be acted on.
     pub(super) fn find(&mut self, id: ConnId) -> Option<ConnectionMut<'_>> {
         self.context.connections.find(id, &mut self.context.means)
     }
 
-    /// Calls the service.
+    /// Calls the service, and keeps the core awake until the next `on_turn`.
     pub(super) fn call<R>(&mut self, call: impl FnOnce(&mut S, &mut Context<S::Mail>) -> R) -> R {
         self.work = Work::Left;
         call(&mut self.service, &mut self.context)
@@ -88,25 +80,24 @@ impl<S: Service> Hosted<S> {
         self.context.means.delays_writes = !self.context.means.extra_limits.write_delay.is_zero();
     }
 
-    /// Whether that is handed over: everything, unless the process drains.
+    /// Returns whether to pass `input` to the service. This is always true outside a shutdown.
     pub(super) fn hears(&self, input: LateInput<'_>) -> bool {
         let means = &self.context.means;
         !means.draining || (means.hears_late && self.service.hears_late(input))
     }
 
-    /// The core is over.
     pub(super) fn end(self) {
         self.service.on_end();
     }
 
-    /// Has it say goodbye to a turn's worth of connections.
+    /// Makes the service send its next batch of closing messages.
     pub(super) fn say_goodbye(&mut self) -> Work {
         self.service.on_goodbye(&mut self.context)
     }
 
     // ── refusals ──
 
-    /// Answers a request that cannot be served, for the last time on its connection.
+    /// Sends an error response and closes the connection.
     pub(super) fn refuse(&mut self, id: ConnId, fault: HttpFault) {
         self.refuse_with(id, fault, None);
     }
@@ -140,13 +131,13 @@ impl<S: Service> Hosted<S> {
         self.context.means.process.proxy.explain_refusal(input, peer, self.now());
     }
 
-    /// There is no room for the connection: it is told to come back.
+    /// Rejects a connection because the relay is at its connection limit.
     pub(super) fn turn_away(&mut self, id: ConnId) {
         self.context.means.metrics.refused.increment();
         self.refuse(id, HttpFault::Busy);
     }
 
-    /// Looks at the body or message that a connection is sending. Returns whether it was ended.
+    /// Enforces the timeouts of a connection's upload. Returns whether the upload was rejected.
     pub(super) fn judge_reception(&mut self, id: ConnId) -> bool {
         let Some(mut conn) = self.find(id) else { return false };
         let (fault, close, ending) = match conn.judge_reception() {
@@ -173,7 +164,7 @@ impl<S: Service> Hosted<S> {
         true
     }
 
-    // ── what the service is told of ──
+    // ── notifications ──
 
     /// Notifies the service of closing connections, and removes those that have ended.
     pub(super) fn remove_ended(&mut self) {
@@ -181,7 +172,7 @@ impl<S: Service> Hosted<S> {
             let cut = CutConnection { who: self.service.who(cut.conn), ..cut };
             self.context.means.trails.tell_cut(self.context.means.core, cut);
         }
-        // Telling of one end may bring about another.
+        // A callback may close further connections.
         loop {
             while let Some(id) = self.context.connections.lists_mut().next_closing() {
                 self.call(|service, context| service.on_closing(context, id));
@@ -216,7 +207,7 @@ impl<S: Service> Hosted<S> {
         !self.closing.is_empty()
     }
 
-    /// Tells of queues that have run empty.
+    /// Notifies the service of write queues that have become empty.
     pub(super) fn tell_drained(&mut self) {
         for id in self.context.connections.lists_mut().take_drained() {
             if self.context.connections.get(id).is_some_and(|conn| conn.takes_pushes()) {
@@ -225,7 +216,8 @@ impl<S: Service> Hosted<S> {
         }
     }
 
-    /// While all backlogs together are over their bound: has the largest of this core cut, if none elsewhere is larger.
+    /// While the backlogs exceed their total limit, disconnects the consumer with the largest one, if it is on this
+    /// core.
     pub(super) fn cut_backlogs(&mut self) {
         while self.context.means.process.is_backlog_over() {
             let largest = self.context.connections.largest_backlog();
@@ -236,23 +228,23 @@ impl<S: Service> Hosted<S> {
             };
             means.process.reached.note(Limit::Backlog, means.clock.now());
             self.call(|service, context| service.on_overflow(context, id));
-            // A service that does not cut it has it cut without a word.
+            // If the service did not disconnect the consumer, it gets no closing message.
             self.context.cut(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
             if let Some(mut conn) = self.find(id).filter(|conn| conn.queue.backlog_bytes() == bytes) {
-                // What is left is one message begun; it goes with its connection.
+                // The backlog is one partly sent message, which only ending the connection can free.
                 conn.end(Ending::SlowConsumer);
                 self.remove_ended();
             }
         }
     }
 
-    // ── mail and work ──
+    // ── messages and work ──
 
-    /// Mail out, mail in, and the service's own work.
+    /// Sends batched messages, delivers incoming ones, and runs the service's queued work.
     pub(super) fn exchange_mail(&mut self) {
         self.context.mailbox.dispatch();
-        // What comes meanwhile waits for the next turn: who sends as fast as this core takes would keep it from all
-        // else.
+        // Batches that arrive from now on wait for the next iteration, so that a fast sender cannot monopolize this
+        // core.
         let mut bags = self.context.mailbox.fanout_bags();
         while let Some(letter) = self.context.mailbox.next_fanout(&mut bags) {
             match letter {
@@ -278,12 +270,10 @@ impl<S: Service> Hosted<S> {
         }
     }
 
-    /// What work the service has left.
     pub(super) const fn work(&self) -> Work {
         self.work
     }
 
-    /// Which lanes have ended.
     pub(super) const fn ends(&self) -> Ends {
         self.ends
     }

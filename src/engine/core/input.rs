@@ -1,11 +1,12 @@
-//! Reading connections, within the budget of a turn.
+//! Reads connections within the budget of one iteration.
 //!
-//! Owns the read buffer, and the order of things on the way in: the room for what comes (`connections/receiving.rs`),
-//! the read, what the bytes mean (`feed.rs`), the deadline that follows.
+//! Each read checks the receive budget (`connections/receiving.rs`), decodes the bytes (`feed.rs`) and updates the
+//! timeout.
 //!
-//! - Input is used in order: what was left over of a read comes before the next one, and a connection that may not be
-//!   read ([`Connection::takes_input`]) is left alone; its readiness is remembered.
-//! - A connection gets [`CONNECTION_BYTES_MAX`] of a turn, all together [`TURN_BYTES_MAX`]; the rest stays on the list.
+//! - Buffered input is processed before the next read. A connection whose [`Connection::takes_input`] is false is
+//!   skipped and keeps its readiness flag.
+//! - Reading stops at [`CONNECTION_BYTES_MAX`] per connection and [`TURN_BYTES_MAX`] in total. Connections with more
+//!   input stay on the list.
 //!
 //! [`Connection::takes_input`]: crate::engine::connection::Connection::takes_input
 
@@ -27,12 +28,12 @@ use crate::engine::core::hosted::Hosted;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
 
-/// What all connections may bring in one turn.
+/// The input budget of one iteration, for all connections together.
 const TURN_BYTES_MAX: usize = 4 << 20;
-/// Time that one turn spends on TLS handshakes. Their cost depends on the key type, so a count would not bound it.
+/// The time per iteration for TLS handshakes. Their cost depends on the key type, so a count would not limit it.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(1);
 
-/// See the module.
+/// A core's read buffers.
 #[derive(Debug)]
 pub(super) struct Intake {
     buffer: Vec<u8>,
@@ -40,12 +41,11 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// With a buffer for one read.
     pub(super) fn new() -> Self {
         Self { buffer: vec![0; CONNECTION_BYTES_MAX], tls: TlsReader::default() }
     }
 
-    /// Serves connections that have input, within the budget of a turn.
+    /// Processes the connections that have input, within the budget of one iteration.
     pub(super) fn read<S: Service>(&mut self, hosted: &mut Hosted<S>) {
         let context = hosted.context_mut();
         context.connections.wake_waiting(&mut context.means);
@@ -119,13 +119,13 @@ impl Intake {
         read + inflating_cost
     }
 
-    /// Reads what has come on a socket, for nothing.
+    /// Reads a socket once and discards the bytes.
     pub(super) fn discard(&mut self, socket: &mut Socket) {
         let _thrown_away = socket.read(&mut self.buffer);
     }
 }
 
-/// Reads, and uses up what was read. Returns how many bytes; `None` when no more will come.
+/// Reads once and processes the bytes. Returns their number, or `None` if no more will come.
 fn read_once<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
     let bytes = receive(hosted, id, buffer)?;
     if bytes > 0 {
@@ -140,7 +140,8 @@ fn receive<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) ->
     let mut conn = hosted.find(id)?;
     match conn.socket.read(buffer) {
         Ok(Received::Bytes(bytes)) => {
-            // A short read has emptied the socket, unless the peer's end is still to be read; then no edge comes.
+            // A short read has emptied the socket. A pending EOF needs another read, because no further event will
+            // announce it.
             conn.flags.readable = bytes == buffer.len() || conn.flags.peer_ended;
             Some(bytes)
         }
@@ -195,7 +196,7 @@ fn use_leftover<S: Service>(hosted: &mut Hosted<S>, id: ConnId, mut leftover: Bo
     }
 }
 
-/// The peer sends nothing more.
+/// Handles EOF.
 fn on_end<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     let now = hosted.now();
     let Some(mut conn) = hosted.find(id) else { return };
@@ -204,14 +205,13 @@ fn on_end<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     match (&conn.half, conn.course.phase()) {
         (_, Phase::Lingering(_)) => conn.end(Ending::Complete),
         (_, Phase::Finishing(_) | Phase::Over) => {}
-        // A body cut off brings nothing; a client that still reads answers to what it sent before gets them.
+        // An incomplete request is dropped, but queued responses are still sent.
         (Half::Http(_), Phase::Open) if conn.queue.is_empty() => conn.end(Ending::Peer),
         (Half::Http(_), Phase::Open) => conn.finish(Ending::Peer),
-        // A WebSocket without a close frame is broken.
+        // EOF without a close frame is an abnormal closure.
         (Half::WebSocket(_), Phase::Open) => conn.end(Ending::Peer),
         (Half::EventStream(_), Phase::Open) if conn.socket.has_failed() => conn.end(Ending::Peer),
-        // A stream's client that has ended its side is served on until a write meets a reset, or nobody: either comes
-        // back here as another end.
+        // A half-closed SSE client is served until a write meets a reset or times out. That causes another EOF event.
         (Half::EventStream(_), Phase::Open) => conn.queue(|conn, out| {
             if let Half::EventStream(half) = &mut conn.half {
                 half.on_client_end(now, conn.queue.is_empty(), out);

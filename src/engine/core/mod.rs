@@ -1,11 +1,8 @@
-//! One core: a thread, its poll, its connections, its service; and the turn that it does over and over.
+//! One core's event loop: the order of its steps (listed in the parent module) and its poll timeout.
 //!
-//! Owns the order of a turn (see the parent module) and its sleep. What happens in a turn is the business of its parts,
-//! which are handed the service with its connections ([`Hosted`]).
-//!
-//! Invariant: the core does not sleep while anything waits that no event will announce: input or output left over from
-//! a budget, mail, a service with work left. Before it sleeps it raises its flag and looks once more, so that nobody
-//! has to wake a core that is awake.
+//! Invariant: a core does not sleep while it has work that no readiness event will announce, such as input or output
+//! beyond a budget, messages or service work. It sets its sleeping flag and then checks for work again, so other
+//! threads need to wake it only when that flag is set.
 
 pub(super) mod accept;
 mod closing;
@@ -49,10 +46,10 @@ use crate::engine::socket::ring::SendRing;
 use crate::engine::token;
 use crate::ops::metrics::{CoreMetrics, ExtraMetrics};
 
-/// Events taken from one poll; more come with the next.
+/// The maximum number of readiness events per poll.
 const EVENTS_MAX: usize = 1024;
 
-/// What a core is made of.
+/// The arguments of [`Core::new`].
 #[derive(Debug)]
 pub(in crate::engine) struct Parts<M> {
     pub(in crate::engine) core: CoreId,
@@ -64,11 +61,10 @@ pub(in crate::engine) struct Parts<M> {
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     pub(in crate::engine) extra_metrics: Arc<ExtraMetrics>,
     pub(in crate::engine) clock: Clock,
-    /// Somebody may ask for its connections.
+    /// Whether to record the details of every connection.
     pub(in crate::engine) is_watched: bool,
 }
 
-/// See the module.
 pub(in crate::engine) struct Core<S: Service> {
     hosted: Hosted<S>,
     poll: Poll,
@@ -77,11 +73,11 @@ pub(in crate::engine) struct Core<S: Service> {
     intake: Intake,
     /// `Some` if consumers are written through io_uring.
     batch: Option<SendBatch>,
-    /// Some once the process drains.
+    /// Set once a graceful shutdown has begun.
     drain: Option<Drain>,
-    /// Reloads that this core has followed.
+    /// The number of reloads that this core has applied.
     reloads: u64,
-    /// When the last poll ended; none before the first.
+    /// When the last poll returned.
     turn_began: Option<Duration>,
 }
 
@@ -125,10 +121,10 @@ impl<S: Service> Core<S> {
         })
     }
 
-    /// Turns until the process has drained.
+    /// Runs the event loop until the graceful shutdown ends.
     ///
     /// # Errors
-    /// The poll failed: this core can do nothing any more.
+    /// Polling failed, so the core cannot continue.
     pub(in crate::engine) fn run(mut self, ring: Option<SendRing>) -> io::Result<Outcome> {
         match ring.map(SendRing::enable).transpose() {
             Ok(ring) => self.batch = ring.map(SendBatch::new),
@@ -181,7 +177,7 @@ impl<S: Service> Core<S> {
         outcome
     }
 
-    /// Remembers what an event tells, with whom it is about.
+    /// Records a readiness event on its connection or listener.
     fn note(&mut self, event: &Event) {
         match event.token() {
             token::WAKER => {}
@@ -200,7 +196,7 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// Begins the drain, if it was asked for, and closes the port when nothing is worked at any more.
+    /// Starts the graceful shutdown if it was requested, and closes the port when that is due.
     fn begin_drain(&mut self) {
         let context = self.hosted.context();
         if context.means.process.orders.close_port.load(Ordering::Relaxed) {
@@ -216,7 +212,7 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// Whatever is done from now on is bound to the settings that hold now.
+    /// Applies new settings if a reload was requested.
     fn follow_reloads(&mut self) {
         let reloads = self.hosted.context().means.process.orders.reloads.load(Ordering::Acquire);
         if reloads != self.reloads {
@@ -247,7 +243,7 @@ impl<S: Service> Core<S> {
         if sleeps {
             self.hosted.context().mailbox.inbox().after_sleep();
         }
-        // Who sleeps until something happens has no deadline before it.
+        // An unlimited sleep has no deadline to miss, so it is never treated as a stall.
         self.turn_began = Some(self.read_clock(timeout));
         self.hosted.context_mut().means.clock.read_time_of_day();
         match result {
@@ -256,13 +252,12 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// Reads the clock, before and after every sleep. Returns the time exactly.
     fn read_clock(&mut self, asleep: Option<Duration>) -> Duration {
         let means = &mut self.hosted.context_mut().means;
         means.clock.read(means.core, asleep)
     }
 
-    /// How long to sleep; none: until an event.
+    /// Returns the poll timeout, or `None` to sleep until an event arrives.
     fn timeout(&self) -> Option<Duration> {
         let context = self.hosted.context();
         let lists = context.connections.lists();

@@ -1,20 +1,14 @@
-//! Mail between cores: two lanes, one bag per destination and turn.
+//! Inter-core messages. Each core has two FIFO queues (*lanes*), and messages are sent in one batch per destination.
 //!
-//! Owns the channels, the bags being filled and the depth of every lane; it does not know what mail means. Ground
-//! rules:
-//!
-//! - *Ingest* (core → owner) comes only from sockets: who sends it has asked for [`Mailbox::ingest_bytes`], and parks
-//!   the socket when these are too many. *Fan-out* (owner → core) ends in write queues and never waits. So no two cores
-//!   can wait for each other.
-//! - Mail of one lane between two cores keeps its order: bags are filled in order and a channel is a queue. A core's
-//!   mail to itself takes the same way.
-//! - Depth in bytes counts what a core was sent and has not dealt with. Until the service has heard of a letter it
-//!   counts with its weight when it was sent; after that, whatever the service reports ([`Mailbox::tell_undone`]). The
-//!   service never refuses mail: who sends asks for the depth first.
-//! - A lane ends once, with [`Mailbox::end_ingest`] or [`Mailbox::end_fanout`]. Behind that come only answers to cores
-//!   that wait for them.
-//! - Only a sleeping core is woken: the sleeper raises its flag, looks once more into its lanes and only then polls;
-//!   the sender fills the lane first and looks at the flag then. With a fence on both sides one of them sees the other.
+//! - The *ingest* lane carries client input. Its senders check [`Mailbox::ingest_bytes`] and pause the client if the
+//!   lane is full. Senders on the *fan-out* lane never wait, so cores cannot deadlock.
+//! - Messages from one core to another keep their order within a lane. A core's messages to itself take the same path.
+//! - A lane's depth is its unprocessed bytes. A message counts with its weight at sending until the service has
+//!   received it. After that, only what the service reports counts ([`Mailbox::tell_undone`]). Messages are never
+//!   rejected.
+//! - Each core ends each lane once ([`Mailbox::end_ingest`], [`Mailbox::end_fanout`]). Only replies may follow.
+//! - Only a sleeping core is woken. The sleeper sets its flag and then checks its lanes; the sender fills the lane and
+//!   then checks the flag. With a fence on both sides, at least one sees the other.
 
 pub(super) mod post;
 pub(super) mod ring;
@@ -29,26 +23,25 @@ use mio::Waker;
 use crate::engine::mailbox::ring::{Awaited, recount, ring};
 use crate::engine::service::{Admits, CoreId, GROUPS, Group, Mail, Undone};
 
-/// Bytes in a lane, by group.
+/// A lane's unprocessed bytes, by backpressure group.
 pub(in crate::engine) type Depths = [AtomicUsize; GROUPS];
 
-/// What every core can see of each other core's mail: how much there is, and whether that core sleeps.
+/// The part of a core's mailbox that other threads see: its lane depths and its sleep state.
 #[derive(Debug)]
 pub(in crate::engine) struct Inbox {
     waker: Waker,
     sleeping: AtomicBool,
-    /// The core is no more.
+    /// The core has exited.
     ended: AtomicBool,
-    /// For what the core waits, a bit each (`ring.rs`).
+    /// The [`Awaited`] bits that the core waits for.
     awaited: AtomicU8,
-    /// It has come, and the core has not had a turn since.
+    /// An awaited condition has occurred since the core's iteration began.
     rung: AtomicBool,
     pub(in crate::engine) ingest_bytes: Depths,
     pub(in crate::engine) fanout_bytes: Depths,
 }
 
 impl Inbox {
-    /// The inbox of the core whose poll has this waker.
     pub(in crate::engine) const fn new(waker: Waker) -> Self {
         Self {
             waker,
@@ -61,32 +54,30 @@ impl Inbox {
         }
     }
 
-    /// Wakes the core if it sleeps. What it shall see has been stored before.
+    /// Wakes the core if it sleeps. The caller must first store the data that the core should see.
     pub(in crate::engine) fn wake(&self) {
         fence(Ordering::SeqCst);
         if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel) {
-            // The eventfd of a waker can only fail for a reason that ends the process anyway.
+            // Writing to the eventfd fails only for reasons that end the process anyway.
             let _cannot_fail = self.waker.wake();
         }
     }
 
-    /// Ends the core's sleep, or the next one before it has begun: for what it does not look for before it sleeps.
+    /// Interrupts the core's current or next sleep. Needed for conditions that the core does not check before sleeping.
     pub(in crate::engine) fn rouse(&self) {
         let _cannot_fail = self.waker.wake();
     }
 
-    /// Whether the core is no more: nothing is taken out of its lanes.
     pub(in crate::engine) fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
 
-    /// The core is about to sleep; it must look once more for work after this.
+    /// Marks the core as sleeping. The core must then check for work once more.
     pub(in crate::engine) fn before_sleep(&self) {
         self.sleeping.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// The core is awake.
     pub(in crate::engine) fn after_sleep(&self) {
         self.sleeping.store(false, Ordering::Relaxed);
     }
@@ -99,24 +90,24 @@ pub(in crate::engine) struct Mailbox<M> {
     inboxes: Arc<[Inbox]>,
     ingest: MailLane<M>,
     fanout: MailLane<M>,
-    /// Mail that was taken out and is not counted off yet: of that group, so much of each lane.
+    /// The group and weight of the last received message, until it is subtracted from its lane's depth.
     taken: Option<(Group, Undone)>,
-    /// What the service keeps, by group.
+    /// The bytes that the service has reported as unprocessed, by group.
     undone: [Undone; GROUPS],
-    /// Of each lane, by group: who waits is woken when there is less.
+    /// Each lane's limit per group. Waiting cores are woken when a depth falls enough to ease backpressure.
     bounds: Undone,
 }
 
-/// What comes out of a lane.
+/// An item received from a lane.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::engine) enum Letter<M> {
-    /// Mail from that core.
+    /// A message and its sender.
     Mail(CoreId, M),
-    /// That core sends nothing more on this lane, apart from answers that somebody waits for.
+    /// One core has ended the lane, and will send only replies.
     End,
 }
 
-/// The next out of a lane, not counted off yet.
+/// A received item that still has its weight.
 #[derive(Debug)]
 enum NextMail<M> {
     Mail(CoreId, Weighed<M>),
@@ -127,9 +118,9 @@ enum NextMail<M> {
 struct MailLane<M> {
     outgoing: Vec<Outgoing<M>>,
     incoming: Receiver<Bag<M>>,
-    /// This core's end has been sent.
+    /// This core has sent its end marker.
     ended: bool,
-    /// The bag that is being emptied.
+    /// The batch that is being read.
     open: Option<(CoreId, vec::IntoIter<Weighed<M>>)>,
 }
 
@@ -139,23 +130,23 @@ struct Outgoing<M> {
     filling: Vec<Weighed<M>>,
 }
 
-/// Mail with the weight it was counted with: whatever it weighs when it is taken out, that much is counted off.
+/// A message with its weight at sending. Exactly that weight is subtracted later, even if the message has changed.
 #[derive(Debug)]
 pub(in crate::engine) struct Weighed<M> {
     pub(in crate::engine) mail: M,
     pub(in crate::engine) bytes: usize,
 }
 
-/// What a channel carries.
+/// An entry of a lane's channel.
 #[derive(Debug)]
 pub(in crate::engine) enum Bag<M> {
-    /// Mail, from that core.
+    /// A sender and its messages.
     Mail(CoreId, Vec<Weighed<M>>),
-    /// Nothing more from one core.
+    /// A core's end marker.
     End,
 }
 
-/// Into one lane of each core.
+/// Senders into one lane of every core.
 pub(in crate::engine) type Senders<M> = Arc<[Sender<Bag<M>>]>;
 
 /// Creates a connected mailbox for each core, with the capacities in `bounds`. Also returns senders into the ingest and
@@ -180,7 +171,7 @@ pub(in crate::engine) fn mailboxes<M: Mail>(
     (mailboxes.collect(), [to_ingest, to_fanout])
 }
 
-/// The senders into each core's lane, and the ends of each core.
+/// Creates one lane for each core. Returns the senders, and each core's end.
 fn lanes<M>(cores: usize) -> (Senders<M>, Vec<MailLane<M>>) {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
     let outgoing =
@@ -193,12 +184,11 @@ fn lanes<M>(cores: usize) -> (Senders<M>, Vec<MailLane<M>>) {
 }
 
 impl<M: Mail> Mailbox<M> {
-    /// This core's own inbox.
     pub(in crate::engine) fn inbox(&self) -> &Inbox {
         &self.inboxes[usize::from(self.core.0)]
     }
 
-    /// Puts mail into the ingest bag for that core.
+    /// Adds a message to the ingest batch for core `to`.
     pub(in crate::engine) fn send_ingest(&mut self, to: CoreId, mail: M) {
         if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
             let bytes = mail.weight();
@@ -207,7 +197,7 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// Puts mail into the fan-out bag for that core.
+    /// Adds a message to the fan-out batch for core `to`.
     pub(in crate::engine) fn send_fanout(&mut self, to: CoreId, mail: M) {
         if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
             let bytes = mail.weight();
@@ -216,32 +206,32 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// Bytes of fan-out mail of that group that the core with most of it has not dealt with. Senders ask themselves: a
-    /// core in the middle of a long turn cannot tell.
+    /// Returns the group's largest fan-out depth on any core. Senders read this themselves, because a core in a long
+    /// iteration cannot report it.
     pub(in crate::engine) fn most_fanout_bytes(&self, group: Group) -> usize {
         let bytes = |inbox: &Inbox| inbox.fanout_bytes[group.index()].load(Ordering::Relaxed);
         self.inboxes.iter().map(bytes).max().unwrap_or(0)
     }
 
-    /// Bytes of ingest mail of that group that a core has not dealt with.
+    /// Returns the group's ingest depth on core `to`.
     pub(in crate::engine) fn ingest_bytes(&self, to: CoreId, group: Group) -> usize {
         let inbox = self.inboxes.get(usize::from(to.0));
         inbox.map_or(0, |inbox| inbox.ingest_bytes[group.index()].load(Ordering::Relaxed))
     }
 
-    /// Bytes of both lanes that this core has not dealt with.
+    /// Returns the unprocessed bytes in both of this core's lanes.
     pub(in crate::engine) fn bytes(&self) -> usize {
         let inbox = self.inbox();
         inbox.fanout_bytes.iter().chain(&inbox.ingest_bytes).map(|bytes| bytes.load(Ordering::Relaxed)).sum()
     }
 
-    /// The service keeps so much of what it was sent in that group.
+    /// Sets the bytes that the service has received for `group` but not yet processed.
     pub(in crate::engine) fn tell_undone(&mut self, group: Group, undone: Undone) {
         let before = std::mem::replace(&mut self.undone[group.index()], undone);
         self.count(group, before, undone);
     }
 
-    /// The service has heard of the mail that was taken out last.
+    /// Subtracts the last received message from its lane's depth, now that the service has handled it.
     fn count_off(&mut self) {
         if let Some((group, taken)) = self.taken.take() {
             self.count(group, taken, Undone::default());
@@ -262,7 +252,7 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// Hands all filled bags over.
+    /// Sends all non-empty batches and wakes their receivers.
     pub(in crate::engine) fn dispatch(&mut self) {
         self.count_off();
         for (to, inbox) in self.inboxes.iter().enumerate() {
@@ -274,20 +264,19 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// The next of the ingest lane.
     pub(in crate::engine) fn next_ingest(&mut self) -> Option<Letter<M>> {
         self.count_off();
-        // Who asks counts letters, not bags.
+        // The caller limits the number of messages, not of batches.
         let next = self.ingest.next(&mut { usize::MAX })?;
         Some(self.take(next, |bytes| Undone { ingest: bytes, fanout: 0 }))
     }
 
-    /// How many bags are in the fan-out lane now, apart from the one that is being emptied.
+    /// Returns the number of unopened batches in the fan-out lane.
     pub(in crate::engine) fn fanout_bags(&self) -> usize {
         self.fanout.incoming.len()
     }
 
-    /// The next of the fan-out lane, out of at most so many more bags.
+    /// Returns the next fan-out item. Opens at most `bags` further batches, and counts them down.
     pub(in crate::engine) fn next_fanout(&mut self, bags: &mut usize) -> Option<Letter<M>> {
         self.count_off();
         let next = self.fanout.next(bags)?;
@@ -304,29 +293,26 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    /// Whether there is mail to take out.
     pub(in crate::engine) fn has_mail(&self) -> bool {
         self.ingest.has_mail() || self.fanout.has_mail()
     }
 
-    /// Whether this core has ended its ingest lane.
     pub(in crate::engine) const fn has_ended_ingest(&self) -> bool {
         self.ingest.ended
     }
 
-    /// Whether this core has ended its fan-out lane.
     pub(in crate::engine) const fn has_ended_fanout(&self) -> bool {
         self.fanout.ended
     }
 
-    /// Ends the ingest lane toward every core, behind everything sent.
+    /// Sends the ingest lane's end marker to every core, after all earlier messages.
     pub(in crate::engine) fn end_ingest(&mut self) {
         self.dispatch();
         self.ingest.end();
         self.inboxes.iter().for_each(Inbox::wake);
     }
 
-    /// Ends the fan-out lane toward every core, behind everything sent.
+    /// Sends the fan-out lane's end marker to every core, after all earlier messages.
     pub(in crate::engine) fn end_fanout(&mut self) {
         self.dispatch();
         self.fanout.end();
@@ -347,7 +333,7 @@ impl<M> MailLane<M> {
         }
     }
 
-    /// Whether there was something to hand over. A core that has gone needs no mail.
+    /// Sends the batch for core `to`. Returns false if it is empty or the core has exited.
     fn dispatch(&mut self, from: CoreId, to: usize) -> bool {
         let Some(outgoing) = self.outgoing.get_mut(to).filter(|outgoing| !outgoing.filling.is_empty()) else {
             return false;
@@ -355,7 +341,7 @@ impl<M> MailLane<M> {
         outgoing.channel.send(Bag::Mail(from, std::mem::take(&mut outgoing.filling))).is_ok()
     }
 
-    /// The next, out of at most so many more bags.
+    /// Returns the next item. Opens at most `bags` further batches.
     fn next(&mut self, bags: &mut usize) -> Option<NextMail<M>> {
         loop {
             if let Some((from, bag)) = &mut self.open {
@@ -405,7 +391,7 @@ mod tests {
         }
     }
 
-    /// Mail that weighs more whenever it is asked.
+    /// A message whose weight doubles with each query.
     #[derive(Debug)]
     struct Growing(Cell<usize>);
 
@@ -470,7 +456,7 @@ mod tests {
         let mut bags = cores[1].fanout_bags();
         for weight in 1..=4 {
             assert_eq!(cores[1].next_fanout(&mut bags), Some(Letter::Mail(CoreId(0), Note(weight))));
-            // More comes as fast as it is taken.
+            // Messages arrive as fast as they are received.
             cores[0].send_fanout(ONE, Note(5));
             cores[0].dispatch();
         }

@@ -1,12 +1,10 @@
-//! Mail from a thread that is no core: what it has done is told to the cores that wait for it.
+//! Sends messages to the cores from other threads, such as database threads.
 //!
-//! The lanes are those of the cores, and so are their rules: *ingest* asks for room first and holds its sender up where
-//! there is none, *fan-out* never waits. Sending never blocks, and wakes a core that sleeps.
+//! These messages use the cores' lanes and rules: an *ingest* sender checks capacity first, and a *fan-out* sender
+//! never waits. Sending never blocks, and wakes a sleeping core.
 //!
-//! Invariants: mail of one thread to one core keeps its order within a lane; there is none between lanes, nor between
-//! threads, also where their posters are clones of one another. Lanes know no end of such a thread: during a drain it
-//! is waited for only by a service that is not quiescent before its mail has come. What a core has not taken when it
-//! ends, and what comes later, is dropped; who waits for its room is let go.
+//! Order is kept only for one thread, one core and one lane. Such threads send no end marker, so a shutdown waits for
+//! their messages only while the service is not quiescent. Messages for a core that has exited are dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,13 +13,13 @@ use crate::engine::mailbox::{Bag, Depths, Inbox, Senders, Weighed};
 use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
 use crate::engine::service::{Admits, CoreId, Group, Mail};
 
-/// Sends mail to every core; [`CoreId::OUTSIDE`] is who it is from.
+/// Sends messages to the cores from another thread. Their sender is [`CoreId::OUTSIDE`].
 #[derive(Debug)]
 pub struct Poster<M> {
     inboxes: Arc<[Inbox]>,
     ingest: Senders<AnyMail<M>>,
     fanout: Senders<AnyMail<M>>,
-    /// Of the ingest lane of one core.
+    /// The limit of one core's ingest lane.
     bytes_max: usize,
 }
 
@@ -46,12 +44,12 @@ impl<M: Mail> Poster<M> {
         Self { inboxes, ingest, fanout, bytes_max }
     }
 
-    /// Sends into a core's ingest lane. Ask [`Poster::ingest_room`] first.
+    /// Sends a message to a core's ingest lane. Check [`Poster::ingest_room`] first.
     pub fn send_ingest(&self, to: CoreId, mail: M) {
         self.send(&self.ingest, |inbox| &inbox.ingest_bytes, to, AnyMail::Released(mail));
     }
 
-    /// Sends into a core's fan-out lane.
+    /// Sends a message to a core's fan-out lane.
     pub fn send_fanout(&self, to: CoreId, mail: M) {
         self.send(&self.fanout, |inbox| &inbox.fanout_bytes, to, AnyMail::Released(mail));
     }
@@ -79,7 +77,8 @@ impl<M: Mail> Poster<M> {
         inbox.wake();
     }
 
-    /// What a core's ingest lane has room for, of that group. Of a core that has ended everything, for it is dropped.
+    /// Returns the group's backpressure level for a core's ingest lane. A core that has exited admits everything, so
+    /// that no sender waits for it.
     #[must_use]
     pub fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
         match self.inboxes.get(usize::from(to.0)) {

@@ -1,32 +1,31 @@
-//! A core that waits for a count to fall is woken when it falls, so nothing has to poll.
+//! Wakes the cores that wait for a count to fall below its limit, so that they need not poll.
 //!
-//! A core that finds a count at its bound says so ([`Inbox::wait_for`]) and looks once more; who lowers a count under
-//! its bound does that first and then wakes all that wait ([`ring`]). With a fence between the two on both sides, one
-//! of them sees the other. A core that was woken has a turn, in which it asks anew.
+//! A core that finds a count at its limit calls [`Inbox::wait_for`] and then checks again. A core that lowers the count
+//! then calls [`ring`]. With a fence on both sides, at least one sees the other. A woken core must register again.
 
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 
 use crate::engine::mailbox::Inbox;
 use crate::engine::service::{GROUPS, Group};
 
-/// What a core may wait for, a bit each.
+/// A condition that a core can wait for, as one bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) struct Awaited(u8);
 
 impl Awaited {
-    /// Memory for what is being received.
+    /// Capacity in the receive budget.
     pub(in crate::engine) const RECEIVING: Self = Self(1 << GROUPS);
     /// The end of a round; see `connections/opening.rs`.
     pub(in crate::engine) const ROUND: Self = Self(2 << GROUPS);
 
-    /// More may be published in that group.
+    /// Returns the condition that the backpressure of `group` eases.
     pub(in crate::engine) fn room(group: Group) -> Self {
         Self(1 << group.index())
     }
 }
 
 impl Inbox {
-    /// The core waits for that from now on; it must look once more after this.
+    /// Registers the core for a wakeup. The core must then check the condition once more.
     pub(in crate::engine) fn wait_for(&self, awaited: Awaited) {
         if self.awaited.load(Ordering::Relaxed) & awaited.0 == 0 {
             self.awaited.fetch_or(awaited.0, Ordering::Relaxed);
@@ -34,12 +33,12 @@ impl Inbox {
         fence(Ordering::SeqCst);
     }
 
-    /// Whether something has come for which the core waited.
+    /// Returns whether an awaited condition has occurred.
     pub(in crate::engine) fn is_rung(&self) -> bool {
         self.rung.load(Ordering::Relaxed)
     }
 
-    /// The core begins a turn, in which it looks for itself.
+    /// Clears the notification at the start of an iteration, which checks all conditions again.
     pub(in crate::engine) fn answer_ring(&self) {
         if self.is_rung() {
             self.rung.store(false, Ordering::Relaxed);
@@ -48,7 +47,7 @@ impl Inbox {
     }
 }
 
-/// Wakes all cores that wait for that. What they shall see has been stored before.
+/// Wakes all cores that wait for `awaited`. The caller must first store the change.
 pub(in crate::engine) fn ring(inboxes: &[Inbox], awaited: Awaited) {
     fence(Ordering::SeqCst);
     for inbox in inboxes {
@@ -61,8 +60,8 @@ pub(in crate::engine) fn ring(inboxes: &[Inbox], awaited: Awaited) {
     }
 }
 
-/// Counts so much less, or more, than before. Returns whether that lets more happen than the count did: then who waits
-/// for it is to be woken.
+/// Changes a share of `total` from `before` to `now`. Returns whether the level that `allows` computes has risen, in
+/// which case waiting cores must be woken.
 pub(in crate::engine) fn recount<L: PartialOrd>(
     total: &AtomicUsize,
     before: usize,

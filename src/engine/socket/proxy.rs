@@ -54,7 +54,7 @@ impl ProxyPolicy {
     }
 }
 
-/// What a connection from a trusted proxy has said about its client.
+/// The progress of reading a trusted proxy's header.
 #[derive(Debug)]
 pub(super) enum ProxyState {
     AwaitsHeader,

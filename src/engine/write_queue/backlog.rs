@@ -1,22 +1,21 @@
-//! A write queue's own memory: what a reader that fell far behind has not taken, out of the core's delivery blocks.
+//! A write queue's private memory, for a slow consumer's bytes that had to leave the delivery blocks.
 //!
-//! It lies in spans. What is small is copied, one behind the other; what is large comes with the memory it lay in, so
-//! that nobody waits while it is copied.
+//! The bytes are stored in spans. Small pieces are copied into a span. A large piece brings its own memory, which
+//! avoids a long copy.
 //!
-//! Invariants: `bytes` = lengths of all pieces; a piece lies in one span, no span is without one, and it ends with its
-//! last. A span is given back when that is done with.
+//! Invariants: `bytes` is the total length of the pieces. Each piece is within one span. A span ends with its last
+//! piece, and is freed with it.
 
 use std::collections::VecDeque;
 
-/// What small pieces are copied into grows up to this many bytes.
+/// The size up to which small pieces are appended to one span.
 const SPAN_BYTES: usize = 256 << 10;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     bytes: usize,
     spans: VecDeque<BacklogSpan>,
-    /// Bytes of ciphertext that wait in the connection's TLS session. Counted here so that idle queues stay small.
+    /// The encrypted or compressed bytes stored with the connection. Counted here so that idle queues stay small.
     encrypted: usize,
 }
 
@@ -36,7 +35,6 @@ pub(super) struct QueuedPiece {
 }
 
 impl Backlog {
-    /// Lengths of all pieces.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -54,7 +52,7 @@ impl Backlog {
         self.bytes == 0 && self.encrypted == 0
     }
 
-    /// Adds a piece, which is copied.
+    /// Appends a copy of a piece.
     pub(super) fn copy(&mut self, bytes: &[u8], mark: u64) {
         if self.spans.back().is_none_or(|last| last.bytes.len() + bytes.len() > SPAN_BYTES) {
             self.spans.push_back(BacklogSpan::default());
@@ -66,7 +64,7 @@ impl Backlog {
         }
     }
 
-    /// Adds a piece of that length with its memory, which it begins.
+    /// Appends the first `len` of `bytes` as a piece, without copying.
     pub(super) fn take_over(&mut self, mut bytes: Vec<u8>, len: u32, mark: u64) {
         bytes.truncate(len as usize);
         self.bytes += len as usize;
@@ -74,17 +72,16 @@ impl Backlog {
         self.spans.push_back(BacklogSpan { bytes, start: 0, pieces });
     }
 
-    /// All pieces, first to last.
     pub(super) fn pieces(&self) -> impl Iterator<Item = QueuedPiece> {
         self.spans.iter().flat_map(|span| &span.pieces).copied()
     }
 
-    /// The bytes of all pieces, in as many parts as they lie in.
+    /// Returns the bytes of each span.
     pub(super) fn parts(&self) -> impl Iterator<Item = &[u8]> {
         self.spans.iter().map(|span| span.bytes.get(span.start..).unwrap_or_default())
     }
 
-    /// The first piece.
+    /// Returns the first piece.
     pub(super) fn front(&self) -> &[u8] {
         let front = self.spans.front().and_then(|span| {
             let len = span.pieces.front()?.len as usize;
@@ -93,7 +90,6 @@ impl Backlog {
         front.unwrap_or_default()
     }
 
-    /// The first piece is done with.
     pub(super) fn pop_front(&mut self) {
         let Some(span) = self.spans.front_mut() else { return };
         if let Some(piece) = span.pieces.pop_front() {
@@ -105,7 +101,7 @@ impl Backlog {
         }
     }
 
-    /// Keeps at most so many bytes, from the first on.
+    /// Keeps at most the first `bytes_max` bytes.
     pub(super) fn truncate(&mut self, bytes_max: usize) {
         let mut left = bytes_max;
         self.spans.retain_mut(|span| {

@@ -1,4 +1,4 @@
-//! What a core can tell of its connections to who watches the process, read from them when somebody asks.
+//! Implements [`Survey`], which reports a core's connections to the admin API.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -36,7 +36,7 @@ pub(super) fn read_header<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer
                 return None;
             }
             conn.socket.set_proxied_client(client);
-            // Beginning the trail again gives the log and the admin API the client's address.
+            // Restarting the record gives the log and the admin API the client's address.
             let context = hosted.context_mut();
             context.means.trails.begin(id, &context.connections.get(id)?.socket, now);
             return Some(bytes);
