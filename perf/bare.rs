@@ -1,12 +1,9 @@
-//! `aep-bare`: the bare loop, the least a server can do for this work. It is the limit every figure is divided by.
+//! `aep-bare`: a minimal fan-out server, the baseline for the relay's benchmarks.
 //!
-//! One thread and one `Poll`. What is posted to `/events` is framed once, as the relay would, and written to every
-//! consumer of `/stream` (SSE) and `/socket` (WebSocket): one `send` of one slice per consumer, for each event alone,
-//! or with `--coalesce` for everything one turn of the loop brought. Nothing is parsed beyond what framing needs,
-//! nothing is checked, filtered, kept apart or timed. With `--keep` the frames of all events stay, and
-//! `/stream?from=all` begins with them: the least a replay can cost.
+//! A single thread frames each event posted to `/events` once, and writes it to every consumer of `/stream` (SSE) and
+//! `/socket` (WebSocket) with one `send` each. It has no validation, filters, sessions or timers.
 //!
-//! A consumer that reads too slowly has its remainder copied, without bound: load it with a window.
+//! A slow consumer's backlog grows without limit, so run `aep-load` with `--window`.
 
 #[cfg_attr(target_os = "linux", path = "../src/engine/socket/ring.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "../src/engine/socket/no_ring.rs")]
@@ -51,12 +48,11 @@ struct Arguments {
 
 const LISTENER: Token = Token(usize::MAX);
 const READ_BYTES: usize = 1 << 20;
-/// Longest request taken, head and body.
+/// Maximum size of an incomplete request. A larger one closes the connection.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 const STREAM_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nCache-Control: no-cache\r\n\
                              Transfer-Encoding: chunked\r\n\r\n8\r\n: open\n\n\r\n";
 
-/// What a connection turned out to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     Http,
@@ -70,7 +66,7 @@ struct Connection {
     role: Role,
     /// Bytes of an unfinished request.
     input: Vec<u8>,
-    /// How much of what is kept it has been given, until it has all.
+    /// The offset sent so far in the stored events, if the consumer asked for a replay.
     replayed: Option<usize>,
 }
 
@@ -87,11 +83,11 @@ struct Bare {
     poll: Poll,
     ring: Option<SendRing>,
     connections: Vec<Option<Connection>>,
-    /// Consumers by binding: indices of connections.
+    /// The consumers' indices in `connections`.
     consumers: Vec<usize>,
-    /// Events of this turn, with `--coalesce`.
+    /// With `--coalesce`: the frames of this event loop iteration.
     turn: Frames,
-    /// With `--keep`: all events framed for streams.
+    /// With `--keep`: the SSE frames of all events.
     kept: Vec<u8>,
 }
 
@@ -175,7 +171,7 @@ impl Bare {
                     connection.input.extend_from_slice(&buffer[..count]);
                     alive = self.requests(index);
                 }
-                // What consumers say is not for us.
+                // Ignore input from consumers.
                 Ok(1..) => {}
                 Ok(0) => alive = false,
                 Err(error) => {
@@ -190,7 +186,7 @@ impl Bare {
         }
     }
 
-    /// Answers the whole requests of a connection. False when it is to be closed.
+    /// Handles a connection's complete requests. Returns false if it must be closed.
     fn requests(&mut self, index: usize) -> bool {
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return false };
         let input = std::mem::take(&mut connection.input);
@@ -236,7 +232,7 @@ impl Bare {
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
         connection.socket.write(&answer);
         if connection.replayed.is_some() {
-            // An error comes again with the next event of the socket.
+            // An error recurs on the socket's next readiness event.
             let _ = connection.flush(&self.kept);
         }
         if close {
@@ -244,7 +240,7 @@ impl Bare {
         }
     }
 
-    /// Frames the events of a body, and writes each to everyone, or leaves all for the end of the turn.
+    /// Writes each line of `body` to all consumers, or defers them with `--coalesce`. Returns the number of events.
     fn publish(&mut self, body: &[u8]) -> usize {
         let mut accepted = 0;
         let mut alone = Frames::default();
@@ -261,7 +257,7 @@ impl Bare {
         accepted
     }
 
-    /// Writes to all consumers through the ring.
+    /// Writes to all consumers through io_uring.
     fn submit_to_all(&mut self, frames: &Frames) {
         let Some(ring) = &mut self.ring else { return };
         let (mut indices, mut sends, mut results) = (Vec::new(), Vec::new(), Vec::new());
@@ -296,7 +292,7 @@ impl Bare {
         for &index in &self.consumers {
             let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { continue };
             match connection.role {
-                // It finds the event among what is kept.
+                // A replaying consumer reads the event from `kept`.
                 Role::EventStream if connection.replayed.is_some() => {
                     let _ = connection.flush(&self.kept);
                 }
@@ -309,7 +305,7 @@ impl Bare {
 }
 
 impl Connection {
-    /// Writes what was left over, then what is kept.
+    /// Writes the backlog, then the stored events that a replay has not sent yet.
     fn flush(&mut self, kept: &[u8]) -> io::Result<()> {
         if !self.socket.flush()? {
             return Ok(());
@@ -345,7 +341,7 @@ impl Frames {
     }
 }
 
-/// What lies between two texts.
+/// Returns the bytes between two delimiters.
 fn between<'a>(text: &'a [u8], before: &[u8], behind: &[u8]) -> Option<&'a [u8]> {
     let rest = text.get(memmem::find(text, before)? + before.len()..)?;
     rest.get(..memmem::find(rest, behind)?)

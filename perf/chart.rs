@@ -1,8 +1,7 @@
-//! `aep-chart`: draws `results/compare.json` as one picture: server CPU per delivery as a multiple of the bare loop's.
+//! `aep-chart`: draws `results/compare.json` as an SVG of server CPU per delivery, relative to the baseline server.
 //!
-//! One small chart for each scenario of single events or batches, whatever its number of consumers, each with a linear
-//! axis of its own from nothing to its slowest server, so that twice the length is twice the cost. A bar ends at the
-//! median of the rounds' ratios, its whisker spans them.
+//! Each fan-out scenario gets a chart with its own linear axis from zero to its slowest server. A bar shows the median
+//! ratio over the rounds, and its whisker the minimum and maximum.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
 
@@ -45,20 +44,20 @@ const SERVERS: [(&str, &str); 6] = [
     ("reference", "reference relay"),
 ];
 
-/// Narrow, so that its words can be read on a phone. Pixels, as all that follows.
+/// The width in pixels, narrow enough to read on a phone. All sizes below are in pixels too.
 const WIDTH: i32 = 520;
 const MARGIN: i32 = 12;
-/// Title, machine and legend.
+/// The height of the title, machine description and legend.
 const HEAD: i32 = 128;
-/// A chart's title, one bar, and the axis with the space behind it.
+/// The heights of a chart's title, one bar and the axis.
 const HEADING: i32 = 26;
 const ROW: i32 = 20;
 const AXIS: i32 = 34;
-/// Where the axis begins and ends, and where the two columns of figures behind it end.
+/// The x coordinates of the axis's ends and of the right edges of the two number columns.
 const LEFT: i32 = 138;
 const RIGHT: i32 = 388;
 const COLUMNS: [i32; 2] = [450, WIDTH - MARGIN];
-/// Sizes of letters. The library draws them a fifth smaller.
+/// Font sizes. `plotters` draws text a fifth smaller.
 const LARGE: i32 = 22;
 const BOLD: i32 = 17;
 const SMALL: i32 = 15;
@@ -66,7 +65,7 @@ const SMALL: i32 = 15;
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
-/// One bar: ratios to the bare loop, and what they were taken from.
+/// One server's ratios to the baseline, and its median CPU time.
 #[derive(Debug)]
 struct Bar {
     server: &'static str,
@@ -111,7 +110,7 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
     std::fs::write(&arguments.to, svg).map_err(|e| format!("{}: {e}", arguments.to.display()))
 }
 
-/// What was measured, by binding, number of consumers and pace.
+/// Builds the charts, sorted by binding, number of consumers and batching.
 fn charts(document: &Value) -> Vec<Chart> {
     let Some(summary) = document.get("summary").and_then(Value::as_object) else { return Vec::new() };
     let mut found: Vec<_> = summary
@@ -146,11 +145,11 @@ fn bar(servers: &Value, (name, server): &(&str, &'static str)) -> Option<Bar> {
     })
 }
 
-/// Where and when it was measured, a line each.
+/// Returns a line about the machine and a line with the date and commit.
 fn about(document: &Value) -> [String; 2] {
     let said = |name: &str| document.get("machine").and_then(|all| all.get(name)?.as_str()).unwrap_or("?");
     let machine = said("machine");
-    // Behind the kernel's version its builder has put names of his own.
+    // Omit the vendor's suffix from the kernel version.
     let kernel = machine.rfind("Linux ").unwrap_or(machine.len());
     let end = machine[kernel..].find('-').map_or(machine.len(), |dash| kernel + dash);
     [machine[..end].into(), format!("{}, commit {}", said("date"), said("commit"))]
@@ -173,7 +172,7 @@ fn picture(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAreaE
     Ok(ink::titled(&svg, TITLE, &format!("<style>{}</style>", ink::dark())))
 }
 
-/// Title, machine, and what bar and whisker mean.
+/// Draws the title, machine description and legend.
 fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> Drawn {
     let title = ("sans-serif", LARGE).into_font().style(FontStyle::Bold).color(&TEXT);
     area.draw(&Text::new(TITLE, (MARGIN, 12), title))?;
@@ -233,13 +232,13 @@ fn whisker(area: &Area<'_>, (from, to): (i32, i32), y: i32) -> Drawn {
     line([(to, y - 3), (to, y + 3)])
 }
 
-/// What lies between two labels of an axis: 1, 2 or 5 of some power of ten, and two to five of them.
+/// Returns the tick spacing: 1, 2 or 5 times a power of ten, for up to five intervals.
 fn step(greatest: f64) -> f64 {
     let power = 10_f64.powf((greatest / 2.0).log10().floor()).max(1.0);
     [5.0, 2.0].iter().map(|of| of * power).find(|step| greatest / step >= 2.0).unwrap_or(power)
 }
 
-/// Three digits, and never an exponent.
+/// Formats a number with about three digits and no exponent.
 fn shown(value: f64) -> String {
     let places = if value < 10.0 { 2 } else { usize::from(value < 100.0) };
     format!("{value:.places$}")

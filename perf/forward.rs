@@ -1,12 +1,10 @@
-//! `aep-forward`: the bare forwarder, the least a server can do for devices. It is the limit that the device relay's
-//! figures are divided by.
+//! `aep-forward`: a minimal WebSocket forwarder, the baseline for the device relay's benchmarks.
 //!
-//! One thread and one `Poll`. A phone names its desktop in its first frame; from then on each frame of one is written
-//! to the other as soon as it was read, and a desktop's to all its phones. What was read at once leaves with one
-//! `send`. Nothing is parsed beyond the heads of frames, nothing is checked, kept, limited or timed. What has nobody to
-//! go to is dropped.
+//! A phone names its desktop in its first frame. A single thread then forwards the phone's frames to the desktop, and
+//! the desktop's to all its phones, with one `send` per read and peer. It has no validation, storage, limits or timers,
+//! and drops frames that have no recipient.
 //!
-//! A device that reads too slowly has its remainder copied, without bound.
+//! A slow device's backlog grows without limit.
 
 mod socket;
 
@@ -45,7 +43,7 @@ struct Device {
     stage: Stage,
     /// Bytes of an unfinished request or frame.
     input: Vec<u8>,
-    /// Whom its frames go to.
+    /// The devices that receive this device's frames.
     peers: Vec<usize>,
 }
 
@@ -60,7 +58,7 @@ enum Stage {
 struct Forwarder {
     poll: Poll,
     devices: Vec<Option<Device>>,
-    /// By the id of a desktop: that one and its phones, and whether it is a phone.
+    /// The connections of each desktop id, as (index, whether it is a phone).
     groups: HashMap<Vec<u8>, Vec<(usize, bool)>>,
     /// Frames ready to be written.
     frames: Vec<u8>,
@@ -118,7 +116,7 @@ impl Forwarder {
         }
     }
 
-    /// False when the device is gone.
+    /// Handles a readiness event. Returns false if the device has disconnected.
     fn on_ready(&mut self, place: usize, readable: bool, buffer: &mut [u8]) -> bool {
         let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut) else { return true };
         if device.socket.flush().is_err() {
@@ -163,7 +161,7 @@ impl Forwarder {
         self.devices.iter_mut().flatten().for_each(|device| device.peers.retain(|peer| *peer != place));
     }
 
-    /// Forwards whole frames. Returns how many bytes were used up.
+    /// Forwards complete frames. Returns the number of bytes consumed.
     fn take(&mut self, place: usize, input: &mut [u8]) -> usize {
         let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut) else { return input.len() };
         let mut used = 0;
@@ -178,7 +176,7 @@ impl Forwarder {
             let (head, payload) = input[used..used + end].split_at_mut(start);
             unmask(payload, [head[start - 4], head[start - 3], head[start - 2], head[start - 1]]);
             used += end;
-            // Pongs, and closes: the end of the stream says the same.
+            // Ignore control frames. A close is followed by the end of the stream.
             if head[0] & 0x08 != 0 {
                 continue;
             }
@@ -189,7 +187,7 @@ impl Forwarder {
                 self.frames.clear();
                 let ids = [&b"\"deviceId\":\""[..], b"\"targetDesktopDeviceId\":\""].map(|name| between(payload, name));
                 self.register(place, ids);
-                // Nothing follows a first frame before it was answered.
+                // A device waits for this reply before it sends more.
                 return used;
             }
             push_text(&mut self.frames, payload);
@@ -206,7 +204,7 @@ impl Forwarder {
         used
     }
 
-    /// Joins a phone and its desktop, whichever comes first.
+    /// Pairs a phone with its desktop, whichever registers first.
     fn register(&mut self, place: usize, [id, desktop]: [Option<&[u8]>; 2]) {
         let group = self.groups.entry(desktop.or(id).unwrap_or_default().to_vec()).or_default();
         for &(member, _) in group.iter().filter(|(_, is_phone)| *is_phone != desktop.is_some()) {
@@ -220,7 +218,7 @@ impl Forwarder {
     }
 }
 
-/// Where the payload of the first frame begins and ends, if all of it is there.
+/// Returns the payload range of the first frame, if the frame is complete.
 fn frame(input: &[u8]) -> Option<(usize, usize)> {
     let short = usize::from(input.get(1)? & 0x7f);
     let (start, length) = match short {
@@ -241,7 +239,7 @@ fn unmask(payload: &mut [u8], mask: [u8; 4]) {
     words.into_remainder().iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
 }
 
-/// What stands behind a name, up to the next quotation mark.
+/// Returns the bytes from the end of `name` to the next quotation mark.
 fn between<'a>(text: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let rest = text.get(memmem::find(text, name)? + name.len()..)?;
     rest.split(|&byte| byte == b'"').next()

@@ -1,27 +1,27 @@
-//! The colours of every picture drawn here, each as it is on a light page and on a dark one.
+//! The chart colours for light and dark mode.
 //!
-//! Pictures are drawn for a light page; [`dark`] has the browser exchange the colours where its reader prefers dark
-//! ones. Invariant: every colour that is drawn with stands in [`INKS`], and no two of them are the same.
+//! Charts are drawn in the light colours, and the style sheet from [`dark`] replaces them in dark mode. Every colour
+//! used must therefore be listed in [`INKS`] and be unique.
 
 use plotters::prelude::RGBColor;
 
-/// What lies behind everything.
+/// The background.
 pub(crate) const PAPER: RGBColor = RGBColor(0xff, 0xff, 0xff);
-/// Words, axes and whiskers.
+/// Text and whiskers.
 pub(crate) const TEXT: RGBColor = RGBColor(0x33, 0x33, 0x33);
-/// Words that may be passed over.
+/// Secondary text.
 pub(crate) const FAINT: RGBColor = RGBColor(0x6b, 0x72, 0x7a);
-/// Grid lines that have a label, and those between them.
+/// Labelled grid lines. `MINOR` is for the others.
 pub(crate) const GRID: RGBColor = RGBColor(0xd2, 0xd6, 0xda);
 pub(crate) const MINOR: RGBColor = RGBColor(0xec, 0xee, 0xf0);
-/// What the picture is about.
+/// The main series.
 pub(crate) const MAIN: RGBColor = RGBColor(0x1f, 0x6f, 0xb4);
-/// What it is held against.
+/// Other servers.
 pub(crate) const OTHER: RGBColor = RGBColor(0xb0, 0xb8, 0xc0);
-/// The run without, beside the run with.
+/// The baseline run of a comparison.
 pub(crate) const BESIDE: RGBColor = RGBColor(0xc7, 0x75, 0x1d);
 
-/// Each colour and what it is on a dark page.
+/// Each colour and its dark mode replacement.
 const INKS: [(RGBColor, &str); 8] = [
     (PAPER, "#16191d"),
     (TEXT, "#d8dce0"),
@@ -33,7 +33,7 @@ const INKS: [(RGBColor, &str); 8] = [
     (BESIDE, "#e9a04e"),
 ];
 
-/// The style sheet that turns pictures dark.
+/// Returns the style sheet for dark mode.
 pub(crate) fn dark() -> String {
     let rules = INKS.iter().map(|(RGBColor(red, green, blue), dark)| {
         let light = format!("#{red:02X}{green:02X}{blue:02X}");
@@ -42,7 +42,7 @@ pub(crate) fn dark() -> String {
     format!("@media(prefers-color-scheme:dark){{{}}}", rules.collect::<String>())
 }
 
-/// The picture with a title for those who do not see it, and whatever else belongs at its beginning.
+/// Adds an accessible title, followed by the markup `more`, to the start of an SVG.
 pub(crate) fn titled(svg: &str, title: &str, more: &str) -> String {
     svg.replacen("<svg ", "<svg role=\"img\" ", 1).replacen('>', &format!("><title>{title}</title>{more}"), 1)
 }

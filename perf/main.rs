@@ -1,9 +1,8 @@
-//! `aep-load`: a load generator for activity relays, to size a deployment and to compare servers.
+//! `aep-load`: a load generator for sizing a deployment and comparing servers.
 //!
-//! Reads as a table of contents: arguments → descriptors → one scenario → one report → exit status. It shares no code
-//! with the relay it measures: it reads event streams with a parser of its own and WebSocket with `tungstenite`.
+//! It decodes SSE with its own parser and WebSocket with `tungstenite`, independently of the relay's codecs.
 //!
-//! Exit status: 0 when every event arrived once and in order, 1 when not, 2 when the run could not be made or ended
+//! The exit status is 0 if every event arrived once and in order, 1 if not, and 2 if the run could not start or ended
 //! early.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]

@@ -1,12 +1,11 @@
-//! What the bare servers (`bare.rs`, `forward.rs`) write to: a socket with what it did not take, the answer that opens
-//! a WebSocket, and the frame of a text.
+//! Socket and WebSocket helpers for the baseline servers (`bare.rs`, `forward.rs`).
 
 use std::io::{self, Write as _};
 
 use mio::net::TcpStream;
 use tungstenite::handshake::derive_accept_key;
 
-/// A socket, and the bytes that it did not take yet, without bound.
+/// A socket with an unlimited buffer for unsent bytes.
 #[derive(Debug)]
 pub(crate) struct BareSocket {
     pub(crate) stream: TcpStream,
@@ -18,14 +17,14 @@ impl BareSocket {
         Self { stream, backlog: Vec::new() }
     }
 
-    /// Writes, behind what is left over.
+    /// Writes `bytes`, or queues them if there is a backlog or the socket is full.
     pub(crate) fn write(&mut self, bytes: &[u8]) {
         // A broken connection is noticed when it is read.
         let taken = if self.backlog.is_empty() { self.stream.write(bytes).unwrap_or(0) } else { 0 };
         self.backlog.extend_from_slice(&bytes[taken..]);
     }
 
-    /// Writes what is left over. Whether that was all of it.
+    /// Writes the backlog. Returns whether it is now empty.
     pub(crate) fn flush(&mut self) -> io::Result<bool> {
         while !self.backlog.is_empty() {
             match self.stream.write(&self.backlog) {
@@ -38,7 +37,7 @@ impl BareSocket {
     }
 }
 
-/// The answer to a request for a WebSocket.
+/// Returns the response to a WebSocket upgrade request.
 pub(crate) fn upgrade(head: &[u8]) -> Vec<u8> {
     let accept = derive_accept_key(field(head, b"sec-websocket-key: ").unwrap_or_default().as_bytes());
     let head =
@@ -46,7 +45,7 @@ pub(crate) fn upgrade(head: &[u8]) -> Vec<u8> {
     format!("{head}{accept}\r\n\r\n").into_bytes()
 }
 
-/// Value of a field of a head, whatever the case of its name.
+/// Returns a header's value. `name` includes `: ` and is matched case-insensitively.
 pub(crate) fn field<'a>(head: &'a [u8], name: &[u8]) -> Option<&'a str> {
     let line = head
         .split(|&byte| byte == b'\n')
@@ -54,7 +53,7 @@ pub(crate) fn field<'a>(head: &'a [u8], name: &[u8]) -> Option<&'a str> {
     std::str::from_utf8(line.get(name.len()..)?).ok().map(str::trim)
 }
 
-/// Adds the frame of a text, as a server sends it.
+/// Appends an unmasked WebSocket text frame.
 pub(crate) fn push_text(out: &mut Vec<u8>, text: &[u8]) {
     out.push(0x81);
     match text.len() {

@@ -1,8 +1,7 @@
-//! `aep-sqlite`: the bare loop of what must be durable, the least that tracked events can cost.
+//! `aep-sqlite`: the baseline for the cost of storing tracked events.
 //!
-//! One connection writes the rows that the relay's store has of tracked events, into the tables that it makes, so many
-//! events to a commit, one commit behind the other. With `--settle` each commit also deletes the events of the one before,
-//! as when they have been acknowledged. No socket, no thread, no session. Prints its figures as `aep-load --json` does.
+//! One connection inserts the same rows as the relay's store, `--group` events per commit, without any networking. The
+//! results are printed in the format of `aep-load --json`.
 
 use std::error::Error;
 use std::io::{self, Write as _};
@@ -88,7 +87,7 @@ fn measure(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
     Ok(json!({ "sound": true, "figures": figures, "notes": [] }))
 }
 
-/// The file as the relay makes it, for this connection alone.
+/// Creates the relay's database schema and opens a connection to it.
 fn open(directory: &Path) -> Result<Connection, Box<dyn Error>> {
     drop(OpenStore::open(directory, 1)?);
     let connection = Connection::open(directory.join("delivery.db"))?;

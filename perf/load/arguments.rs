@@ -1,4 +1,4 @@
-//! What a run is asked to do: subcommands, flags, and what they must satisfy to be run at all.
+//! The subcommands and flags of `aep-load`, and their validation.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::event::{EVENT_BYTES_MAX, event_bytes_min, session};
 use super::failure::Failure;
 use super::progress::Progress;
 
-/// Most places in all consumers' accounts together (consumers × followed sessions), some hundred bytes each.
+/// Maximum of consumers × followed sessions. Tracking each pair takes memory.
 const ACCOUNTS_MAX: u64 = 20_000_000;
 
 const STATUS: &str = "\
@@ -37,7 +37,7 @@ pub(crate) struct Arguments {
     pub(crate) common: Common,
 }
 
-/// What every scenario takes.
+/// Options for every scenario.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct Common {
@@ -64,15 +64,15 @@ pub(crate) struct Common {
     /// Give up after this long without any progress, such as 500ms or 2s
     #[arg(long, global = true, default_value = "5s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub(crate) patience: Duration,
-    /// The run is to end now, with what was measured so far: set by a signal.
+    /// Set by SIGINT or SIGTERM to end the run with partial results.
     #[arg(skip)]
     pub(crate) interrupted: Arc<AtomicBool>,
-    /// What the terminal shows meanwhile.
+    /// The progress bar.
     #[arg(skip)]
     pub(crate) progress: Progress,
 }
 
-/// What kind of server it is.
+/// The type of server under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     /// An AEP relay
@@ -86,7 +86,7 @@ pub(crate) enum Kind {
     Nchan,
     /// nats-server: core protocol, subject `load.SESSION`
     Nats,
-    /// The session transport of an AEP relay, which has a scenario of its own
+    /// The session transport of an AEP relay, selected by the `sessions` scenario
     #[value(skip)]
     Sessions,
 }
@@ -178,7 +178,7 @@ pub(crate) enum Command {
     },
 }
 
-/// The receiving side on the session transport.
+/// Subscriber options of the `sessions` scenario.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SessionArgs {
     /// Number of subscribing sessions. With 0, streams read the publishing session directly
@@ -208,12 +208,12 @@ impl SessionArgs {
         session::Tracking { tracked: self.tracked, ack_delay: self.ack_delay, ack_loss: self.ack_loss }
     }
 
-    /// Streams of all sessions.
+    /// Returns the total number of streams.
     pub(crate) fn connections(&self) -> u64 {
         u64::from(self.subscribers.max(1)) * u64::from(self.streams)
     }
 
-    /// Whether it can be run at that pace.
+    /// Validates these options together with `pace`.
     pub(crate) fn check(&self, pace: &PaceArgs) -> Result<(), Failure> {
         for (name, share) in [("--tracked", self.tracked), ("--ack-loss", self.ack_loss)] {
             if !(0.0..=1.0).contains(&share) {
@@ -232,13 +232,12 @@ impl SessionArgs {
     }
 }
 
-/// How often something is done.
+/// How often an action is repeated.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Frequency {
     Never,
-    /// Again as soon as the last one is over.
+    /// As soon as the previous one has completed.
     Always,
-    /// Times a second.
     PerSecond(f64),
 }
 
@@ -253,7 +252,7 @@ fn parse_frequency(text: &str) -> Result<Frequency, String> {
     }
 }
 
-/// Who is there on the device relay, and what they do.
+/// Options of the `devices` scenario.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeviceArgs {
     /// Number of test accounts to create in the relay's database
@@ -305,12 +304,12 @@ pub(crate) struct DeviceArgs {
 }
 
 impl DeviceArgs {
-    /// Devices of all accounts.
+    /// Returns the total number of devices.
     pub(crate) fn connections(&self) -> u64 {
         u64::from(self.accounts) * (u64::from(self.desktops) + u64::from(self.phones))
     }
 
-    /// Whether it can be run against a server of that kind.
+    /// Validates these options for a server of this kind.
     pub(crate) fn check(&self, kind: Kind) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         let is_relay = match kind {
@@ -348,7 +347,7 @@ impl DeviceArgs {
     }
 }
 
-/// Attribute a filter pins down.
+/// The attribute that a filter restricts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Shape {
     /// Each subscription filters on a different session
@@ -362,7 +361,6 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    /// The attribute's name.
     pub(crate) fn attribute(self) -> &'static str {
         match self {
             Self::Session => "session",
@@ -373,7 +371,7 @@ impl Shape {
     }
 }
 
-/// How a consumer is connected.
+/// The transport of consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Binding {
     /// Server-sent events
@@ -384,14 +382,14 @@ pub(crate) enum Binding {
     Mix,
 }
 
-/// How a publisher is connected.
+/// The transport of publishers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Publishing {
     Http,
     Ws,
 }
 
-/// What each consumer follows.
+/// The sessions that each consumer subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Filter {
     All,
@@ -409,7 +407,7 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
     }
 }
 
-/// The receiving side.
+/// Consumer options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsumerArgs {
     /// Number of consumers
@@ -454,7 +452,7 @@ fn parse_positive(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|number: &f64| *number > 0.0 && number.is_finite()).ok_or("expected a number above 0")
 }
 
-/// How much is published, and how fast.
+/// Options for the volume and rate of publishing.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PaceArgs {
     /// Number of publishers
@@ -484,7 +482,7 @@ pub(crate) struct PaceArgs {
 }
 
 impl PaceArgs {
-    /// Whether events that have at least so many bytes can be published so.
+    /// Validates these options. `least` is the minimum event size in bytes.
     fn check(&self, least: usize) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         if self.size > EVENT_BYTES_MAX {
@@ -503,7 +501,7 @@ impl PaceArgs {
     }
 }
 
-/// The sending side.
+/// Publisher options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LoadArgs {
     #[command(flatten)]
@@ -532,7 +530,7 @@ pub(crate) struct LoadArgs {
 }
 
 impl LoadArgs {
-    /// Sessions of the run, given who consumes; or why it cannot be run.
+    /// Validates these options and returns the number of sessions to publish to.
     pub(crate) fn sessions_for(&self, consumers: Option<&ConsumerArgs>) -> Result<u32, Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
         let needed = match consumers.map(|consumers| (consumers.filter, consumers.consumers)) {

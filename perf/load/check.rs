@@ -1,21 +1,21 @@
-//! The account of one consumer: what it should have seen, and what it saw.
+//! Checks that one consumer receives each event once and in order.
 //!
-//! Owns, per followed session, the next sequence number expected and the gaps left behind. Knows no socket and no
-//! protocol. A number above the expected one opens a gap; one inside a gap arrived late (out of order, not lost); any
-//! other below the expected one is a double. What is left of the gaps in the end, with what never came behind the last
-//! number seen, is lost, unless the server announced having shed that many: what was seen and what was announced make
-//! up what was published, exactly, and an announcement of more is as false as a loss without one. Invariant: gaps are
-//! ascending, disjoint, below `next`, and at most [`GAPS_MAX`]; what a further gap displaces is counted as lost at
-//! once.
+//! For each followed session, [`Check`] tracks the next expected sequence number and the gaps below it. A higher number
+//! opens a gap, a number inside a gap is out of order, and any other lower number is a duplicate.
+//!
+//! At the end, events that never arrived are lost, except for as many as the server reported as dropped. Reporting more
+//! drops than there are missing events is also an error.
+//!
+//! Invariant: gaps are ascending, disjoint and below `next`.
 
 use std::ops::Range;
 
 use super::event::{Mark, Received};
 
-/// Gaps remembered per session and consumer; a server that leaves more is broken beyond doubt.
+/// Gaps remembered per session and consumer. When another opens, the oldest is counted as lost.
 const GAPS_MAX: usize = 256;
 
-/// The sessions a consumer follows: `count` in a row from `first`, around a circle of `of`.
+/// The sessions that a consumer follows: `count` consecutive numbers from `first`, modulo `of`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Follows {
     pub(crate) first: u32,
@@ -24,12 +24,10 @@ pub(crate) struct Follows {
 }
 
 impl Follows {
-    /// Every session there is.
     pub(crate) fn all(of: u32) -> Self {
         Self { first: 0, count: of, of }
     }
 
-    /// No session.
     pub(crate) fn none() -> Self {
         Self { first: 0, count: 0, of: 1 }
     }
@@ -39,38 +37,35 @@ impl Follows {
         (session < self.of && place < self.count).then_some(place as usize)
     }
 
-    /// The sessions' numbers.
     pub(crate) fn sessions(self) -> impl Iterator<Item = u32> {
         (0..self.count).map(move |place| (self.first + place) % self.of)
     }
 }
 
-/// What a consumer saw, summed over its sessions.
+/// A consumer's delivery counts, summed over its sessions.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tally {
     /// Events seen for the first time.
     pub(crate) delivered: u64,
     /// Events seen again.
     pub(crate) duplicated: u64,
-    /// Events seen behind a later one of their session.
+    /// Events that arrived after a later one of their session.
     pub(crate) out_of_order: u64,
-    /// Events that are not to the last bit what was sent, streams that broke their protocol or ended within a message,
-    /// and events of sessions not asked for.
+    /// Altered events, events of sessions not followed, and streams that were malformed or ended mid-message.
     pub(crate) damaged: u64,
-    /// Events the server said it left out.
+    /// Events that the server reported as dropped.
     pub(crate) shed: u64,
     /// Events that came again after a resume by cursor, where the protocol allows that.
     pub(crate) repeated: u64,
     /// Events that were outstanding when a gap notice came, and so need not arrive.
     pub(crate) covered_by_gaps: u64,
-    /// Events that never came, [`shed`](Self::shed) not counted. Known at the end.
+    /// Missing events beyond [`shed`](Self::shed). Final only after [`Check::close`].
     pub(crate) lost: u64,
-    /// Events the server said it left out although they came, or never were. Known at the end.
+    /// Reported drops beyond the number of missing events. Set by [`Check::close`].
     pub(crate) misannounced: u64,
 }
 
 impl Tally {
-    /// Adds another consumer's.
     pub(crate) fn add(&mut self, other: &Self) {
         self.delivered += other.delivered;
         self.duplicated += other.duplicated;
@@ -83,12 +78,12 @@ impl Tally {
         self.misannounced += other.misannounced;
     }
 
-    /// Whether the server kept its word.
+    /// Returns whether no delivery error was counted.
     pub(crate) fn is_sound(&self) -> bool {
         self.faults().iter().all(|(_, count)| *count == 0)
     }
 
-    /// What a server that keeps its word has none of.
+    /// Returns the name and count of each kind of delivery error.
     pub(crate) fn faults(&self) -> [(&'static str, u64); 5] {
         [
             ("lost", self.lost),
@@ -100,7 +95,7 @@ impl Tally {
     }
 }
 
-/// One session as one consumer sees it.
+/// One consumer's progress in one session.
 #[derive(Debug, Default)]
 struct Sequence {
     /// The last number that was published before the consumer joined or got a gap notice. Events up to this one may
@@ -110,13 +105,13 @@ struct Sequence {
     after_cursor: (u64, u64),
     /// Numbers that may come once more, in order, because the consumer resumed from a cursor before them.
     repeatable: Range<u64>,
-    /// Lowest number above all seen.
+    /// The highest number seen, plus one.
     next: u64,
     /// Numbers below `next` not seen.
     gaps: Vec<Range<u64>>,
 }
 
-/// The account of one consumer.
+/// The delivery checker of one consumer.
 #[derive(Debug)]
 pub(crate) struct Check {
     follows: Follows,
@@ -128,7 +123,6 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// A consumer that has seen nothing yet.
     pub(crate) fn new(follows: Follows) -> Self {
         let sequences = (0..follows.count).map(|_| Sequence { next: 1, ..Sequence::default() }).collect();
         Self { follows, sequences, tally: Tally::default(), cursor: Vec::new(), cursors: 0 }
@@ -173,7 +167,7 @@ impl Check {
         (self.cursors > 0).then(|| String::from_utf8_lossy(&self.cursor).into_owned())
     }
 
-    /// Notes an event that came: its mark, when it is the run's and came for the first time, or what is wrong with it.
+    /// Records a received event. Returns its mark if it belongs to this run and is new, or the reason if it is invalid.
     pub(crate) fn on_event(&mut self, received: Received) -> Result<Option<Mark>, &'static str> {
         let mark = match received {
             Received::Whole(mark) => mark,
@@ -196,18 +190,16 @@ impl Check {
         Ok(new.then_some(mark))
     }
 
-    /// Notes something that came and is not what was sent.
     pub(crate) fn on_damage(&mut self) {
         self.tally.damaged += 1;
     }
 
-    /// Notes that the server left out `count` events.
+    /// Records a notice that `count` events were dropped.
     pub(crate) fn on_shed(&mut self, count: u64) {
         self.tally.shed += count;
     }
 
-    /// Forgets announcements behind the positions that are resumed from: what they speak of comes again. Returns of how
-    /// many events.
+    /// Discards reported drops after the resume positions, because those events will be replayed. Returns their number.
     pub(crate) fn on_resume(&mut self) -> u64 {
         let behind: u64 = self.sequences.iter().map(Sequence::within).sum();
         let forgotten = self.tally.shed.saturating_sub(self.tally.lost + behind);
@@ -215,12 +207,13 @@ impl Check {
         forgotten
     }
 
-    /// Per followed session, its number and the position to resume from: the last number seen, 0 for none.
+    /// Returns each followed session and the highest `seq` seen in it, or 0.
     pub(crate) fn positions(&self) -> impl Iterator<Item = (u32, u64)> {
         self.follows.sessions().zip(&self.sequences).map(|(session, sequence)| (session, sequence.next - 1))
     }
 
-    /// Closes the account, given how many events each session had, and whether the stream ends within something begun.
+    /// Returns the final counts. `published` has each session's event count, and `is_torn` is set if the stream ended
+    /// mid-message.
     pub(crate) fn close(&self, published: &[u64], is_torn: bool) -> Tally {
         let missing: u64 = self
             .follows
@@ -232,14 +225,14 @@ impl Check {
         let missing = tally.lost + missing;
         tally.lost = missing.saturating_sub(tally.shed);
         tally.misannounced = tally.shed.saturating_sub(missing);
-        // What is begun may be one of those that are missing; when none is, nothing should be under way.
+        // A partial message may be one of the lost events. If none is lost, it is an error.
         tally.damaged += u64::from(is_torn && tally.lost == 0);
         tally
     }
 }
 
 impl Sequence {
-    /// True when the number is new.
+    /// Records a sequence number. Returns whether it is new.
     fn note(&mut self, seq: u64, tally: &mut Tally) -> bool {
         if seq >= self.next {
             if seq > self.next {
@@ -268,7 +261,7 @@ impl Sequence {
         true
     }
 
-    /// Numbers not seen below the highest seen.
+    /// Returns the number of events in the gaps.
     fn within(&self) -> u64 {
         self.gaps.iter().map(|gap| gap.end - gap.start).sum()
     }

@@ -1,4 +1,4 @@
-//! Why a run could not be made: one line that says what to do about it.
+//! Errors that prevent or abort a run.
 
 use std::fmt;
 use std::io;
@@ -6,38 +6,35 @@ use std::path::PathBuf;
 
 use aep_relay::base::listen_address::ListenAddress;
 
-/// Why a run has no figures, or only those of its beginning.
+/// The reason why a run has no results, or only partial ones.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The arguments do not fit together.
+    /// The arguments are invalid.
     Usage(String),
-    /// Nobody listens there, or not for long.
+    /// The server is unreachable or dropped the connection.
     Absent(ListenAddress, io::Error),
-    /// The server answered, but not to be measured: its status and words.
+    /// The server refused a request.
     Refused {
-        /// What was asked of it.
         request: &'static str,
-        /// Status code.
         status: u16,
-        /// Beginning of its answer.
+        /// The start of the response.
         answer: String,
     },
-    /// The server lets nobody in without its token: what was asked, and whether a token was shown.
+    /// The server responded with 401.
     Unauthorized {
-        /// What was asked of it.
         request: &'static str,
-        /// AEP_TOKEN is set.
+        /// Whether the request had a token.
         with_token: bool,
     },
-    /// What listens there does not speak this protocol.
+    /// The server speaks a different protocol.
     Stranger(String),
-    /// Something on our side: descriptors, files, threads.
+    /// A local operation failed.
     Local(&'static str, io::Error),
-    /// The page of `--report` cannot be written.
+    /// The `--report` file cannot be written.
     Page(PathBuf, io::Error),
-    /// The server stopped answering within the time allowed.
+    /// The server timed out or closed a connection that the run needs.
     Stuck(String),
-    /// A signal came.
+    /// SIGINT or SIGTERM was received.
     Interrupted,
 }
 

@@ -1,6 +1,4 @@
-//! SIGINT and SIGTERM → a flag that whoever watches the run looks at.
-//!
-//! The first signal asks for what was measured so far; the second ends the process where it stands.
+//! Handles SIGINT and SIGTERM. The first signal ends the run with partial results; the second exits immediately.
 
 use std::io;
 use std::sync::Arc;
@@ -9,10 +7,10 @@ use std::sync::atomic::AtomicBool;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::{register, register_conditional_shutdown};
 
-/// Lets signals set `interrupted`. A signal that finds it set ends the process with `status`.
+/// Makes signals set `interrupted`, or exit with `status` if it is already set.
 pub(crate) fn on_signals(interrupted: &Arc<AtomicBool>, status: u8) -> io::Result<()> {
     for signal in [SIGINT, SIGTERM] {
-        // Actions run in the order of registration: the look at the flag comes before its setting.
+        // Handlers run in order of registration, so the flag is checked before it is set.
         register_conditional_shutdown(signal, status.into(), Arc::clone(interrupted))?;
         register(signal, Arc::clone(interrupted))?;
     }

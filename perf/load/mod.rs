@@ -1,13 +1,8 @@
-//! The generator, from arguments to exit status.
+//! The load generator: parses the arguments, runs a [`scenario`] and prints its [`report`].
 //!
-//! * [`arguments`]: what is asked for; [`target`]: how each kind of server wants to be spoken to.
-//! * [`event`], [`check`]: the events of a run, and the account of what reached each consumer.
-//! * [`decode`]: bytes of a stream → what they say; sans-IO.
-//! * [`consumers`], [`publishers`]: the two sides of the load, non-blocking sockets in a few threads.
-//! * [`interrupt`]: signals; [`process`]: CPU and memory of processes, the server's and our own; [`progress`]: the
-//!   line on the terminal.
-//! * [`rig`]: both sides together, watched, a [`span`] at a time; [`scenario`]: what is done with them.
-//! * [`report`]: figures as text, JSON and one HTML page.
+//! A scenario uses a [`rig`] to run [`publishers`] and [`consumers`] against a [`target`], and to measure each phase as
+//! a [`span`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`check`] detects
+//! lost, duplicated and reordered events.
 
 mod arguments;
 mod check;
@@ -36,12 +31,12 @@ use arguments::Arguments;
 use failure::Failure;
 use report::{Page, Verdict};
 
-/// Status of a run in which something was lost, doubled, out of order or damaged.
+/// Exit status if events were lost, duplicated, reordered or damaged.
 const FAULTY: u8 = 1;
-/// Status of a run that could not be made, or not to its end.
+/// Exit status if the run could not start or ended early.
 const NOT_MADE: u8 = 2;
 
-/// Runs what the process was started for.
+/// Runs the command line and returns the exit status.
 pub(crate) fn run() -> ExitCode {
     match load(Arguments::parse()) {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
@@ -62,16 +57,16 @@ pub(crate) fn run() -> ExitCode {
 }
 
 fn tell(what: &str) {
-    // With a closed stderr there is nobody left to tell; the status says it.
+    // If stderr is closed, the exit status still reports the failure.
     let _unread = writeln!(std::io::stderr(), "aep-load: {what}");
 }
 
-/// Runs the scenario and delivers its report.
+/// Runs the scenario and writes its report.
 fn load(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
     interrupt::on_signals(&common.interrupted, NOT_MADE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
     let page = common.report.as_deref().map(Page::open).transpose()?;
-    // As far as the hard limit allows; what is still missing shows as a clear error of the connection that failed.
+    // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
     common.progress.start(scenario::planned(&command));
     let report = scenario::run(&command, &common, descriptors);

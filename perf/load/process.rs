@@ -1,32 +1,31 @@
-//! CPU and memory of processes, and what machine this is, read from `/proc`.
+//! Reads CPU time, memory use and a machine description from `/proc`.
 //!
-//! CPU comes from the scheduler's own account of each thread (`schedstat`, nanoseconds) where the kernel keeps one,
-//! otherwise from `stat` (ticks of 10 ms). A thread that ends takes its account along; servers under test keep theirs.
+//! CPU time comes from each thread's `schedstat` (nanoseconds) if available, or else from `stat` (10 ms ticks). Threads
+//! that have exited are missing from `schedstat`, but the servers under test keep their threads.
 
 use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// Length of a tick in `stat`; Linux shows 100 a second everywhere.
+/// The length of a tick in `stat`. Linux reports 100 per second.
 const TICK: Duration = Duration::from_millis(10);
 
-/// CPU time of all threads of these processes together.
+/// Returns the total CPU time of these processes.
 pub(crate) fn cpu(pids: &[u32]) -> Duration {
     pids.iter().map(|&pid| threads_cpu(pid).map_or_else(|| stat_cpu(pid), |threads| threads.values().sum())).sum()
 }
 
-/// CPU time of each of our own threads, by its number.
+/// Returns the CPU time of each of this process's threads, by thread id.
 pub(crate) fn own_threads_cpu() -> HashMap<u32, Duration> {
     threads_cpu(std::process::id()).unwrap_or_default()
 }
 
-/// CPU time of the calling thread.
 pub(crate) fn this_thread_cpu() -> Duration {
     thread_cpu(Path::new("/proc/thread-self")).unwrap_or_default()
 }
 
-/// Memory these processes hold: proportional share where the kernel tells it, resident otherwise. Bytes.
+/// Returns the total memory of these processes in bytes: PSS if available, or else RSS.
 pub(crate) fn memory(pids: &[u32]) -> u64 {
     pids.iter()
         .map(|pid| {
@@ -37,7 +36,7 @@ pub(crate) fn memory(pids: &[u32]) -> u64 {
         .sum()
 }
 
-/// This machine in a few words: processor, processors we may use, kernel.
+/// Returns the CPU model, the number of available CPUs and the kernel version.
 pub(crate) fn machine() -> String {
     let model = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = model.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
@@ -47,7 +46,7 @@ pub(crate) fn machine() -> String {
     model.map(|(_, model)| model.to_owned()).into_iter().chain([processors, kernel]).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether all of them can be looked at.
+/// Returns the first process id that does not exist.
 pub(crate) fn first_absent(pids: &[u32]) -> Option<u32> {
     pids.iter().copied().find(|pid| !Path::new(&format!("/proc/{pid}/stat")).exists())
 }
@@ -68,7 +67,7 @@ fn thread_cpu(thread: &Path) -> Option<Duration> {
 
 fn stat_cpu(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The command's name may hold anything, so fields count from its closing parenthesis: state is the first.
+    // The command name may contain anything, so count fields from its closing parenthesis.
     let behind = stat.rsplit(')').next().unwrap_or_default();
     let ticks: u32 = behind.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
     TICK * ticks

@@ -1,7 +1,7 @@
-//! The line on the terminal while a run goes on: a bar, per cent, time left, and what is being done.
+//! The progress bar, shown only if stderr is a terminal.
 //!
-//! A run is a row of stretches. How long the present one still takes follows from the share of it that is done; of those
-//! to come it is known how long they were asked to take. Where standard error is no terminal there is no line.
+//! A run consists of phases. The remaining time is extrapolated for the current phase, and taken from the planned
+//! durations for later ones.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-/// How often the line is written anew.
+/// The redraw interval.
 const REDRAWN: Duration = Duration::from_millis(100);
-/// Steps of the bar.
+/// The bar's number of steps.
 const WHOLE: u64 = 1000;
 
-/// The line. Clones are the same one.
+/// A shared handle to the progress bar.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
     bar: ProgressBar,
@@ -23,12 +23,11 @@ pub(crate) struct Progress {
     course: Arc<Mutex<Course>>,
 }
 
-/// Where the run is.
 #[derive(Debug)]
 struct Course {
-    /// Since when the present stretch goes on.
+    /// When the current phase started.
     since: Instant,
-    /// How long those behind it are to take.
+    /// The planned duration of the later phases.
     ahead: Duration,
     told: Instant,
 }
@@ -41,7 +40,7 @@ impl Default for Progress {
 }
 
 impl Progress {
-    /// A run whose stretches are to take so long together.
+    /// Shows the bar for a run whose phases are `planned` to take this long in total.
     pub(crate) fn start(&mut self, planned: Duration) {
         if std::io::stderr().is_terminal() {
             self.bar = ProgressBar::new(WHOLE);
@@ -52,14 +51,14 @@ impl Progress {
         self.course.lock().ahead = planned;
     }
 
-    /// The next stretch begins, which of the time planned takes so much.
+    /// Starts the next phase, which accounts for `planned` of the total.
     pub(crate) fn next(&self, planned: Duration) {
         let mut course = self.course.lock();
         course.since = Instant::now();
         course.ahead = course.ahead.saturating_sub(planned);
     }
 
-    /// Tells how much of the stretch is done, and what it is.
+    /// Updates the bar with the completed fraction of the phase and a status text.
     pub(crate) fn tell(&self, share: f64, doing: impl FnOnce() -> String) {
         let mut course = self.course.lock();
         if self.bar.is_hidden() || course.told.elapsed() < REDRAWN {
@@ -72,19 +71,19 @@ impl Progress {
         self.bar.set_position((passed / (passed + left.as_secs_f64()) * WHOLE as f64) as u64);
     }
 
-    /// Takes the line away.
+    /// Removes the bar.
     pub(crate) fn end(&self) {
         self.bar.finish_and_clear();
     }
 }
 
-/// How long what took so long for this share of it still takes; nothing is known of what has not begun.
+/// Extrapolates the remaining time from the time `passed` for the fraction `share`. Returns zero if `share` is 0.
 fn left(passed: Duration, share: f64) -> Duration {
     let left = passed.as_secs_f64() * (1.0 - share) / share;
     Duration::try_from_secs_f64(left).unwrap_or_default()
 }
 
-/// "25 s", "4 min".
+/// Formats a duration as "25 s" or "4 min".
 fn rounded(time: Duration) -> String {
     let seconds = time.as_secs_f64().ceil();
     if seconds < 100.0 { format!("{seconds} s") } else { format!("{} min", (seconds / 60.0).round()) }
@@ -108,7 +107,7 @@ mod tests {
         progress.start(Duration::from_secs(10));
         progress.next(Duration::from_secs(4));
         assert_eq!(progress.course.lock().ahead, Duration::from_secs(6));
-        // One that ends by something else than the clock.
+        // A phase without a time limit.
         progress.next(Duration::ZERO);
         progress.next(Duration::from_secs(60));
         assert_eq!(progress.course.lock().ahead, Duration::ZERO);

@@ -1,7 +1,7 @@
-//! Both sides of a run together, watched: what is shared by every scenario.
+//! The harness that starts publishers and consumers, monitors them and measures each phase as a [`Span`].
 //!
-//! Owns the target and the shared counters, feeds the progress line; measures [`Span`]s. What ends a run before anything
-//! was measured is an error; what ends it later leaves its measured part, and the report says that it is one.
+//! A failure before anything is measured is returned as an error. A later one yields a partial report that is marked as
+//! incomplete.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -22,26 +22,26 @@ use super::shared::Shared;
 use super::span::{Span, Timeline};
 use super::target::Target;
 
-/// How often the run is looked at.
+/// The monitoring interval.
 const TICK: Duration = Duration::from_millis(10);
-/// How long what is on its way may take to arrive when the run is interrupted.
+/// How long to wait for events in flight after an interrupt.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// A run being prepared and watched.
+/// The target and shared state of one run.
 #[derive(Debug)]
 pub(crate) struct Rig<'a> {
     pub(crate) target: Arc<Target>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) sessions: u32,
     common: &'a Common,
-    /// Why the measured part is not all that was asked for.
+    /// The failure that ended the run early.
     cut_short: RefCell<Option<Failure>>,
 }
 
-/// A stretch that is watched: what it is called, and how much of it is done.
+/// A phase's name and a function that returns its completed fraction.
 struct Doing<'a>(&'a str, &'a dyn Fn() -> f64);
 
-/// What a span is the difference to.
+/// The counters at the start of a span.
 #[derive(Debug)]
 struct Before {
     at: Instant,
@@ -55,14 +55,14 @@ struct Before {
 }
 
 impl Before {
-    /// How much of a time that began then is over.
+    /// Returns the fraction of `time` that has elapsed since the start.
     fn share_of(&self, time: Duration) -> f64 {
         (self.at.elapsed().as_secs_f64() / time.as_secs_f64()).min(1.0)
     }
 }
 
 impl<'a> Rig<'a> {
-    /// A run against the target of `common`, which is asked first whether it is there.
+    /// Prepares a run, after checking that the target responds.
     pub(crate) fn new(common: &'a Common, sessions: u32) -> Result<Self, Failure> {
         Self::replaying(common, sessions, None)
     }
@@ -89,7 +89,7 @@ impl<'a> Rig<'a> {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
         target.servers().try_for_each(Target::preflight)?;
-        // Different for every run on this machine, so that a relay that remembers is not confused.
+        // A new id for every run keeps the relay from treating its events as duplicates.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let run = (since.as_nanos() >> 10) as u32;
         let mut shared = Shared::new(run, sessions);
@@ -98,7 +98,7 @@ impl<'a> Rig<'a> {
         Ok(Self { target, shared, sessions, common, cut_short: RefCell::default() })
     }
 
-    /// Memory of the server now, if it was named. Bytes.
+    /// Returns the server's memory use in bytes, if `--pid` was given.
     pub(crate) fn server_memory(&self) -> Option<u64> {
         (!self.common.pid.is_empty()).then(|| process::memory(&self.common.pid))
     }
@@ -114,7 +114,7 @@ impl<'a> Rig<'a> {
         Fleet::start(&self.target, &self.shared, plans, 1, Some(rate))
     }
 
-    /// Starts consumers and measures until all are subscribed and, if `replay`, have what the sessions hold.
+    /// Starts consumers and measures until all are subscribed and, with `replay`, have received the buffered events.
     pub(crate) fn measured_opening(
         &self,
         plans: Vec<Plan>,
@@ -127,7 +127,7 @@ impl<'a> Rig<'a> {
         Ok((fleet, span))
     }
 
-    /// Opens, and what ended it early.
+    /// Starts consumers and waits for them. Also returns the failure that ended the wait, if any.
     fn opening(
         &self,
         plans: Vec<Plan>,
@@ -165,7 +165,7 @@ impl<'a> Rig<'a> {
         Ok((fleet, self.span(&before, None, timeline), ended))
     }
 
-    /// A failure that leaves something measured ends the run short; another is the run's.
+    /// Records the failure for a partial report if anything was `measured`, and returns it as an error otherwise.
     fn keep_if(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
         match ended {
             Some(failure) if measured => {
@@ -177,7 +177,7 @@ impl<'a> Rig<'a> {
         }
     }
 
-    /// Whether the run ended early: nothing more is to be begun.
+    /// Returns whether the run ended early, in which case no further phase may start.
     pub(crate) fn is_cut_short(&self) -> bool {
         self.cut_short.borrow().is_some()
     }
@@ -202,13 +202,13 @@ impl<'a> Rig<'a> {
         Press::new(&self.target, &self.shared, source, publishers, publishing, self.common.patience)
     }
 
-    /// Publishes what is not measured, and waits until it was delivered.
+    /// Publishes without measuring, and waits for delivery.
     pub(crate) fn prepare(&self, press: &mut Press, pace: &Pace, doing: &str) -> Result<(), Failure> {
         let (_, ended) = self.stretch(press, pace, doing);
         ended.map_or(Ok(()), Err)
     }
 
-    /// Publishes for a while, waits until everything was delivered or nothing moves any more, and measures that.
+    /// Measures a publishing phase, until everything is delivered or progress stops.
     pub(crate) fn publish(&self, press: &mut Press, pace: &Pace, doing: &str) -> Result<Span, Failure> {
         self.shared.measured_from.store(self.shared.now(), Ordering::SeqCst);
         let (span, ended) = self.stretch(press, pace, doing);
@@ -216,7 +216,7 @@ impl<'a> Rig<'a> {
         Ok(span)
     }
 
-    /// Publishes, and what ended it early.
+    /// Runs a publishing phase. Also returns the failure that ended it, if any.
     fn stretch(&self, press: &mut Press, pace: &Pace, doing: &str) -> (Span, Option<Failure>) {
         press.reset();
         let before = self.before();
@@ -225,7 +225,7 @@ impl<'a> Rig<'a> {
             let sent = self.shared.sent.load(Ordering::Relaxed) - before.sent;
             (sent as f64 / pace.events as f64).max(before.share_of(pace.duration))
         };
-        // One that ends by its number of events was not planned by the clock.
+        // A phase limited only by its event count has no planned duration.
         self.common.progress.next(if pace.duration == Duration::MAX { Duration::ZERO } else { pace.duration });
         let failed = AtomicBool::new(false);
         let (published, cpu) = std::thread::scope(|scope| {
@@ -245,13 +245,13 @@ impl<'a> Rig<'a> {
                 (Err(Failure::Local("the publishing thread", died)), Duration::ZERO)
             })
         });
-        // A consumer that was refused ends the publishing too, and says why.
+        // A consumer's failure also stops publishing, so it takes precedence.
         let ended = self.shared.take_failure().or(published.err());
         let ended = ended.or_else(|| self.shared.is_winding_up().then_some(Failure::Interrupted));
         (self.span(&before, Some(cpu), timeline), ended)
     }
 
-    /// Watches for a time.
+    /// Measures an idle phase of this duration.
     pub(crate) fn hold(&self, time: Duration) -> Result<Span, Failure> {
         let before = self.before();
         let mut timeline = self.timeline(&before);
@@ -277,7 +277,7 @@ impl<'a> Rig<'a> {
         Ok(self.span(&before, None, timeline))
     }
 
-    /// Tells the report whether all was measured that was asked for.
+    /// Marks the report as incomplete if the run ended early.
     pub(crate) fn finish(&self, report: &mut Report) {
         let ended = self.cut_short.take().or(self.shared.take_failure());
         if let Some(failure) = ended {
@@ -285,7 +285,7 @@ impl<'a> Rig<'a> {
         }
     }
 
-    /// What it means when the server has ended every consumer's connection, and none comes back.
+    /// Returns a failure if the server has ended every consumer's connection.
     fn nobody_left(&self) -> Option<Failure> {
         let (ended, open) = (&self.shared.ended, &self.shared.open);
         let all = ended.load(Ordering::SeqCst) >= open.load(Ordering::SeqCst);
@@ -296,8 +296,8 @@ impl<'a> Rig<'a> {
         self.common.interrupted.load(Ordering::SeqCst)
     }
 
-    /// Returns once `done`, or when nothing has moved for as long as patience lasts. When the run is interrupted, what
-    /// is under way may still be done within `grace`.
+    /// Waits until `done`, or until there is no progress for twice `--patience`. After an interrupt, fails once `grace`
+    /// has passed.
     fn watch(
         &self,
         timeline: &mut Timeline<'_>,
@@ -319,7 +319,7 @@ impl<'a> Rig<'a> {
             if movement != last.0 {
                 last = (movement, Instant::now());
             } else if last.1.elapsed() > self.common.patience * 2 {
-                // Twice: a publisher that is stuck says so first, and better.
+                // Doubling the timeout lets a stuck publisher report its more specific error first.
                 return Ok(());
             }
         }
@@ -395,12 +395,12 @@ impl<'a> Rig<'a> {
     }
 }
 
-/// The time, as events have it.
+/// Returns the current time in RFC 3339 format.
 pub(crate) fn now() -> String {
     humantime::format_rfc3339_millis(SystemTime::now()).to_string()
 }
 
-/// Processors this process may use.
+/// Returns the number of available CPUs.
 pub(crate) fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,9 +1,8 @@
-//! What the two sides of a run and its watcher share: counters, a gate, and the first thing that went wrong.
+//! State shared by a run's threads: counters, the publishing window and the first failure.
 //!
-//! `due` counts deliveries owed for what was sent, `delivered` those made or announced as shed. The gate keeps a
-//! publisher that may only be so far ahead waiting until `delivered` reaches what it `wanted`; the consumer thread that
-//! gets there wakes it. Both sides write their own word first and read the other's behind it, in one total order, so
-//! that no wake is missed.
+//! With `--window`, publishers wait at a *gate* until `delivered` reaches `wanted`, and the consumer thread that
+//! reaches it wakes them. Each side writes its own counter before it reads the other's, with `SeqCst`, so no wakeup is
+//! lost.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,19 +14,18 @@ use super::event::replay::Replay;
 use super::event::session_name;
 use super::failure::Failure;
 
-/// Troubles kept in words; the rest are only counted.
+/// Maximum distinct problems listed in the report. Further ones are discarded.
 const TROUBLES_MAX: usize = 5;
-/// Nobody waits at the gate.
+/// The value of `wanted` while no publisher waits.
 const NOBODY: u64 = u64::MAX;
 /// The unit of the follower count in a session's counter. The count of events is below it.
 const FOLLOWER: u64 = 1 << 40;
 
-/// Shared by all threads of a run.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    /// Times of the run count from here.
+    /// The zero point of the run's timestamps.
     origin: Instant,
-    /// Tells this run's events from others.
+    /// The run's id.
     pub(crate) run: u32,
     /// Set if the run replays a trace.
     pub(crate) replay: Option<Arc<Replay>>,
@@ -42,11 +40,11 @@ pub(crate) struct Shared {
     pub(crate) excused: AtomicU64,
     /// Incremented while publishers wait for their schedule, so that a long pause does not count as a stall.
     pub(crate) scheduled_waits: AtomicU64,
-    /// Deliveries owed.
+    /// Deliveries expected for the events sent.
     pub(crate) due: AtomicU64,
-    /// Deliveries made for the first time, or announced as shed.
+    /// First-time deliveries, plus those excused by a notice.
     pub(crate) delivered: AtomicU64,
-    /// Tracked deliveries made, and neither acknowledged nor given up.
+    /// Tracked deliveries that are neither acknowledged nor dead-lettered.
     pub(crate) unsettled: AtomicU64,
     /// Events sent.
     pub(crate) sent: AtomicU64,
@@ -54,11 +52,11 @@ pub(crate) struct Shared {
     pub(crate) open: AtomicU64,
     /// Connections the server ended.
     pub(crate) ended: AtomicU64,
-    /// Latencies of events stamped before this are not recorded, in nanoseconds of the run; at first none is.
+    /// Only events stamped from this time on (nanoseconds of the run) have their latency recorded. Initially never.
     pub(crate) measured_from: AtomicU64,
-    /// The run is over.
+    /// Set when the run has failed.
     pub(crate) stop: AtomicBool,
-    /// No more is to be published.
+    /// Set when publishing must stop.
     winding_up: AtomicBool,
     wanted: AtomicU64,
     gate: OnceLock<mio::Waker>,
@@ -93,7 +91,7 @@ impl Shared {
         }
     }
 
-    /// Nanoseconds since the run began.
+    /// Returns the nanoseconds since the run began.
     pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -108,7 +106,7 @@ impl Shared {
         self.replay.as_ref().map_or_else(|| session_name(self.run, session), |replay| replay.name(session).to_owned())
     }
 
-    /// Events sent, per session.
+    /// Returns the number of events sent in each session.
     pub(crate) fn published(&self) -> Vec<u64> {
         self.sessions.iter().map(|counter| counter.load(Ordering::SeqCst) % FOLLOWER).collect()
     }
@@ -125,13 +123,13 @@ impl Shared {
         published
     }
 
-    /// Followers an event has on average.
+    /// Returns the mean number of consumers per session.
     pub(crate) fn mean_followers(&self) -> f64 {
         let total: u64 = self.sessions.iter().map(|counter| counter.load(Ordering::SeqCst) / FOLLOWER).sum();
         total as f64 / self.sessions.len().max(1) as f64
     }
 
-    /// The next number of a session: its event is about to be sent.
+    /// Assigns a session's next sequence number, and counts the event as sent.
     pub(crate) fn next_seq(&self, session: u32) -> u64 {
         let counter = self.sessions.get(session as usize).map_or(0, |counter| counter.fetch_add(1, Ordering::SeqCst));
         self.due.fetch_add(counter / FOLLOWER, Ordering::SeqCst);
@@ -139,7 +137,7 @@ impl Shared {
         counter % FOLLOWER + 1
     }
 
-    /// Deliveries were made.
+    /// Counts deliveries, and wakes the publishers if the window has opened.
     pub(crate) fn on_delivered(&self, count: u64) {
         let delivered = self.delivered.fetch_add(count, Ordering::SeqCst) + count;
         if delivered >= self.wanted.load(Ordering::SeqCst) {
@@ -148,25 +146,25 @@ impl Shared {
         }
     }
 
-    /// Deliveries announced as shed are owed again.
+    /// Uncounts deliveries that were reported as dropped but will be replayed.
     pub(crate) fn on_undelivered(&self, count: u64) {
         self.delivered.fetch_sub(count, Ordering::SeqCst);
     }
 
-    /// Where a waiting publisher is woken.
+    /// Sets the waker of the publishing thread.
     pub(crate) fn set_gate(&self, waker: mio::Waker) {
-        // A run has one publishing side; a second gate would never be waited at.
+        // A run has one publishing thread, so a second waker is never needed.
         let _kept = self.gate.set(waker);
     }
 
     fn open_gate(&self) {
         if let Some(gate) = self.gate.get() {
-            // A wake that fails costs the publisher its time-out, no more.
+            // After a failed wakeup, the publisher only waits for its poll timeout.
             let _woken = gate.wake();
         }
     }
 
-    /// Whether no more than `ahead` deliveries are owed. If not, the gate's waker is called once they are.
+    /// Returns whether at most `ahead` deliveries are outstanding. If not, the gate's waker fires once that holds.
     pub(crate) fn is_within(&self, ahead: u64) -> bool {
         let wanted = self.due.load(Ordering::SeqCst).saturating_sub(ahead);
         if self.delivered.load(Ordering::SeqCst) >= wanted {
@@ -176,14 +174,14 @@ impl Shared {
         self.delivered.load(Ordering::SeqCst) >= wanted
     }
 
-    /// Whether everything owed was delivered, and what is tracked has its outcome.
+    /// Returns whether every delivery has been made and every tracked one settled.
     pub(crate) fn is_settled(&self) -> bool {
-        // In this order: who delivers has counted before what is unsettled.
+        // The order matters: consumers update `unsettled` before `delivered`.
         self.delivered.load(Ordering::SeqCst) >= self.due.load(Ordering::SeqCst)
             && self.unsettled.load(Ordering::SeqCst) == 0
     }
 
-    /// Something went wrong that the run survives.
+    /// Records a non-fatal problem.
     pub(crate) fn trouble(&self, what: impl Into<String>) {
         let (what, mut troubles) = (what.into(), self.troubles.lock());
         if troubles.len() < TROUBLES_MAX && !troubles.contains(&what) {
@@ -191,34 +189,30 @@ impl Shared {
         }
     }
 
-    /// What went wrong so far.
     pub(crate) fn troubles(&self) -> Vec<String> {
         self.troubles.lock().clone()
     }
 
-    /// Ends publishing; what is on its way may still arrive.
+    /// Stops publishing. Events in flight may still arrive.
     pub(crate) fn wind_up(&self) {
         self.winding_up.store(true, Ordering::SeqCst);
     }
 
-    /// Whether no more is to be published.
     pub(crate) fn is_winding_up(&self) -> bool {
         self.winding_up.load(Ordering::SeqCst)
     }
 
-    /// Ends the run; of several failures the first is told.
+    /// Aborts the run. Only the first failure is kept.
     pub(crate) fn fail(&self, failure: Failure) {
         self.failure.lock().get_or_insert(failure);
         self.stop.store(true, Ordering::SeqCst);
         self.open_gate();
     }
 
-    /// The failure that ended the run.
     pub(crate) fn take_failure(&self) -> Option<Failure> {
         self.failure.lock().take()
     }
 
-    /// Whether the run is over.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::SeqCst)
     }

@@ -1,7 +1,7 @@
-//! One stretch of load that was measured, how its rates went over time, and how far they spread.
+//! The measurements of one phase: totals, rates over time and their variation.
 //!
-//! A stretch is a row of slices. To tell how far a figure spreads, the slices are dealt out to [`PARTS`] parts in turn,
-//! so that each part has something of the stretch's beginning and of its end; the figure is taken of every part.
+//! A phase is sampled in slices. To estimate a figure's variation, the slices are assigned round-robin to [`PARTS`]
+//! parts, so that each part covers the whole phase, and the figure is computed for each part.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -11,12 +11,11 @@ use hdrhistogram::Histogram;
 use super::process;
 use super::shared::Shared;
 
-/// How often the rates are noted.
+/// The sampling interval.
 pub(crate) const SLICE: Duration = Duration::from_millis(250);
-/// Parts of a stretch whose figures are compared.
 pub(crate) const PARTS: usize = 5;
 
-/// Least and greatest of a figure.
+/// A figure's minimum and maximum.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) least: f64,
@@ -24,7 +23,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Of a figure's values in several parts; of fewer than two there is none.
+    /// Returns the range of the finite values, if there are at least two.
     pub(crate) fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
         let values: Vec<f64> = values.filter(|value| value.is_finite()).collect();
         let fold = |first, better: fn(f64, f64) -> f64| values.iter().copied().fold(first, better);
@@ -32,7 +31,7 @@ impl Spread {
     }
 }
 
-/// What happened in a slice, or in several.
+/// The totals of one or more sampling intervals.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Slice {
     /// Seconds from the span's beginning to the slice's end.
@@ -40,7 +39,7 @@ pub(crate) struct Slice {
     pub(crate) seconds: f64,
     pub(crate) sent: u64,
     pub(crate) delivered: u64,
-    /// CPU of the server; nothing if it was not named.
+    /// The server's CPU time; zero without `--pid`.
     pub(crate) server_cpu: Duration,
 }
 
@@ -53,18 +52,16 @@ impl Slice {
         self.delivered as f64 / self.seconds
     }
 
-    /// Microseconds of the server's CPU for each event sent.
     pub(crate) fn cpu_us_per_event(&self) -> f64 {
         self.server_cpu.as_secs_f64() * 1e6 / self.sent as f64
     }
 
-    /// Microseconds of the server's CPU for each delivery.
     pub(crate) fn cpu_us_per_delivery(&self) -> f64 {
         self.server_cpu.as_secs_f64() * 1e6 / self.delivered as f64
     }
 }
 
-/// A measured stretch of load.
+/// The totals and timeline of one phase.
 #[derive(Debug, Default)]
 pub(crate) struct Span {
     pub(crate) seconds: f64,
@@ -78,23 +75,23 @@ pub(crate) struct Span {
     pub(crate) event_bytes: u64,
     /// The part of `delivered` that a `dropped` or `gap` notice stood in for.
     pub(crate) excused: u64,
-    /// CPU of the server, if it was named.
+    /// The server's CPU time, if `--pid` was given.
     pub(crate) server_cpu: Option<Duration>,
-    /// CPU of our busiest thread as a share of one processor.
+    /// The CPU use of the generator's busiest thread, as a fraction of one CPU.
     pub(crate) busiest_thread: f64,
-    /// CPU of all our threads as a share of the processors we may use.
+    /// The generator's CPU use, as a fraction of all available CPUs.
     pub(crate) generator: f64,
     pub(crate) timeline: Vec<Slice>,
 }
 
 impl Span {
-    /// All of it as one slice.
+    /// Returns the totals as one slice.
     pub(crate) fn whole(&self) -> Slice {
         let Self { seconds, sent, delivered, .. } = *self;
         Slice { at: seconds, seconds, sent, delivered, server_cpu: self.server_cpu.unwrap_or_default() }
     }
 
-    /// The slices dealt out; a short span has fewer parts, or none.
+    /// Sums the slices round-robin into parts. A short span has fewer parts, or none.
     pub(crate) fn parts(&self) -> Vec<Slice> {
         let mut parts = vec![Slice::default(); PARTS.min(self.timeline.len())];
         for (slice, place) in self.timeline.iter().zip((0..parts.len()).cycle()) {
@@ -108,16 +105,16 @@ impl Span {
         parts
     }
 
-    /// How far a figure spreads.
+    /// Returns a figure's range over the parts.
     pub(crate) fn spread(&self, figure: impl Fn(&Slice) -> f64) -> Option<Spread> {
         Spread::of(self.parts().iter().map(figure))
     }
 }
 
-/// Rates over time.
+/// A sampler that records slices.
 #[derive(Debug)]
 pub(crate) struct Timeline<'a> {
-    /// Processes of the server.
+    /// The server's process ids.
     pids: &'a [u32],
     start: Instant,
     last: (Instant, u64, u64, Duration),
@@ -125,12 +122,12 @@ pub(crate) struct Timeline<'a> {
 }
 
 impl<'a> Timeline<'a> {
-    /// From then on, with so many events sent and delivered so far, and so much CPU taken by the server.
+    /// Starts sampling from these initial counter values.
     pub(crate) fn new(pids: &'a [u32], start: Instant, sent: u64, delivered: u64, cpu: Duration) -> Self {
         Self { pids, start, last: (start, sent, delivered, cpu), slices: Vec::new() }
     }
 
-    /// Notes a slice, when it is time for one.
+    /// Records a slice if `SLICE` has passed since the last one.
     pub(crate) fn look(&mut self, shared: &Shared) {
         let (then, sent, delivered, cpu) = self.last;
         let passed = then.elapsed();
@@ -143,7 +140,7 @@ impl<'a> Timeline<'a> {
             at: self.start.elapsed().as_secs_f64(),
             seconds: passed.as_secs_f64(),
             sent: sent_now - sent,
-            // Announced as left out and owed again: it falls, too.
+            // The counter can decrease; see `Shared::on_undelivered`.
             delivered: delivered_now.saturating_sub(delivered),
             server_cpu: self.last.3.saturating_sub(cpu),
         });

@@ -1,7 +1,4 @@
-//! The servers that can be loaded, and how each wants to be spoken to.
-//!
-//! Owns requests and their framing: what a consumer opens with, what an emitter opens with, and how a batch of events
-//! is put on the wire. Knows no socket but the one it asks, before any load, whether the right server is there.
+//! The server under test: builds the requests for each kind of server, and makes blocking setup and preflight requests.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -24,22 +21,21 @@ use super::event::session_name;
 use super::failure::Failure;
 use super::transport::{TlsClient, Transport};
 
-/// How long the server may take to answer before the load.
+/// The timeout for blocking connects and reads.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Any 16 bytes will do: the key only shows that the answer was made for the request.
+/// Any 16 bytes will do, since the key only ties the response to the request.
 const WEBSOCKET_KEY: &str = "YWVwLWxvYWQtd2Vic29jaw==";
 /// The offer that browsers make.
 const DEFLATE_OFFER: &str = "Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits\r\n";
 /// The reference relay rejects a publish request without this header.
 const VERSION_HEADER: &str = "AEP-Version: 0.1\r\n";
 
-/// A server to load.
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) address: ListenAddress,
     pub(crate) tls: Option<TlsClient>,
-    /// `host:port`, as written; through a socket in the file system, this machine.
+    /// `host:port` as given, or `localhost` for a Unix socket.
     authority: String,
     token: Option<String>,
     /// The remaining servers, if `--target` lists several.
@@ -48,11 +44,11 @@ pub(crate) struct Target {
     assigned: AtomicUsize,
 }
 
-/// A consumer, as far as the server is told.
+/// The parameters of a consumer's request.
 #[derive(Debug)]
 pub(crate) struct Subscription<'a> {
     pub(crate) websocket: bool,
-    /// attr-match filters: one subscription each; an event stream takes the first.
+    /// `attr-match` filters, one per subscription. SSE uses only the first.
     pub(crate) filters: &'a [String],
     pub(crate) follows: Follows,
     /// Session names and the positions to resume them from; the session's beginning is 0.
@@ -63,7 +59,7 @@ pub(crate) struct Subscription<'a> {
     /// Whether to ask for `capture=full`, so that the relay delivers recorded events unchanged.
     pub(crate) full_capture: bool,
     pub(crate) run: u32,
-    /// On the session transport: the session whose stream it is.
+    /// The session to read, on the session transport.
     pub(crate) session: Option<&'a str>,
 }
 
@@ -148,28 +144,28 @@ impl Target {
         })
     }
 
-    /// A connection that blocks.
+    /// Opens a blocking connection.
     pub(crate) fn connect(&self) -> Result<TcpStream, Failure> {
         let connected = match &self.address {
             ListenAddress::Inet(address) => TcpStream::connect_timeout(address, PREFLIGHT_TIMEOUT)
                 .and_then(|stream| stream.set_nodelay(true).map(|()| stream)),
-            // What the type does, any stream socket bears.
+            // `TcpStream`'s reads and writes work on any stream socket.
             ListenAddress::Unix(path) => UnixStream::connect(path).map(|stream| OwnedFd::from(stream).into()),
         };
         connected.map_err(|error| self.absent(error))
     }
 
-    /// Nobody serves there, or no longer.
+    /// Returns the failure for a connection error.
     pub(crate) fn absent(&self, error: io::Error) -> Failure {
         Failure::Absent(self.address.clone(), error)
     }
 
-    /// Whether it speaks the relay's contract: hello, subscribe, filters, resume.
+    /// Returns whether the server speaks the activity relay's protocol.
     pub(crate) fn is_relay(&self) -> bool {
         matches!(self.kind, Kind::Aep | Kind::Reference)
     }
 
-    /// Asks the server whether it is there, lets us in, and is what we take it for.
+    /// Checks that the server is reachable and, if it has a health endpoint, of the expected kind.
     pub(crate) fn preflight(&self) -> Result<(), Failure> {
         match self.kind {
             Kind::Nchan | Kind::Nats => {
@@ -217,7 +213,7 @@ impl Target {
         self.exchange("POST /events", &request, "").map(|_| ())
     }
 
-    /// Events the server says it keeps of a session, if it says so.
+    /// Returns the replay buffer size per session, if the server advertises it.
     pub(crate) fn replay_events_max(&self) -> Result<Option<u64>, Failure> {
         if !self.is_relay() {
             return Ok(None);
@@ -236,7 +232,7 @@ impl Target {
         Ok(())
     }
 
-    /// Tracked deliveries that a relay holds.
+    /// Returns the relay's number of pending tracked deliveries.
     pub(crate) fn pending(&self) -> Result<u64, Failure> {
         let stats = self.ask("GET /aep/api/stats", "/aep/api/stats", "\"pending\":")?;
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap_or_default();
@@ -247,7 +243,7 @@ impl Target {
         self.ask("GET /.well-known/aep", "/.well-known/aep", "\"aep\":")
     }
 
-    /// What was asked was refused.
+    /// Returns the failure for an error response.
     pub(crate) fn refused(&self, request: &'static str, status: u16, answer: String) -> Failure {
         match status {
             401 => Failure::Unauthorized { request, with_token: self.token.is_some() },
@@ -255,7 +251,7 @@ impl Target {
         }
     }
 
-    /// Posts a few events into a session, before any load.
+    /// Posts setup events to a session.
     pub(crate) fn post(&self, session: &str, events: &[Vec<u8>]) -> Result<(), Failure> {
         let body = events.join(&b'\n');
         let fields =
@@ -264,12 +260,12 @@ impl Target {
         self.exchange("opening a session", &request, "\"rejected\":0,").map(|_| ())
     }
 
-    /// The same server, asked with another token.
+    /// Returns this target with a different token.
     pub(crate) fn signed_in(self, token: String) -> Self {
         Self { token: Some(token), ..self }
     }
 
-    /// Enters a device of the account whose token this is.
+    /// Adds a device to the token's account.
     pub(crate) fn enter_device(&self, id: &str, kind: &str) -> Result<(), Failure> {
         let body = format!(r#"{{"id":"{id}","type":"{kind}","name":"aep-load"}}"#);
         let fields =
@@ -278,18 +274,18 @@ impl Target {
         self.exchange("adding a device", &request, id).map(|_| ())
     }
 
-    /// The account's devices, as the relay lists them.
+    /// Returns the account's device list as JSON.
     pub(crate) fn devices(&self) -> Result<String, Failure> {
         self.ask("GET /api/devices", "/api/devices", "\"devices\":")
     }
 
-    /// What a device's connection begins with, and the decoder of what comes back. It says `first` once it may.
+    /// Returns a device's upgrade request and decoder. The decoder sends `first` after the upgrade.
     pub(crate) fn device(&self, kind: &str, first: String) -> (Vec<u8>, Decoder) {
         let request = self.upgrade("/devices/socket", &format!("X-Client-Type: {kind}\r\n"));
         (request, Decoder::WebSocket(WebSocket::plain(WEBSOCKET_KEY, vec![first])))
     }
 
-    /// The answer's body, in which something is `expected`.
+    /// Sends a GET request and returns the response body, which must contain `expected`.
     fn ask(&self, request: &'static str, path: &str, expected: &str) -> Result<String, Failure> {
         self.exchange(request, &self.request("GET", path, "Connection: close\r\n"), expected)
     }
@@ -321,7 +317,7 @@ impl Target {
         format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n{token}{fields}\r\n", self.authority).into_bytes()
     }
 
-    /// What a consumer sends first, and the decoder of what comes back.
+    /// Returns a consumer's initial request and its decoder.
     pub(crate) fn consumer(&self, subscription: &Subscription<'_>) -> (Vec<u8>, Decoder) {
         if self.kind == Kind::Nats {
             return (self.nats_consumer(subscription), Decoder::Nats(Nats::default()));
@@ -352,7 +348,7 @@ impl Target {
         (request, Decoder::EventStream(EventStream::new(dialect)))
     }
 
-    /// What an emitter sends first, and the decoder of what comes back; nothing over HTTP.
+    /// Returns a publisher's handshake and decoder, or `None` for HTTP.
     pub(crate) fn emitter(&self, publishing: Publishing) -> Result<Option<(Vec<u8>, Decoder)>, Failure> {
         match (self.kind, publishing) {
             (Kind::Nats, _) => Ok(Some((self.nats_opening("PING\r\n"), Decoder::Nats(Nats::default())))),
@@ -366,7 +362,7 @@ impl Target {
         }
     }
 
-    /// Appends a batch of events, ready to be sent; returns how many answers will come.
+    /// Appends the requests for a batch of events. Returns the number of responses to expect.
     pub(crate) fn push_batch(&self, out: &mut Vec<u8>, publishing: Publishing, run: u32, events: &[Written]) -> usize {
         match (self.kind, publishing) {
             (Kind::Nats, _) => {
@@ -380,7 +376,7 @@ impl Target {
                 1
             }
             (Kind::Nchan, _) => {
-                // No batches there: as many requests, sent at once.
+                // nchan has no batches, so pipeline one request per event.
                 for event in events {
                     self.push_post(out, "/pub/load", "application/json", event.text.len());
                     out.extend_from_slice(&event.text);
@@ -476,7 +472,7 @@ pub(crate) struct Written {
     pub(crate) text: Vec<u8>,
 }
 
-/// Asks the relay to say that it has read everything before.
+/// The reply to this ping confirms that the relay has read all earlier messages.
 const PING: &str = r#"{"type":"ping","t":0}"#;
 
 fn hello(role: &str) -> String {
@@ -504,7 +500,7 @@ impl Subscription<'_> {
         if query.is_empty() { "/stream".into() } else { format!("/stream?{}", query.join("&")) }
     }
 
-    /// hello and one subscribe per filter, and how many of them are answered with `subscribed`.
+    /// Returns the `hello` and `subscribe` messages, and the number of `subscribed` replies to expect.
     fn greeting(&self) -> (Vec<String>, usize) {
         let from = match &self.cursor {
             Some(cursor) => format!(r#","cursor":"{}""#, cursor.latest.as_deref().unwrap_or(cursor.initial)),

@@ -1,4 +1,4 @@
-//! One consumer: its connection, if it has one, and its account, which outlives connections.
+//! One consumer: its current connection, and its delivery checker, which persists across reconnects.
 
 use std::io::{self, Read as _};
 
@@ -12,7 +12,6 @@ use crate::load::failure::Failure;
 use crate::load::shared::Shared;
 use crate::load::target::{CursorRequest, Subscription, Target};
 
-/// One consumer.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     pub(crate) plan: Plan,
@@ -20,11 +19,11 @@ pub(crate) struct Consumer {
     link: Option<Link>,
     /// Index of the current server among the targets.
     server: usize,
-    /// It was subscribed before: a new connection resumes.
+    /// Whether it has subscribed before, in which case a new connection resumes.
     pub(crate) was_open: bool,
-    /// Events until the next cut.
+    /// Events until the next deliberate disconnect.
     pub(crate) until_cut: u64,
-    /// When the current connection was begun, in nanoseconds of the run.
+    /// When the current connection was started, in nanoseconds of the run.
     pub(crate) began: u64,
 }
 
@@ -87,7 +86,7 @@ impl Consumer {
         self.link.as_mut().map_or(0, |link| link.stream.take_received())
     }
 
-    /// Whether its connection is within something that has not ended.
+    /// Returns whether the connection has a partly received message.
     pub(crate) fn is_within(&self) -> bool {
         self.link.as_ref().is_some_and(|link| link.decoder.is_within())
     }
@@ -99,12 +98,11 @@ impl Consumer {
         }
     }
 
-    /// Drops the connection as it is.
     pub(crate) fn cut(&mut self) {
         self.link = None;
     }
 
-    /// Sends what waits, reads what is there, to the end if the server has `closed`, and hands what was said to `on`.
+    /// Sends queued bytes, and passes received messages to `on`. If the server has `closed`, reads to the end.
     pub(crate) fn turn(
         &mut self,
         target: &Target,
@@ -122,8 +120,8 @@ impl Consumer {
         link.turn(closed, buffer, &mut |said| on(check, said)).unwrap_or_else(lost)
     }
 
-    /// Reads what is there for a consumer that stalled; `left` shrinks by as much. Ends the connection if the server
-    /// has. Returns how many events the server says it left out.
+    /// Reads a stalled consumer's backlog, subtracting the bytes from the budget `left`, and drops the connection if it
+    /// has ended. Returns the number of events reported as dropped.
     pub(crate) fn catch_up(&mut self, buffer: &mut [u8], left: &mut usize) -> u64 {
         let mut shed = 0;
         while let Some(link) = &mut self.link

@@ -1,7 +1,6 @@
-//! One thread of consumers: opens their connections at the pace asked for, reads them, keeps their accounts.
+//! One consumer thread: opens connections at the requested rate, reads them and checks the events.
 //!
-//! One clock reading and one update of the shared counters per consumer and turn, so that a large burst costs little
-//! more than its bytes.
+//! The clock and the shared counters are used once per readiness event rather than per event, to keep bursts cheap.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,17 +19,16 @@ use crate::load::failure::Failure;
 use crate::load::shared::Shared;
 use crate::load::target::Target;
 
-/// Connections of one thread under way at a time: below every server's accept backlog.
+/// Maximum connections being opened per thread, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
-/// Bytes read at a time.
 const BUFFER_BYTES: usize = 256 << 10;
-/// How often a thread with nothing to read looks whether the run is over.
+/// The poll timeout, after which the thread checks whether the run has ended.
 const IDLE_TURN: Duration = Duration::from_millis(50);
-/// Looks for what comes after the end, [`IDLE_TURN`] long each, if something came at every one.
+/// Maximum polls for extra data after the run has ended.
 const LAST_LOOKS_MAX: u32 = 20;
-/// Looks at stalled consumers that find nothing, [`IDLE_TURN`] apart, after which nothing more is expected.
+/// Consecutive empty reads, [`IDLE_TURN`] apart, after which stalled consumers count as drained.
 const QUIET_LOOKS: u32 = 6;
-/// Most that the stalled consumers of a thread read in the end.
+/// Maximum bytes that a thread's stalled consumers read at the end.
 const STALLED_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Debug)]
@@ -40,20 +38,20 @@ pub(crate) struct Crew {
     stop: Arc<AtomicBool>,
     poll: Poll,
     consumers: Vec<Consumer>,
-    /// Consumers without a connection that are to have one.
+    /// Consumers waiting to connect.
     waiting: VecDeque<usize>,
-    /// Connections begun and not subscribed yet.
+    /// Connections started but not yet subscribed.
     opening: usize,
-    /// Connections begun, for the ramp.
+    /// Connections started so far, for `ramp`.
     begun: u64,
-    /// Connections a second.
+    /// Connections per second.
     ramp: Option<f64>,
     reader: Reader,
     desk: Desk,
     seen: Seen,
 }
 
-/// What one turn of a consumer brought.
+/// A summary of the messages from one readiness event.
 #[derive(Debug, Default)]
 struct Heard {
     opened: bool,
@@ -113,7 +111,7 @@ impl Crew {
         self.close(&mut buffer)
     }
 
-    /// Reads on until nothing more comes: what is too much comes when everything owed is there.
+    /// Reads until the connections are quiet, to catch duplicates that arrive after all expected events.
     fn read_on(&mut self, events: &mut Events, buffer: &mut [u8]) {
         for _ in 0..LAST_LOOKS_MAX {
             if self.poll.poll(events, Some(IDLE_TURN)).is_err() || events.is_empty() {
@@ -125,7 +123,7 @@ impl Crew {
         }
     }
 
-    /// Begins connections as far as pace and backlog allow; returns how long the next poll may sleep.
+    /// Starts as many connections as `ramp` and `OPENING_MAX` allow. Returns the timeout for the next poll.
     fn open_more(&mut self, start: u64) -> Duration {
         while self.opening < OPENING_MAX && !self.waiting.is_empty() {
             let now = self.shared.now();
@@ -176,7 +174,7 @@ impl Crew {
             }
             Said::Open => {
                 heard.opened = true;
-                // Before the next event is checked: it may be in the same read.
+                // This cannot be deferred, because the first event may be in the same read.
                 if std::mem::take(&mut is_joining) {
                     check.skip_to(|session| shared.on_follower(session, from_beginning));
                 }
@@ -214,7 +212,7 @@ impl Crew {
             (turn, _) => turn,
         };
         self.after(index, turn);
-        // A cut during a replay by cursor restarts the replay, so counting repeated events would prevent all progress.
+        // A disconnect restarts a replay by cursor, so counting repeated events would prevent all progress.
         self.cut_if_due(index, if uses_cursor { heard.delivered } else { heard.events });
     }
 
@@ -223,7 +221,7 @@ impl Crew {
         let first = !consumer.was_open;
         consumer.mark_open();
         self.opening = self.opening.saturating_sub(1);
-        // Grows by itself: nothing is out of range.
+        // The histogram resizes automatically, so this cannot fail.
         let recorded = self.seen.opening.record(now.saturating_sub(consumer.began));
         debug_assert!(recorded.is_ok());
         self.seen.compressed += u64::from(consumer.is_compressed());
@@ -275,7 +273,7 @@ impl Crew {
         }
     }
 
-    /// Closes every account.
+    /// Finishes every consumer's checks and returns the results.
     fn close(mut self, buffer: &mut [u8]) -> Seen {
         self.read_what_stalled(buffer);
         self.desk.close(&mut self.seen);
@@ -290,7 +288,7 @@ impl Crew {
         self.seen
     }
 
-    /// Lets stalled consumers read on until nothing more comes, so that the server tells what it did to them.
+    /// Drains the stalled consumers to learn whether the server dropped their events or disconnected them.
     fn read_what_stalled(&mut self, buffer: &mut [u8]) {
         let mut stalled: Vec<&mut Consumer> = self.consumers.iter_mut().filter(|one| one.plan.stalls).collect();
         let mut quiet = 0;

@@ -1,8 +1,7 @@
-//! What a thread of consumers has beside on the session transport: an account per stream, and a connection per session on
-//! which it acknowledges.
+//! The session transport's part of a consumer thread: checks each stream and acknowledges tracked events.
 //!
-//! On each connection one POST is on its way at a time; it takes all that has become due, so that a session that is
-//! behind catches up in large steps.
+//! Each session acknowledges over a dedicated connection, with one POST in flight. A POST carries all acknowledgements
+//! that are due, up to a limit, so a session that falls behind catches up in large batches.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,36 +22,36 @@ use crate::load::publishers::publisher::{Publisher, Turn};
 use crate::load::shared::Shared;
 use crate::load::target::Target;
 
-/// Acknowledgements of one POST: below what every relay takes.
+/// Maximum acknowledgements per POST, chosen to stay below the relay's request limit.
 const ACKS_MAX: usize = 500;
 
-/// See the module.
+/// The stream checkers and acknowledgement connections of one thread.
 #[derive(Debug)]
 pub(super) struct Desk {
     target: Arc<Target>,
     shared: Arc<Shared>,
-    /// By consumer; empty on other transports.
+    /// Indexed by consumer; empty on other transports.
     watches: Vec<Watch>,
-    /// By consumer: where it acknowledges, if it does.
+    /// Indexed by consumer; `None` if it does not acknowledge.
     lines: Vec<Option<Line>>,
-    /// When which consumer is to acknowledge what. All take as long, so that the times ascend.
+    /// Scheduled acknowledgements as (time, consumer, event). The delay is constant, so the times ascend.
     due: VecDeque<(u64, usize, Name)>,
 }
 
-/// Where a session acknowledges.
+/// A session's connection for acknowledgements.
 #[derive(Debug)]
 struct Line {
     publisher: Publisher,
     course: Arc<Course>,
     session: Arc<str>,
-    /// Due, and not posted.
+    /// Due but not yet sent.
     waiting: Vec<Name>,
-    /// Posted, and not answered.
+    /// Sent and awaiting the response.
     posted: Vec<Name>,
 }
 
 impl Desk {
-    /// The desk of consumers with these plans; its tokens are those behind the consumers'.
+    /// Opens the acknowledgement connections. Their tokens follow the consumers' tokens.
     pub(super) fn open(
         target: &Arc<Target>,
         shared: &Arc<Shared>,
@@ -74,7 +73,7 @@ impl Desk {
         Ok(Self { target: Arc::clone(target), shared: Arc::clone(shared), watches, lines, due: VecDeque::new() })
     }
 
-    /// Reads an event that a consumer was sent.
+    /// Verifies an event and schedules any acknowledgement for it.
     pub(super) fn read(
         &mut self,
         consumer: usize,
@@ -95,13 +94,13 @@ impl Desk {
         received
     }
 
-    /// How long nothing is due.
+    /// Returns the time until the next acknowledgement is due.
     pub(super) fn next_due(&self) -> Duration {
         let left = |&(at, ..): &(u64, usize, Name)| Duration::from_nanos(at.saturating_sub(self.shared.now()));
         self.due.front().map_or(Duration::MAX, left)
     }
 
-    /// Acknowledges what is due. To be called when all consumers have read what was there.
+    /// Sends the acknowledgements that are due. Call it after all consumers have read their input.
     pub(super) fn acknowledge(&mut self) -> Result<(), Failure> {
         let now = self.shared.now();
         let mut ready = Vec::new();
@@ -121,7 +120,7 @@ impl Desk {
         Ok(())
     }
 
-    /// Something has happened to the connection with that token.
+    /// Handles a readiness event of an acknowledgement connection.
     pub(super) fn turn(&mut self, token: usize, closed: bool, answering: &mut Histogram<u64>) -> Result<(), Failure> {
         let (now, consumer) = (self.shared.now(), token - self.watches.len());
         let (Some(Some(line)), Some(watch)) = (self.lines.get_mut(consumer), self.watches.get_mut(consumer)) else {
@@ -142,7 +141,7 @@ impl Desk {
         self.post(consumer, now)
     }
 
-    /// Posts what waits, if the last answer has come.
+    /// Sends a consumer's waiting acknowledgements, unless a request is in flight.
     fn post(&mut self, consumer: usize, now: u64) -> Result<(), Failure> {
         let Some(Some(line)) = self.lines.get_mut(consumer) else { return Ok(()) };
         if !line.publisher.is_ready() || line.waiting.is_empty() {
@@ -155,7 +154,7 @@ impl Desk {
         line.publisher.flush().map_err(|error| Failure::Local("sending acknowledgements", error))
     }
 
-    /// Closes the accounts: what has no outcome is a fault, unless the run was ended before.
+    /// Adds the outcomes to `seen`. An unsettled delivery is an error unless the run was interrupted.
     pub(super) fn close(&mut self, seen: &mut Seen) {
         for watch in &self.watches {
             seen.outcomes.add(&watch.outcomes);
@@ -167,8 +166,8 @@ impl Desk {
     }
 }
 
-/// Carries a change of what is unsettled over to the run.
+/// Applies a change in one stream's unsettled deliveries to the run's total.
 fn count(shared: &Shared, before: u64, after: u64) {
-    // Wraps around where it falls, and so does the sum.
+    // A decrease wraps around, and so does the addition.
     shared.unsettled.fetch_add(after.wrapping_sub(before), Ordering::SeqCst);
 }

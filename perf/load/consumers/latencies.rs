@@ -1,12 +1,11 @@
-//! How long events took to their consumers, kept in the parts that a [`Span`](crate::load::span::Span) is dealt out to,
-//! so that a ratio of latencies has a spread as one of rates has.
+//! Delivery latencies, split into the same parts as a [`Span`](crate::load::span::Span) to estimate their variation.
 
 use hdrhistogram::Histogram;
 
 use super::add_histogram;
 use crate::load::span::{PARTS, SLICE, nanoseconds};
 
-/// Nanoseconds from events' stamps to their receipt, by part.
+/// Nanoseconds from each event's timestamp to its receipt, by part.
 #[derive(Debug)]
 pub(crate) struct Latencies([Histogram<u64>; PARTS]);
 
@@ -15,11 +14,11 @@ impl Latencies {
         Self(std::array::from_fn(|_| nanoseconds()))
     }
 
-    /// Notes an event that was stamped so long after the measured stretch began. Both in nanoseconds.
+    /// Records a latency for an event stamped `stamped` after measurement began. Both are in nanoseconds.
     pub(super) fn record(&mut self, stamped: u64, latency: u64) {
         let slice = u128::from(stamped) / SLICE.as_nanos();
         if let Some(part) = self.0.get_mut((slice % PARTS as u128) as usize) {
-            // Grows by itself: nothing is out of range.
+            // The histogram resizes automatically, so this cannot fail.
             let recorded = part.record(latency);
             debug_assert!(recorded.is_ok());
         }
@@ -29,14 +28,14 @@ impl Latencies {
         self.0.iter_mut().zip(&other.0).for_each(|(sum, other)| add_histogram(sum, other));
     }
 
-    /// All of them.
+    /// Returns all parts merged.
     pub(crate) fn whole(&self) -> Histogram<u64> {
         let mut whole = nanoseconds();
         self.0.iter().for_each(|part| add_histogram(&mut whole, part));
         whole
     }
 
-    /// Those of each part; a short stretch has empty ones.
+    /// Returns the parts. Some are empty after a short run.
     pub(crate) fn parts(&self) -> &[Histogram<u64>] {
         &self.0
     }

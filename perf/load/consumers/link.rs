@@ -1,4 +1,4 @@
-//! One connection of ours: what waits to be sent, and what the server says.
+//! A non-blocking client connection with an output buffer and a protocol decoder.
 
 use std::io::{self, Read as _, Write as _};
 
@@ -12,35 +12,33 @@ use crate::load::failure::Failure;
 use crate::load::target::Target;
 use crate::load::transport::Transport;
 
-/// Receive buffer of a consumer that stops reading: small, so that the server feels it soon.
+/// A stalled consumer's receive buffer, kept small so that backpressure reaches the server soon.
 const STALLED_RECEIVE_BYTES: usize = 4096;
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(super) stream: Transport,
     pub(super) decoder: Decoder,
-    /// Bytes to send, and how many of them are gone.
+    /// Queued output, of which `sent` bytes have been written.
     pub(crate) out: Vec<u8>,
     sent: usize,
     pub(super) open: bool,
 }
 
-/// What a turn of a connection came to.
+/// A connection's state after a readiness event.
 #[derive(Debug)]
 pub(crate) enum Turn {
-    /// It goes on.
     On,
-    /// The server ended it: why.
+    /// The server closed the connection, for this reason.
     Ended(String),
-    /// What came is not the protocol: how so.
+    /// The server violated the protocol, in this way.
     Broken(String),
-    /// The run cannot be made.
+    /// The run must be aborted.
     Failed(Failure),
 }
 
 impl Link {
-    /// Begins a connection with these bytes. One that `stalls` has little room for what it does not read.
+    /// Starts connecting, and queues the request `out`. With `stalls`, the receive buffer is small.
     pub(crate) fn begin(
         target: &Target,
         (out, decoder): (Vec<u8>, Decoder),
@@ -54,14 +52,14 @@ impl Link {
         Ok(Self { stream, decoder, out, sent: 0, open: false })
     }
 
-    /// What it was begun for can begin.
+    /// Marks the handshake as complete.
     pub(crate) fn mark_open(&mut self) {
         if !std::mem::replace(&mut self.open, true) {
             acknowledge_alike(self.stream.socket());
         }
     }
 
-    /// Sends what waits, reads what is there, to the end if the server has `closed`, and hands what was said to `on`.
+    /// Sends queued bytes, and passes received messages to `on`. If the server has `closed`, reads to the end.
     pub(crate) fn turn(&mut self, closed: bool, buffer: &mut [u8], on: Hear<'_>) -> io::Result<Turn> {
         self.flush()?;
         loop {
@@ -73,8 +71,8 @@ impl Link {
                         return Ok(Turn::Broken(fault.0));
                     }
                     self.flush()?;
-                    // A short read left nothing behind but an end that came with it; what comes later brings a new
-                    // edge.
+                    // A short read has emptied the socket, and new data triggers a new edge. Only a pending EOF does
+                    // not.
                     if count < buffer.len() && !closed {
                         return Ok(Turn::On);
                     }
@@ -86,12 +84,12 @@ impl Link {
         }
     }
 
-    /// Sends what waits, as far as the socket takes it.
+    /// Writes queued bytes until the socket is full.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while let Some(rest) = self.out.get(self.sent..).filter(|rest| !rest.is_empty()) {
             match self.stream.write(rest) {
                 Ok(count) => self.sent += count,
-                // Not connected yet, or full: the socket says when.
+                // Still connecting, or full. A readiness event will follow.
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotConnected) => {
                     return Ok(());
                 }
@@ -112,10 +110,10 @@ fn connect(address: &ListenAddress, stalls: bool) -> io::Result<TcpStream> {
     };
     let socket = Socket::new(domain, Type::STREAM, None)?;
     if stalls {
-        // The window is offered with the first packet, so the buffer has to be small before.
+        // The SYN advertises the window, so set the buffer size before connecting.
         socket.set_recv_buffer_size(STALLED_RECEIVE_BYTES)?;
     }
-    // In the file system a connection stands at once, or has to wait for its turn to be accepted.
+    // A Unix socket connects at once, or must block until the accept backlog has space.
     socket.set_nonblocking(domain != Domain::UNIX)?;
     match socket.connect(&server) {
         Err(error) if error.raw_os_error() != Some(EINPROGRESS) => return Err(error),
@@ -127,10 +125,9 @@ fn connect(address: &ListenAddress, stalls: bool) -> io::Result<TcpStream> {
     Ok(TcpStream::from_std(socket.into()))
 }
 
-/// Puts a connection that has just been opened into the state in which it would be after a short silence anyway: what
-/// is read is acknowledged at once. A client that has just answered something (a greeting, in the WebSocket protocols
-/// that have one) counts as interactive to the kernel and holds its acknowledgements back, for as long as events keep
-/// coming; servers would be compared by how they begin.
+/// Enables `TCP_QUICKACK`, the state that a connection reaches anyway after a short silence. Linux treats a client that
+/// has just replied, as in a WebSocket handshake, as interactive, and delays its ACKs while events keep arriving. That
+/// would bias the comparison by each server's handshake.
 fn acknowledge_alike(stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     let _as_it_is = socket2::SockRef::from(stream).set_tcp_quickack(true);
@@ -138,5 +135,5 @@ fn acknowledge_alike(stream: &TcpStream) {
     let _ = stream;
 }
 
-/// Linux's number for a connection that is under way.
+/// The error number on Linux.
 const EINPROGRESS: i32 = 115;

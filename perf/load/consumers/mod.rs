@@ -1,9 +1,6 @@
-//! The receiving side: many consumers in a few threads, each with its own `Poll`.
+//! Runs many consumers on a few threads, each with its own `Poll`.
 //!
-//! [`Fleet`] spreads the consumers over threads and gathers what they saw; [`crew`] is one thread; [`consumer`] one
-//! consumer, which keeps its account across connections, and [`link`] one of these; [`latencies`] is how long events took
-//! to them; [`desk`] is what a thread has beside on the session transport, and [`watch`] the account of a stream there.
-//! Threads share nothing but [`Shared`].
+//! [`Fleet`] distributes the consumers and merges their results. The threads share only [`Shared`] counters.
 
 mod consumer;
 mod crew;
@@ -32,7 +29,7 @@ use latencies::Latencies;
 pub(crate) use link::{Link, Turn};
 use watch::Outcomes;
 
-/// What one consumer is to do.
+/// The configuration of one consumer.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) websocket: bool,
@@ -41,15 +38,15 @@ pub(crate) struct Plan {
     /// Subscribes and resumes with a cursor.
     pub(crate) uses_cursor: bool,
     pub(crate) follows: Follows,
-    /// attr-match filters it subscribes with.
+    /// Its `attr-match` filters.
     pub(crate) filters: Arc<[String]>,
     /// Stops reading once subscribed.
     pub(crate) stalls: bool,
-    /// Begins with what the sessions already hold.
+    /// Starts with a replay of the buffered events.
     pub(crate) from_beginning: bool,
-    /// Cuts its connection after this many events, and resumes.
+    /// Disconnects and resumes after this many events.
     pub(crate) cut_every: Option<u64>,
-    /// On the session transport: what it watches.
+    /// The session to read, on the session transport.
     pub(crate) watches: Option<Watched>,
 }
 
@@ -80,12 +77,12 @@ impl Plan {
     }
 }
 
-/// A session as one of its streams knows it.
+/// The configuration of one stream on the session transport.
 #[derive(Debug, Clone)]
 pub(crate) struct Watched {
     pub(crate) course: Arc<Course>,
     pub(crate) session: Arc<str>,
-    /// This stream acknowledges what is tracked.
+    /// Whether this stream acknowledges tracked events.
     pub(crate) acknowledges: bool,
 }
 
@@ -134,27 +131,27 @@ fn session_filter(names: impl Iterator<Item = String>) -> Arc<[String]> {
     Arc::new([serde_json::json!({ "session": names.collect::<Vec<_>>() }).to_string()])
 }
 
-/// What the consumers of a run saw.
+/// The combined results of consumers.
 #[derive(Debug)]
 pub(crate) struct Seen {
     pub(crate) tally: Tally,
     pub(crate) latency: Latencies,
     /// Nanoseconds from connecting to being subscribed.
     pub(crate) opening: Histogram<u64>,
-    /// Connections consumers cut, and resumed.
+    /// Deliberate disconnects.
     pub(crate) cuts: u64,
     /// Connections that the server agreed to compress, and connections for which it ignored the offer.
     pub(crate) compressed: u64,
     pub(crate) compression_declined: u64,
     /// Gap notices that consumers with a cursor received.
     pub(crate) gaps: u64,
-    /// Times the relay said that something was evicted.
+    /// `replay-exhausted` notices.
     pub(crate) exhausted: u64,
-    /// Consumers that had stopped reading and were cut by the server.
+    /// Stalled consumers that the server disconnected.
     pub(crate) stalled_cut: u64,
-    /// Events the server said it left out for consumers that had stopped reading.
+    /// Events that the server reported as dropped for stalled consumers.
     pub(crate) stalled_shed: u64,
-    /// What became of tracked deliveries, and nanoseconds from an acknowledgement's sending to its answer.
+    /// The outcomes of tracked deliveries. `acknowledging` has the acknowledgements' response times in nanoseconds.
     pub(crate) outcomes: Outcomes,
     pub(crate) acknowledging: Histogram<u64>,
 }
@@ -177,7 +174,6 @@ impl Seen {
         }
     }
 
-    /// Adds what other consumers saw.
     pub(crate) fn add(&mut self, other: &Self) {
         self.tally.add(&other.tally);
         self.latency.add(&other.latency);
@@ -195,12 +191,12 @@ impl Seen {
 }
 
 fn add_histogram(sum: &mut Histogram<u64>, other: &Histogram<u64>) {
-    // Both grow by themselves, so that nothing is out of range.
+    // The histograms resize automatically, so this cannot fail.
     let added = sum.add(other);
     debug_assert!(added.is_ok());
 }
 
-/// The consumers of a run, at work.
+/// The running consumer threads.
 #[derive(Debug)]
 pub(crate) struct Fleet {
     shared: Arc<Shared>,
@@ -209,7 +205,7 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `plans` in `threads` threads, opening `ramp` connections a second at most.
+    /// Starts `plans` on `threads` threads, opening at most `ramp` connections per second.
     pub(crate) fn start(
         target: &Arc<Target>,
         shared: &Arc<Shared>,
@@ -235,7 +231,7 @@ impl Fleet {
         Ok(Self { shared: Arc::clone(shared), crews, stop })
     }
 
-    /// Ends all consumers and returns what they saw.
+    /// Stops all consumers and returns their results.
     pub(crate) fn finish(self) -> Seen {
         self.stop.store(true, Ordering::SeqCst);
         let mut seen = Seen::new();

@@ -1,9 +1,8 @@
-//! The account of one stream of the session transport: the order of its session's log, and what became of every tracked
-//! delivery. Knows no socket.
+//! Checks one stream of the session transport: the order of the session log, and the outcome of each tracked delivery.
 //!
-//! The log comes without a gap. Beside it comes nothing but attempts, each announced, in their order, none after the
-//! acknowledgement was answered; and a dead letter comes behind the last one only. Of a session's streams one keeps
-//! account of the attempts, and acknowledges.
+//! The log must have no gaps. Each redelivery must be announced, have the next attempt number and precede the response
+//! to the acknowledgement. A dead letter must follow the last attempt. One stream per session tracks attempts and
+//! acknowledges.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,23 +11,22 @@ use crate::load::decode::Labels;
 use crate::load::event::session::{ATTEMPTS, Course, Delivered, Name};
 use crate::load::event::{Reader, Received};
 
-/// How long an attempt may still come that was on its way when its acknowledgement was answered. Nanoseconds.
+/// Nanoseconds after an acknowledgement's response during which an attempt already in flight may still arrive.
 const CROSSING: u64 = 50_000_000;
 
-/// What became of tracked deliveries.
+/// Counts of the outcomes of tracked deliveries.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Outcomes {
-    /// Acknowledged, and that was answered.
+    /// Acknowledgements that the relay confirmed.
     pub(crate) acknowledged: u64,
-    /// Acknowledgements that were not sent.
+    /// Acknowledgements skipped on purpose.
     pub(crate) acks_lost: u64,
-    /// Attempts but the first.
+    /// Attempts after the first.
     pub(crate) redelivered: u64,
     pub(crate) dead_lettered: u64,
 }
 
 impl Outcomes {
-    /// Adds another stream's.
     pub(crate) fn add(&mut self, other: &Self) {
         self.acknowledged += other.acknowledged;
         self.acks_lost += other.acks_lost;
@@ -37,27 +35,26 @@ impl Outcomes {
     }
 }
 
-/// A tracked delivery.
 #[derive(Debug)]
 struct Tracked {
     attempts: u32,
     is_settled: bool,
 }
 
-/// See the module.
+/// The checker of one session stream.
 #[derive(Debug)]
 pub(crate) struct Watch {
     course: Arc<Course>,
-    /// It is the one that acknowledges.
+    /// Whether this stream acknowledges.
     is_lead: bool,
-    /// The newest entry of the log.
+    /// The latest sequence number in the log.
     last: Option<u64>,
-    /// The event that is to come again next.
+    /// The event named by the last redelivery notice.
     announced: Option<Name>,
     tracked: HashMap<Name, Tracked>,
-    /// When they were settled; they leave `tracked` a little later.
+    /// Acknowledged deliveries and their times. They stay in `tracked` for `CROSSING`.
     settled: VecDeque<(u64, Name)>,
-    /// Deliveries that are to be acknowledged, and have not been taken over.
+    /// Deliveries whose acknowledgement the caller has yet to schedule.
     pub(crate) to_ack: Vec<Name>,
     pub(crate) outcomes: Outcomes,
 }
@@ -76,12 +73,12 @@ impl Watch {
         }
     }
 
-    /// Tracked deliveries that nothing has become of.
+    /// Returns the number of deliveries that are neither acknowledged nor dead-lettered.
     pub(crate) fn unsettled(&self) -> u64 {
         (self.tracked.len() - self.settled.len()) as u64
     }
 
-    /// Notes an event. What the relay says itself, and what comes again as it should, is foreign to the run's account.
+    /// Checks an event. The relay's own events and valid redeliveries are `Received::Foreign`.
     pub(crate) fn read(&mut self, reader: &mut Reader, event: &[u8], labels: &Labels<'_>) -> Received {
         self.try_read(reader, event, labels).unwrap_or_else(Received::Damaged)
     }
@@ -121,7 +118,7 @@ impl Watch {
         Ok(Received::Foreign)
     }
 
-    /// An event has come for the first time.
+    /// Records an event's first delivery.
     fn begin(&mut self, name: Name) {
         if self.is_lead && self.course.is_tracked(name.strand) {
             self.tracked.insert(name, Tracked { attempts: 1, is_settled: false });
@@ -181,7 +178,7 @@ impl Watch {
         Ok(())
     }
 
-    /// An acknowledgement has been answered.
+    /// Records the response to an acknowledgement.
     pub(crate) fn on_acknowledged(&mut self, name: Name, now: u64) {
         if let Some(tracked) = self.tracked.get_mut(&name).filter(|tracked| !tracked.is_settled) {
             tracked.is_settled = true;
@@ -190,7 +187,7 @@ impl Watch {
         }
     }
 
-    /// Forgets what was settled long ago. To be called when all has been read that had come by `now`.
+    /// Removes deliveries settled more than `CROSSING` ago. Call it after reading all input received by `now`.
     pub(crate) fn forget(&mut self, now: u64) {
         while let Some((_, name)) = self.settled.pop_front_if(|(at, _)| *at + CROSSING < now) {
             self.tracked.remove(&name);
@@ -205,7 +202,7 @@ mod tests {
     use crate::load::event::session::testing::{course, delivered};
     use crate::load::event::{Author, Mark};
 
-    /// A stream that acknowledges, and what it is sent.
+    /// A simulated stream that acknowledges.
     struct Stream {
         watch: Watch,
         reader: Reader,
@@ -224,7 +221,7 @@ mod tests {
             self.watch.read(&mut self.reader, event, &Labels { id: id.as_bytes(), name: name.as_bytes() })
         }
 
-        /// The tracked event of that number, in the log or once more.
+        /// Delivers tracked event `seq`, as a redelivery if `again` is set.
         fn event(&mut self, seq: u64, again: bool) -> Received {
             let mut event = Vec::new();
             self.author.write(&mut event, 0, seq, 0);
@@ -260,7 +257,7 @@ mod tests {
         assert_eq!((names.len(), stream.watch.unsettled()), (2, 2));
         stream.watch.on_acknowledged(names[0], 1000);
         assert_eq!(stream.watch.unsettled(), 1);
-        // It was on its way.
+        // This attempt was already in flight.
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
         stream.watch.forget(1001 + CROSSING);
         assert_eq!(

@@ -1,8 +1,7 @@
-//! Server-sent events as a consumer reads them: a response whose body is messages of lines.
+//! The Server-Sent Events decoder.
 //!
-//! A relay's stream is read to the letter: it has the fields of an event, each once, and the comments of the contract,
-//! and anything else is a fault. Of other servers' streams unknown fields and comments are passed over, as the standard
-//! wants.
+//! A relay's stream is checked strictly: a repeated or unknown field, or an unknown comment, is an error. For other
+//! servers, unknown fields and comments are ignored, as the standard requires.
 
 use memchr::{memchr, memmem};
 
@@ -13,7 +12,6 @@ use super::{Fault, Hear, Labels, MESSAGE_BYTES_MAX, Said, beginning};
 /// A session whose gap notice stands in for `: open`, which the reference relay does not send.
 pub(crate) const MARKER_SESSION: &str = "aep-load-marker";
 
-/// The decoder of one event stream.
 #[derive(Debug)]
 pub(crate) struct EventStream {
     state: State,
@@ -25,12 +23,12 @@ pub(crate) struct EventStream {
 enum State {
     Head(HeadReader),
     Body(Body),
-    /// A refusal, and what its body has said so far.
+    /// An error response: its status, its body's framing and the text so far.
     Refusal(u16, Body, Vec<u8>),
 }
 
 impl EventStream {
-    /// A decoder of a stream. A relay's is open with its comment `open`, another server's with its head.
+    /// Creates a decoder. A relay's stream opens with the comment `open`, and another server's with its headers.
     pub(crate) fn new(dialect: Dialect) -> Self {
         let messages = Messages { dialect, pending: Vec::new(), joined: Vec::new() };
         Self { state: State::Head(HeadReader::default()), gzip: None, messages }
@@ -99,21 +97,20 @@ impl EventStream {
     }
 }
 
-/// Whose stream it is.
+/// The variant of SSE that the server sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// A relay's, of activity.
+    /// The activity relay.
     Relay,
-    /// A relay's, of activity, with cursors: events have no name, and notices are named messages.
+    /// The activity relay with cursors: events have no name, and notices are named messages.
     Cursors,
-    /// A relay's, of a session: what is sent beside the session's log has no `id:`, and a place in the log may come
-    /// alone.
+    /// The session transport: events outside the session log have no `id:`, and an `id:` may come alone.
     Sessions,
-    /// Another server's.
+    /// Any other server.
     Any,
 }
 
-/// The fields of a message, as far as an event has them.
+/// The fields of one SSE message.
 #[derive(Debug, Default)]
 struct Fields<'a> {
     data: Option<&'a [u8]>,
@@ -121,13 +118,13 @@ struct Fields<'a> {
     name: Option<&'a [u8]>,
 }
 
-/// Messages out of a body's pieces.
+/// Splits a response body into SSE messages.
 #[derive(Debug)]
 struct Messages {
     dialect: Dialect,
-    /// A message begun and not ended.
+    /// An incomplete message.
     pending: Vec<u8>,
-    /// Data of several lines, joined.
+    /// Multi-line data, joined.
     joined: Vec<u8>,
 }
 
@@ -135,7 +132,7 @@ impl Messages {
     fn feed(&mut self, piece: &[u8], on: Hear<'_>) -> Result<(), Fault> {
         let mut rest = piece;
         if !self.pending.is_empty() {
-            // The end may lie across the seam, but not before it.
+            // The terminator may start in the last buffered byte, but not earlier.
             let seam = self.pending.len() - 1;
             self.pending.extend_from_slice(piece);
             let Some(end) = self.pending.get(seam..).and_then(|tail| memmem::find(tail, b"\n\n")) else {
@@ -256,7 +253,7 @@ fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: Hear<'_>) -> Opt
     Some(())
 }
 
-/// Whether the contract has such a comment.
+/// Handles a comment. Returns whether the protocol defines it.
 fn on_comment(dialect: Dialect, comment: &[u8], on: Hear<'_>) -> bool {
     let comment = std::str::from_utf8(comment).unwrap_or_default();
     let is_session = dialect == Dialect::Sessions;
@@ -294,7 +291,7 @@ mod tests {
 
     const HEAD: &str = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
 
-    /// A response with each text in a chunk of its own.
+    /// Builds a response with one chunk per text.
     fn chunks(texts: &[&str]) -> Vec<u8> {
         let body: String = texts.iter().map(|text| format!("{:x}\r\n{text}\r\n", text.len())).collect();
         format!("{HEAD}{body}").into_bytes()

@@ -1,19 +1,17 @@
-//! The little of HTTP/1.1 a load generator reads: a response's head, and a body by length, by chunks or until close.
+//! A minimal HTTP/1.1 response parser: headers, and bodies delimited by length, chunks or close.
 
 use memchr::{memchr, memmem};
 
 use super::Fault;
 
-/// Longest head taken.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// Longest chunk-size line taken.
 const SIZE_LINE_BYTES_MAX: usize = 256;
 
-/// The head of a response.
+/// A response's status and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) status: u16,
-    /// Field lines, names in lower case.
+    /// Headers, with lowercase names.
     pub(crate) fields: Vec<(String, String)>,
 }
 
@@ -34,12 +32,12 @@ impl Head {
         Ok(Self { status, fields })
     }
 
-    /// Value of a field, its name in lower case.
+    /// Returns a header's value. `name` must be lowercase.
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
         self.fields.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// How the body is framed.
+    /// Returns a decoder for the body.
     pub(crate) fn body(&self) -> Result<Body, Fault> {
         if self.field("transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
             return Ok(Body::Chunked(Chunked { line: Vec::new(), left: 0, place: Place::Size }));
@@ -53,12 +51,12 @@ impl Head {
     }
 }
 
-/// Collects a head that arrives in pieces.
+/// Buffers a response's headers until they are complete.
 #[derive(Debug, Default)]
 pub(crate) struct HeadReader(Vec<u8>);
 
 impl HeadReader {
-    /// Takes more bytes. With the head complete: the head, and what of `input` follows it.
+    /// Adds input. Once the headers are complete, returns them and the rest of `input`.
     pub(crate) fn feed<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Head, &'a [u8])>, Fault> {
         let known = self.0.len();
         self.0.extend_from_slice(input);
@@ -74,23 +72,21 @@ impl HeadReader {
     }
 }
 
-/// A body, as it is read.
+/// The framing state of a response body.
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// That many bytes are still to come.
+    /// The number of bytes remaining.
     Length(u64),
-    /// Chunks.
     Chunked(Chunked),
-    /// Everything up to the end of the connection.
     UntilClose,
 }
 
-/// Where in the chunks.
+/// The state of a chunked body.
 #[derive(Debug)]
 pub(crate) struct Chunked {
-    /// Beginning of an unfinished size line.
+    /// An incomplete size or trailer line.
     line: Vec<u8>,
-    /// Bytes left of the chunk, its CRLF included; of the trailer, unused.
+    /// Bytes remaining in the chunk, including its CRLF.
     left: u64,
     place: Place,
 }
@@ -104,7 +100,7 @@ enum Place {
 }
 
 impl Body {
-    /// Takes from the front of `input` and returns the next piece of content, empty if `input` holds no more of it.
+    /// Advances `input` and returns the next piece of content, which is empty if `input` has no more.
     pub(crate) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], Fault> {
         match self {
             Self::Length(left) => {
@@ -118,7 +114,7 @@ impl Body {
         }
     }
 
-    /// Whether something of the framing was begun and has not ended.
+    /// Returns whether a chunk or the trailer is partly received.
     pub(crate) fn is_within(&self) -> bool {
         match self {
             Self::Chunked(chunked) => match chunked.place {
@@ -130,7 +126,6 @@ impl Body {
         }
     }
 
-    /// Whether the body is complete.
     pub(crate) fn is_done(&self) -> bool {
         match self {
             Self::Length(left) => *left == 0,
@@ -146,7 +141,7 @@ impl Chunked {
             match self.place {
                 Place::End => return Ok(&[]),
                 Place::Data => {
-                    // The last two bytes of what is left are the chunk's CRLF.
+                    // The last two bytes of `left` are the chunk's CRLF.
                     let (taken, rest) = input.split_at(clamp(self.left, input.len()));
                     let content = clamp(self.left.saturating_sub(2), taken.len());
                     let (piece, end) = taken.split_at(content);
@@ -207,7 +202,7 @@ impl Chunked {
     }
 }
 
-/// Whether `bytes` are the next ones of the CRLF behind a chunk of which so many bytes are left.
+/// Returns whether `bytes` continue a chunk's CRLF, of which `left` bytes remain.
 fn is_end(bytes: &[u8], left: u64) -> bool {
     bytes.is_empty() || (2 - clamp(left, 2)..).zip(bytes).all(|(place, byte)| b"\r\n".get(place) == Some(byte))
 }
@@ -220,7 +215,7 @@ fn clamp(left: u64, have: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// Content of a response cut into pieces, and whether it was complete.
+    /// Decodes a response in pieces of `piece` bytes. Returns the content and whether it is complete.
     fn content(response: &[u8], piece: usize) -> Result<(Vec<u8>, bool), Fault> {
         let (mut reader, mut body, mut all) = (HeadReader::default(), None, Vec::new());
         for cut in response.chunks(piece) {

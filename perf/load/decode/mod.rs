@@ -1,8 +1,6 @@
-//! What a consumer's connection says: bytes as they come → [`Said`], in any cut. Sans-IO.
+//! Incremental decoders from a server's bytes to [`Said`] values, without I/O.
 //!
-//! One decoder per binding: [`event_stream`] (SSE over [`http`]), [`websocket`] (frames by `tungstenite`), [`nats`].
-//! Events are handed out as slices of the bytes read wherever they lie whole in them, so that reading costs little
-//! beside receiving. A decoder never holds more than one unfinished message, and no message above
+//! Events borrow from the input unless they span reads. A decoder buffers at most one incomplete message, of up to
 //! [`MESSAGE_BYTES_MAX`].
 
 pub(crate) mod event_stream;
@@ -11,43 +9,41 @@ mod inflate;
 pub(crate) mod nats;
 pub(crate) mod websocket;
 
-/// Largest message taken from a server.
+/// A larger message is a protocol error.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// What a server said to a consumer.
+/// A decoded message from the server.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Said<'a> {
-    /// The server has read all that was sent to it: a consumer is subscribed, an emitter's batch was taken.
+    /// The server has processed everything sent: a consumer is subscribed, or a publisher's batch is accepted.
     Open,
-    /// An event, as delivered, with its labels where the binding has any.
+    /// An event, with its SSE labels if the protocol has them.
     Event(&'a [u8], Option<Labels<'a>>),
-    /// That many events were left out.
+    /// This many events were dropped.
     Shed(u64),
-    /// Not everything behind the position asked for is there any more.
+    /// Some events after the resume position are no longer available.
     Exhausted,
     /// A cursor that covers all events before it.
     Cursor(&'a [u8]),
     /// A consumer with a cursor may have missed events.
     Gap,
-    /// The server says why it will close.
+    /// The server will close the connection, for this reason.
     Goodbye(&'a str),
-    /// The server will not have this consumer: status, or 0 if the protocol has none, and the answer's beginning.
+    /// A request was refused: the status (0 if the protocol has none) and the start of the response.
     Refused(u16, String),
 }
 
-/// Who hears what a server said.
+/// A callback for decoded messages.
 pub(crate) type Hear<'a> = &'a mut dyn FnMut(Said<'_>);
 
-/// What an event stream of a relay says of an event beside its data.
+/// The `id:` and `event:` fields of an SSE message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Labels<'a> {
-    /// The field `id`.
     pub(crate) id: &'a [u8],
-    /// The field `event`.
     pub(crate) name: &'a [u8],
 }
 
-/// A stream that is not what it should be.
+/// A protocol violation by the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fault(pub(crate) String);
 
@@ -66,7 +62,7 @@ pub(crate) enum Decoder {
 }
 
 impl Decoder {
-    /// Takes what was read; appends to `reply` what has to be answered.
+    /// Decodes `input`, and appends any protocol replies to `reply`.
     pub(crate) fn feed(&mut self, input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<(), Fault> {
         match self {
             Self::EventStream(stream) => stream.feed(input, on),
@@ -84,7 +80,7 @@ impl Decoder {
         }
     }
 
-    /// Whether something was begun and has not ended.
+    /// Returns whether a message is partly received.
     pub(crate) fn is_within(&self) -> bool {
         match self {
             Self::EventStream(stream) => stream.is_within(),
@@ -94,13 +90,13 @@ impl Decoder {
     }
 }
 
-/// The beginning of something whose end has not been read yet.
+/// A buffer for an incomplete message.
 #[derive(Debug, Default)]
 struct Pending(Vec<u8>);
 
 impl Pending {
-    /// Hands what was pending, together with `input`, to `whole`, which answers how many bytes of it were whole; the
-    /// rest is pending then. Nothing is copied of an input that ends where something ends.
+    /// Passes the buffered bytes and `input` to `whole`, which returns how many it consumed, and buffers the rest.
+    /// Nothing is copied if the buffer is empty and all input is consumed.
     fn feed(&mut self, input: &[u8], whole: impl FnOnce(&[u8]) -> Result<usize, Fault>) -> Result<(), Fault> {
         if self.0.is_empty() {
             let used = whole(input)?;
@@ -118,7 +114,7 @@ impl Pending {
     }
 }
 
-/// Beginning of an answer, fit for one line of an error.
+/// Returns the first 200 bytes of `text` on one line, for an error message.
 fn beginning(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text.get(..200).unwrap_or(text));
     text.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -126,11 +122,11 @@ fn beginning(text: &[u8]) -> String {
 
 #[cfg(test)]
 pub(crate) mod testing {
-    //! Feeds a decoder every cut of its input.
+    //! Helpers that feed a decoder its input in pieces of every size.
 
     use super::{Decoder, Fault, Labels, Said};
 
-    /// What was said, in words, for input cut into pieces of `piece` bytes.
+    /// Decodes `input` in pieces of `piece` bytes. Returns the messages as text, the replies and the result.
     pub(crate) fn said(mut decoder: Decoder, input: &[u8], piece: usize) -> (Vec<String>, Vec<u8>, Result<(), Fault>) {
         let (mut all, mut reply) = (Vec::new(), Vec::new());
         let result = input.chunks(piece).try_for_each(|cut| {
@@ -154,7 +150,7 @@ pub(crate) mod testing {
         (all, reply, result)
     }
 
-    /// Asserts the same words for every cut.
+    /// Asserts that every piece size yields the `expected` messages.
     pub(crate) fn assert_said(decoder: impl Fn() -> Decoder, input: &[u8], expected: &[&str]) {
         for piece in 1..=input.len() {
             let (all, _, result) = said(decoder(), input, piece);

@@ -1,13 +1,11 @@
-//! The client side of the NATS core protocol: as much as a consumer needs.
+//! A minimal client-side decoder for the NATS core protocol.
 
 use memchr::memchr;
 
 use super::{Fault, Hear, MESSAGE_BYTES_MAX, Pending, Said, beginning};
 
-/// The decoder of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Nats {
-    /// An operation begun and not ended.
     pending: Pending,
 }
 
@@ -21,7 +19,7 @@ impl Nats {
     }
 }
 
-/// Handles the whole operations at the front of `input`; returns how many bytes they are.
+/// Handles the complete operations at the start of `input`. Returns their length in bytes.
 fn operations(input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<usize, Fault> {
     let mut used = 0;
     loop {
@@ -48,7 +46,7 @@ fn operations(input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<usize, 
         }
         match line {
             b"PING" => reply.extend_from_slice(b"PONG\r\n"),
-            // The opening ends in a PING: its answer says that the subscriptions before it stand.
+            // Our requests end with a PING, so the PONG confirms everything before it.
             b"PONG" => on(Said::Open),
             _ if line.starts_with(b"INFO ") || line == b"+OK" => {}
             _ if line.starts_with(b"-ERR") => on(Said::Refused(0, beginning(line))),

@@ -1,8 +1,6 @@
-//! WebSocket as a consumer or an emitter reads it: the upgrade's answer, then frames whose headers `tungstenite`
-//! parses.
+//! The WebSocket decoder for clients: the upgrade response, then frames, whose headers `tungstenite` parses.
 //!
-//! With a relay, the frames of its contract are understood: the answer to `subscribe` opens the consumer, `dropped` and
-//! `closing` are told. With servers that know no `hello`, the upgrade alone opens it and every text is an event.
+//! It interprets the activity relay's protocol messages, unless it was created with [`WebSocket::plain`].
 
 use std::io::Cursor;
 
@@ -15,36 +13,34 @@ use super::http::HeadReader;
 use super::inflate::MessageInflater;
 use super::{Fault, Hear, MESSAGE_BYTES_MAX, Pending, Said, beginning};
 
-/// What our frames are masked with. A fixed key is fine where no proxy stands between us and a server under test.
+/// The masking key. A fixed key is safe without a proxy in front of the server under test.
 const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x9e];
 
 /// Longest payload of a control frame (RFC 6455 §5.5).
 const CONTROL_BYTES_MAX: usize = 125;
 
-/// The decoder of one connection.
 #[derive(Debug)]
 pub(crate) struct WebSocket {
-    /// `Sec-WebSocket-Accept` as it has to be; cleared once it was seen.
+    /// The expected `Sec-WebSocket-Accept`; `None` after the upgrade.
     accept: Option<String>,
     head: HeadReader,
-    /// Texts to send once upgraded.
+    /// Messages to send after the upgrade.
     greeting: Vec<String>,
-    /// Answers to wait for until open: one per subscription. None: every text is handed out as it is.
+    /// The number of `subscribed` replies still expected. `None` passes every message on as an event.
     awaited: Option<usize>,
-    /// A frame begun and not ended.
     pending: Pending,
     /// Set if the server accepted permessage-deflate.
     inflater: Option<Box<MessageInflater>>,
 }
 
 impl WebSocket {
-    /// A decoder for the answer to a request with this `key`. After the upgrade the texts of `greeting` are sent; the
-    /// consumer is open once `awaited` of them were answered with `subscribed` (an emitter's: with `hello`).
+    /// Creates a decoder for an upgrade request with this `key`. It sends `greeting` after the upgrade, and reports
+    /// `Said::Open` after `awaited` `subscribed` replies and for each `pong`.
     pub(crate) fn new(key: &str, greeting: Vec<String>, awaited: usize) -> Self {
         Self { awaited: Some(awaited), ..Self::plain(key, greeting) }
     }
 
-    /// The same for a server of another kind: open once upgraded, and each text is an event.
+    /// Creates a decoder that reports `Said::Open` after the upgrade, and every text message as an event.
     pub(crate) fn plain(key: &str, greeting: Vec<String>) -> Self {
         let accept = Some(derive_accept_key(key.as_bytes()));
         Self {
@@ -91,7 +87,7 @@ impl WebSocket {
     }
 }
 
-/// Handles the whole frames at the front of `input`; returns how many bytes they are.
+/// Handles the complete frames at the start of `input`. Returns their length in bytes.
 fn frames(
     input: &[u8],
     mut inflater: Option<&mut MessageInflater>,
@@ -172,7 +168,7 @@ fn on_text(text: &[u8], awaited: &mut usize, on: Hear<'_>) -> Result<(), Fault> 
                 on(Said::Open);
             }
         }
-        // An emitter asks for a pong behind every batch, the first behind its hello: each says "read up to here".
+        // A publisher sends a ping after its hello and after every batch, so a pong confirms those.
         "pong" => on(Said::Open),
         "dropped" => on(Said::Shed(frame["count"].as_u64().ok_or_else(strange)?)),
         "cursor" => on(Said::Cursor(frame["cursor"].as_str().ok_or_else(strange)?.as_bytes())),
@@ -185,7 +181,7 @@ fn on_text(text: &[u8], awaited: &mut usize, on: Hear<'_>) -> Result<(), Fault> 
     Ok(())
 }
 
-/// Appends a text message of ours.
+/// Appends a masked text frame.
 pub(crate) fn push_text(out: &mut Vec<u8>, text: &[u8]) {
     push_frame(out, OpCode::Data(Data::Text), text);
 }

@@ -1,12 +1,11 @@
-//! The events of a run: valid AEP events that carry their own account.
+//! Generates and verifies self-describing test events.
 //!
-//! Each bears a *mark* in its data: which run, which session, which sequence number, and when it was meant to be sent;
-//! and it ends in the CRC-32 of everything before. A consumer needs nothing else to tell loss, doubles, order, damage
-//! and latency, so it reads these alone and parses no JSON. Sessions are numbered; one publisher writes one session,
-//! hence the order of arrival at the server is the order of sequence numbers.
+//! Each event's data contains a *mark* (run, session, sequence number and intended send time) and ends with a CRC-32 of
+//! the preceding bytes. That is enough to detect loss, duplicates, reordering and corruption, and to measure latency,
+//! without parsing JSON. Each session has one publisher, so its events reach the server in sequence order.
 //!
-//! The session transport has another envelope around the same account: [`session`]. Events from a [`trace`] have no
-//! mark; [`replay`] writes and verifies them.
+//! [`session`] wraps the mark in the session transport's envelope. Events from a [`trace`] have no mark; [`replay`]
+//! writes and verifies them.
 
 pub(crate) mod replay;
 pub(crate) mod session;
@@ -20,10 +19,10 @@ use memchr::memmem::Finder;
 use super::decode::Labels;
 use replay::Replay;
 
-/// What every event begins with, up to its id.
+/// The start of every event, up to its id.
 const BEGINNING: &str = "{\"aep\":\"0.1\",\"id\":\"";
 const MARK_KEY: &[u8] = b"\"mark\":\"";
-/// Widths of the mark's hexadecimal fields, one full stop between each: run, session, seq, nanoseconds.
+/// The widths of the mark's dot-separated hexadecimal fields: run, session, seq, nanoseconds.
 const WIDTHS: [usize; 4] = [8, 6, 10, 14];
 const MARK_BYTES: usize = 8 + 1 + 6 + 1 + 10 + 1 + 14;
 const BEFORE_PAD: &[u8] = b"\",\"pad\":\"";
@@ -31,42 +30,39 @@ const BEFORE_SUM: &[u8] = b"\",\"sum\":\"";
 /// Width of the checksum, in hexadecimal digits.
 const SUM_BYTES: usize = 8;
 const END: &[u8] = b"\"}}";
-/// Events a reader remembers to compare others with, and the longest of them.
+/// The size of a reader's cache of verified events, and the largest event it stores.
 const KNOWN_EVENTS: usize = 1024;
 const KNOWN_BYTES_MAX: usize = 32 << 10;
-/// Longest event.
 pub(crate) const EVENT_BYTES_MAX: usize = 0xff_ffff;
-/// A sequence number as long as any that an event of the least size has room for.
+/// The largest sequence number that fits in an event of the minimum size.
 const LONGEST_SEQ: u64 = 999_999_999;
-/// As long as the time of any run.
+/// A timestamp of the same length as real ones.
 const SOME_TIME: &str = "2026-01-01T00:00:00.000Z";
 
-/// What an event says about itself.
+/// The identity and send time embedded in an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
-    /// The run that made it: a relay may carry other events meanwhile.
+    /// The run's id, which distinguishes its events from other traffic.
     pub(crate) run: u32,
-    /// Number of its session.
     pub(crate) session: u32,
     /// Sequence number, from 1.
     pub(crate) seq: u64,
-    /// When it was meant to be sent, in nanoseconds of the run.
+    /// The intended send time, in nanoseconds of the run.
     pub(crate) at: u64,
 }
 
-/// What an event that came turns out to be.
+/// The result of verifying a received event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Received {
-    /// One of the run, as it was sent.
+    /// An intact event of this run.
     Whole(Mark),
-    /// One of the run, and not as it was sent: what is wrong with it.
+    /// An altered event of this run, with the reason.
     Damaged(&'static str),
-    /// Somebody else's: a relay may carry other events meanwhile.
+    /// Not an event of this run.
     Foreign,
 }
 
-/// What stands around the numbers of a session's events: before the id's, behind it, between `seq` and the mark, and
-/// behind the checksum's object.
+/// The fixed text of a session's events: before the id's number, before `seq`'s value, before the mark, and at the end.
 pub(crate) type Frame = [Vec<u8>; 4];
 
 /// Where a run's events come from.
@@ -86,25 +82,24 @@ impl EventSource {
     }
 }
 
-/// Writes the events of one run.
+/// Generates the events of one run.
 #[derive(Debug)]
 pub(crate) struct Author {
     run: u32,
-    /// By number.
+    /// Indexed by session number.
     sessions: Vec<Frame>,
-    /// Length every event is filled up to.
+    /// The length to which events are padded.
     size: usize,
-    /// Bytes to fill with.
     filler: Vec<u8>,
 }
 
 impl Author {
-    /// An author of `sessions` sessions whose events are `size` bytes long, or as short as they can be above that.
+    /// Creates a generator for `sessions` sessions. Events are padded to `size` bytes, but never truncated.
     pub(crate) fn new(run: u32, sessions: u32, size: usize, kind: &str, severity: Option<&str>, time: &str) -> Self {
         Self::of(run, size, (0..sessions).map(|number| frame(run, number, kind, severity, time)).collect())
     }
 
-    /// An author of sessions whose events are framed so.
+    /// Creates a generator from each session's fixed text.
     pub(crate) fn of(run: u32, size: usize, sessions: Vec<Frame>) -> Self {
         Self { run, sessions, size, filler: vec![b'x'; size] }
     }
@@ -140,7 +135,7 @@ impl Author {
     }
 }
 
-/// What stands around an event's numbers and its mark, in a session.
+/// Builds the fixed text of a session's events.
 fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str) -> Frame {
     let severity = severity.map_or(String::new(), |level| format!(",\"severity\":\"{level}\""));
     let after_id = format!(
@@ -156,12 +151,12 @@ fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str)
     ]
 }
 
-/// The least size that every event of such a run can have.
+/// Returns the smallest `--size` that all events of such a run fit in.
 pub(crate) fn event_bytes_min(sessions: u32, kind: &str, severity: Option<&str>) -> usize {
     least(frame(0, sessions.saturating_sub(1), kind, severity, SOME_TIME))
 }
 
-/// Bytes of an event without filling.
+/// Returns the maximum length of an event without padding.
 fn least(frame: Frame) -> usize {
     let author = Author::of(0, 0, vec![frame]);
     let mut event = Vec::new();
@@ -169,28 +164,26 @@ fn least(frame: Frame) -> usize {
     event.len()
 }
 
-/// Name of a session of a run.
 pub(crate) fn session_name(run: u32, session: u32) -> String {
     format!("load-{run:08x}-{session}")
 }
 
-/// Reads the events of one run.
+/// Verifies the events of one run.
 #[derive(Debug)]
 pub(crate) struct Reader {
     run: u32,
     mark: Finder<'static>,
-    /// The run's number, which every event of it bears several times.
+    /// Finds the run's id, which occurs several times in each of its events.
     name: Finder<'static>,
-    /// What the names of its sessions begin with.
+    /// The prefix of the run's session names.
     session: String,
-    /// Events found whole, by their checksum: what one consumer received, the next ones receive as well, and comparing
-    /// with it costs less than reading it anew.
+    /// Verified events, by checksum. Other consumers receive the same events, and comparing is cheaper than verifying.
     known: Vec<Known>,
     /// Set if the run replays a trace.
     replay: Option<Arc<Replay>>,
 }
 
-/// An event that was found whole, and the labels it had, if any.
+/// A verified event and its labels, if any.
 #[derive(Debug, Clone, Default)]
 struct Known {
     event: Vec<u8>,
@@ -200,7 +193,7 @@ struct Known {
 }
 
 impl Known {
-    /// The mark, if that is the same event with the same labels.
+    /// Returns the mark if the event and its labels equal the cached ones.
     fn read(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Option<Mark> {
         let is_same =
             self.event == event && labels.is_none_or(|labels| self.id == labels.id && self.name == labels.name);
@@ -234,7 +227,7 @@ impl Reader {
         Self { replay, ..self }
     }
 
-    /// Compares an event, and the labels its stream gave it, with what was sent, to the last bit.
+    /// Verifies that an event and its SSE labels are exactly what was sent.
     pub(crate) fn read(&mut self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
         let place = if self.replay.is_some() { crc32fast::hash(event) as usize % KNOWN_EVENTS } else { place(event) };
         if let Some(mark) = self.known.get(place).and_then(|known| known.read(event, labels)) {
@@ -286,7 +279,7 @@ impl Reader {
         Some(Mark { run: u32::try_from(run).ok()?, session: u32::try_from(session).ok()?, seq, at })
     }
 
-    /// Whether the labels are the position and the type of that event.
+    /// Returns whether the labels match the event's position and type.
     fn is_labelled(&self, event: &[u8], mark: Mark, labels: &Labels<'_>) -> bool {
         let (mut session, mut seq) = ([0; 20], [0; 20]);
         let mut number = |id: &[u8]| {
@@ -304,20 +297,20 @@ fn is_of_type(event: &[u8], name: &[u8]) -> Option<bool> {
     Some(behind.strip_prefix(b"\",\"type\":\"")?.strip_prefix(name)?.starts_with(b"\""))
 }
 
-/// Where an event is found among the known ones: its checksum decides.
+/// Returns the event's cache slot, derived from its checksum.
 fn place(event: &[u8]) -> usize {
     let digits = event.get(summed(event).len()..).unwrap_or_default();
     let digits = digits.first_chunk().map_or(0, |digits| u64::from_le_bytes(*digits));
-    // The four low bits of each digit, which tell most digits apart, go to the top by one multiplication.
+    // The low four bits distinguish most hexadecimal digits. The multiplication mixes them into the high bits.
     ((digits & 0x0f0f_0f0f_0f0f_0f0f).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % KNOWN_EVENTS
 }
 
-/// What the checksum of an event is made of.
+/// Returns the bytes that the checksum covers.
 fn summed(event: &[u8]) -> &[u8] {
     event.get(..event.len().saturating_sub(SUM_BYTES + END.len())).unwrap_or_default()
 }
 
-/// The checksum an event bears.
+/// Returns the checksum stored in the event.
 fn sum(event: &[u8]) -> Option<u64> {
     hex(event.get(summed(event).len()..)?.strip_suffix(END)?)
 }

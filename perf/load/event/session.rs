@@ -1,8 +1,9 @@
-//! The session transport's envelope around a run's events: what is posted, and what the relay makes of it.
+//! Test events for the session transport: builds the posted form and parses the delivered form.
 //!
-//! Each publisher writes [`STRANDS`] strands in turn, and the first of them are the tracked ones: what the rest of the
-//! generator calls a session, with numbers and an order of its own, is a strand here. The account stands in the payload
-//! and `delivery` behind it, so that what the relay adds is cut off before the account is read.
+//! All events are published to one session. Each publisher rotates through [`STRANDS`] *strands*, independently
+//! numbered sequences that the rest of the generator treats as sessions. The first strands are the tracked ones. The
+//! mark is in the payload and `delivery` comes last, so the relay's additions can be removed before the event is
+//! verified.
 
 use std::time::Duration;
 
@@ -11,18 +12,18 @@ use memchr::{memchr, memmem};
 use super::{Frame, SOME_TIME, least};
 use crate::load::decode::Labels;
 
-/// Strands of one publisher.
+/// Strands per publisher.
 pub(crate) const STRANDS: u32 = 10;
-/// Attempts a tracked event gets, asked for or by default.
+/// Attempts per tracked event, whether requested or by the relay's default.
 pub(crate) const ATTEMPTS: u32 = 3;
-/// What each event begins with, up to its id.
+/// The start of every event, up to its id.
 const BEGINNING: &[u8] = b"{\"aep_version\":\"0.1\",\"id\":\"";
-/// Between an attempt that failed and the next.
+/// The delay before a retry.
 const BACKOFF_MS: u64 = 10;
-/// How long the relay waits for an acknowledgement, beside the time it takes, when some are lost.
+/// The acknowledgement timeout requested with `--ack-loss`, in addition to `--ack-delay`.
 const ACK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// An event of the run.
+/// The identity of an event within a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Name {
     pub(crate) strand: u32,
@@ -40,17 +41,17 @@ pub(crate) struct Tracking {
     pub(crate) ack_loss: f64,
 }
 
-/// What a run does on the session transport.
+/// The parameters of a session transport run.
 #[derive(Debug)]
 pub(crate) struct Course {
     run: u32,
     publishers: u32,
-    /// Tracked strands of each publisher.
+    /// Tracked strands per publisher.
     tracked: u32,
-    /// From an event's receipt to its acknowledgement, in nanoseconds.
+    /// Nanoseconds from receiving an event to acknowledging it.
     pub(crate) ack_delay: u64,
     ack_loss: f64,
-    /// The member of `delivery` that tracked events are posted with, behind a comma; may be empty.
+    /// The `retry` member of tracked events' `delivery`, with a leading comma. Empty without `--ack-loss`.
     retry: String,
 }
 
@@ -71,12 +72,12 @@ impl Course {
         }
     }
 
-    /// How many strands there are.
+    /// Returns the total number of strands.
     pub(crate) fn strands(&self) -> u32 {
         self.publishers * STRANDS
     }
 
-    /// What stands around the numbers of each strand's events.
+    /// Returns the fixed text of each strand's events.
     pub(crate) fn frames(&self, time: &str) -> Vec<Frame> {
         (0..self.strands()).map(|strand| self.frame(strand, time)).collect()
     }
@@ -101,7 +102,7 @@ impl Course {
         ]
     }
 
-    /// Whether anything is tracked.
+    /// Returns whether any events are tracked.
     pub(crate) fn tracks(&self) -> bool {
         self.tracked > 0
     }
@@ -110,7 +111,7 @@ impl Course {
         strand / self.publishers < self.tracked
     }
 
-    /// The payloads of the subscriptions that a session has to what is published, tracked or not.
+    /// Returns the payloads of the subscriptions to the run's tracked and untracked events.
     pub(crate) fn filters(&self) -> Vec<String> {
         let source = publishing_session(self.run);
         let filter = |is_tracked: bool, mode: &str| {
@@ -121,22 +122,22 @@ impl Course {
         tracked.into_iter().chain(others).collect()
     }
 
-    /// Whether the acknowledgement of an attempt is lost. The same for whoever asks.
+    /// Decides deterministically whether to skip the acknowledgement of an attempt.
     pub(crate) fn is_lost(&self, name: Name, attempt: u32) -> bool {
         let number = (name.seq << 20 | u64::from(name.strand)).wrapping_add(u64::from(attempt) << 60);
-        // The finish of splitmix64: neighbours have nothing in common.
+        // The SplitMix64 mixer makes neighbouring inputs independent.
         let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((mixed >> 40) as f64 / (1_u64 << 24) as f64) < self.ack_loss
     }
 
-    /// An acknowledgement.
+    /// Builds the acknowledgement of an event.
     pub(crate) fn ack(&self, name: Name) -> Vec<u8> {
         let id = format!("{:08x}-{}-{}", self.run, name.strand, name.seq);
         posted("event.acknowledged", &format!("{{\"acknowledged_event_id\":\"{id}\"}}"))
     }
 
-    /// The event of that id, if it is one of the run.
+    /// Parses an event id, if it belongs to this run.
     pub(crate) fn name(&self, id: &[u8]) -> Option<Name> {
         let mut parts = std::str::from_utf8(id).ok()?.split('-');
         let run = u32::from_str_radix(parts.next()?, 16).ok()?;
@@ -144,7 +145,7 @@ impl Course {
         (run == self.run && parts.next().is_none()).then_some(name)
     }
 
-    /// Whether `delivery` is what the relay is to make of it for an event of that strand.
+    /// Returns whether an event's `delivery` member is correct for its strand.
     pub(crate) fn is_delivered(&self, strand: u32, delivered: &Delivered<'_>) -> bool {
         let is_tracked = self.is_tracked(strand);
         let kept = if is_tracked { self.retry.as_bytes() } else { b"" };
@@ -162,7 +163,7 @@ fn after_attempt(mut members: &[u8]) -> &[u8] {
     members
 }
 
-/// The type of what is tracked, and of the rest.
+/// Returns the event type of tracked or untracked events.
 fn kind(is_tracked: bool) -> &'static str {
     if is_tracked { "task.submitted" } else { "task.progress" }
 }
@@ -171,39 +172,39 @@ fn mode(is_tracked: bool) -> &'static str {
     if is_tracked { "at_least_once" } else { "best_effort" }
 }
 
-/// The session that everything is published in, which is also the events' source.
+/// Returns the name of the session that receives all published events, which is also their source.
 pub(crate) fn publishing_session(run: u32) -> String {
     format!("load-{run:08x}")
 }
 
-/// An event that is none of the run's account.
+/// Builds a control event, which has no mark.
 pub(crate) fn posted(kind: &str, payload: &str) -> Vec<u8> {
     let beginning = String::from_utf8_lossy(BEGINNING);
     format!("{beginning}load\",\"type\":\"{kind}\",\"source\":\"load\",\"created_at\":\"{SOME_TIME}\",\"payload\":{payload}}}")
         .into_bytes()
 }
 
-/// The least size that every event of such a run can have.
+/// Returns the smallest `--size` that all events of such a run fit in.
 pub(crate) fn event_bytes_min(tracking: Tracking, publishers: u32) -> usize {
     let course = Course::new(0, publishers, tracking);
     [0, course.strands() - 1].into_iter().map(|strand| least(course.frame(strand, SOME_TIME))).max().unwrap_or(0)
 }
 
-/// An event as a session's stream has it, taken apart.
+/// The parts of an event received from a session stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Delivered<'a> {
-    /// All before `delivery`.
+    /// The bytes before `delivery`.
     pub(crate) posted: &'a [u8],
     pub(crate) id: &'a [u8],
     mode: &'a [u8],
-    /// Its place in the session's log, which what is sent beside the log does not have.
+    /// The event's number in the session log, if it has one.
     pub(crate) sequence: Option<u64>,
-    /// Behind what the relay has put into `delivery`.
+    /// The bytes after `mode`, `sequence` and `cursor` in `delivery`.
     rest: &'a [u8],
 }
 
 impl<'a> Delivered<'a> {
-    /// Nothing, if it is not to the letter what a relay sends with these labels.
+    /// Splits an event. Returns `None` unless it has the relay's exact format and matches `labels`.
     pub(crate) fn read(event: &'a [u8], labels: &Labels<'_>) -> Option<Self> {
         let (posted, delivery) = event.split_at(memmem::rfind(event, b",\"delivery\":{\"mode\":\"")?);
         let (id, behind) = until_quote(posted.strip_prefix(BEGINNING)?)?;
@@ -223,12 +224,12 @@ impl<'a> Delivered<'a> {
         is_labelled.then_some(Self { posted, id, mode, sequence, rest })
     }
 
-    /// The text of a member of the relay's own payload.
+    /// Returns a string member of an event that the relay generated.
     pub(crate) fn text(&self, name: &str) -> Option<&'a [u8]> {
         Some(until_quote(self.behind(&format!("\"{name}\":\""))?)?.0)
     }
 
-    /// The number of a member of the relay's own payload.
+    /// Returns a numeric member of an event that the relay generated.
     pub(crate) fn number(&self, name: &str) -> Option<u32> {
         let value = self.behind(&format!("\"{name}\":"))?;
         let digits = value.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -240,7 +241,7 @@ impl<'a> Delivered<'a> {
     }
 }
 
-/// A string, and what stands behind its end.
+/// Splits `text` at the first quotation mark.
 fn until_quote(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = memchr(b'"', text)?;
     Some((text.get(..end)?, text.get(end + 1..)?))
@@ -248,11 +249,11 @@ fn until_quote(text: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 pub(crate) mod testing {
-    //! What a relay makes of an event.
+    //! Helpers that simulate the relay.
 
     use super::*;
 
-    /// The event as a session's stream has it, from what was posted.
+    /// Adds the relay's `delivery` members to a posted event.
     pub(crate) fn delivered(posted: &[u8], mode: &str, sequence: Option<u64>) -> Vec<u8> {
         let text = std::str::from_utf8(posted).unwrap();
         let place =
@@ -265,7 +266,7 @@ pub(crate) mod testing {
         .into_bytes()
     }
 
-    /// A run of one publisher, half of whose strands are tracked.
+    /// Returns a run with one publisher and half of its strands tracked.
     pub(crate) fn course(ack_loss: f64) -> Course {
         Course::new(0xfeed, 1, Tracking { tracked: 0.5, ack_delay: Duration::ZERO, ack_loss })
     }

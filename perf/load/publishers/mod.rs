@@ -1,8 +1,8 @@
-//! The sending side: all publishers in one thread, each with one batch on its way at a time.
+//! Runs all publishers on one thread, each with at most one batch in flight.
 //!
-//! At a fixed rate every batch has its time, and its events are stamped with it however late they leave, so that a
-//! server that makes publishers wait pays for it in latency (no coordinated omission). What we are late ourselves, from
-//! the moment a batch could have gone, is kept apart: it tells whether the generator was the bottleneck.
+//! At a fixed rate, events are stamped with their scheduled time however late they are sent, so backpressure shows up
+//! as latency (no coordinated omission). The generator's own delay, from when a batch could be sent, is recorded
+//! separately to show whether the generator was the bottleneck.
 
 pub(crate) mod publisher;
 mod timetable;
@@ -25,31 +25,30 @@ use super::target::{Target, Written};
 use publisher::{Publisher, Turn};
 
 const GATE: Token = Token(usize::MAX);
-/// Longest sleep: a run that was stopped is noticed after it.
+/// The maximum poll timeout, after which a stopped run is noticed.
 const IDLE_TURN: Duration = Duration::from_millis(50);
-/// `epoll` sleeps whole milliseconds: what is due before is slept for by the clock.
+/// `epoll` has millisecond resolution, so waits shorter than this use `thread::sleep`.
 const POLL_RESOLUTION_NS: u64 = 2_000_000;
 
-/// How events are published for a while.
+/// The rate and limits of one publishing phase.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pace {
-    /// Events of one batch.
+    /// Events per batch.
     pub(crate) batch: u32,
-    /// Events a second, all publishers together; none: as fast as the server takes them.
+    /// Total events per second. `None` is as fast as the server accepts them.
     pub(crate) rate: Option<f64>,
     /// Follows a trace's recorded timing, this many times as fast, instead of `rate`.
     pub(crate) speed: Option<f64>,
-    /// Events that may be on their way to consumers.
+    /// Maximum events published but not yet delivered.
     pub(crate) window: Option<u64>,
-    /// How long, and how many events at most.
+    /// The phase ends after `duration` or `events` events, whichever comes first.
     pub(crate) duration: Duration,
     pub(crate) events: u64,
-    /// Every session gets as many, give or take one, whichever publisher is faster; `events` is finite then.
+    /// Gives every session the same number of events, ±1, however fast its publisher is. Requires a finite `events`.
     pub(crate) evenly: bool,
 }
 
 impl Pace {
-    /// The pace the arguments ask for.
     pub(crate) fn new(arguments: &PaceArgs) -> Self {
         Self {
             batch: arguments.batch,
@@ -68,7 +67,7 @@ impl Pace {
     }
 }
 
-/// A stretch of publishing under way.
+/// The state of a publishing phase.
 #[derive(Debug)]
 struct Stretch {
     start: u64,
@@ -77,20 +76,20 @@ struct Stretch {
     interval: Option<f64>,
     publishers: usize,
     batch: u64,
-    /// Deliveries that may be owed when a batch goes.
+    /// Maximum outstanding deliveries at which a batch may be sent.
     ahead: u64,
     /// Events that may still be sent.
     left: u64,
 }
 
-/// What a stretch waits for.
+/// The condition that publishing waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
-    /// This time.
+    /// A time, in nanoseconds of the run.
     At(u64),
-    /// Answers to batches on their way.
+    /// Responses to batches in flight.
     Answer,
-    /// Consumers that are behind.
+    /// Consumers catching up with the window.
     Gate,
 }
 
@@ -119,7 +118,7 @@ impl Stretch {
         }
     }
 
-    /// When a publisher's first batch is due: they take turns.
+    /// Returns when a publisher's first batch is due. Publishers are staggered over one interval.
     fn first_due(&self, publisher: usize) -> u64 {
         let offset = self.interval.map_or(0.0, |interval| interval * publisher as f64 / self.publishers as f64);
         self.start.saturating_add(offset as u64)
@@ -129,7 +128,7 @@ impl Stretch {
         now >= self.end || self.left == 0
     }
 
-    /// Events of the next batch, of a publisher that may send `share` more.
+    /// Reserves the next batch of a publisher that may send `share` more events, and returns its size.
     fn take_batch(&mut self, share: u64) -> u64 {
         let batch = self.batch.min(self.left).min(share);
         self.left -= batch;
@@ -147,11 +146,11 @@ pub(crate) struct Press {
     publishing: Publishing,
     poll: Poll,
     publishers: Vec<Publisher>,
-    /// Events of the batch being made; kept for their buffers.
+    /// The current batch, kept to reuse its buffers.
     written: Vec<Written>,
-    /// Nanoseconds between the moment a batch could go and the moment it went.
+    /// Nanoseconds from when a batch could be sent until it was.
     pub(crate) own_lag: Histogram<u64>,
-    /// Nanoseconds from a batch's sending to its answer.
+    /// Response times in nanoseconds.
     pub(crate) answering: Histogram<u64>,
     /// Bytes of events sent.
     pub(crate) bytes: u64,
@@ -159,7 +158,7 @@ pub(crate) struct Press {
 }
 
 impl Press {
-    /// Connects publishers; each writes its share of the run's sessions.
+    /// Connects the publishers and divides the sessions among them.
     pub(crate) fn new(
         target: &Arc<Target>,
         shared: &Arc<Shared>,
@@ -194,14 +193,14 @@ impl Press {
         })
     }
 
-    /// Forgets what was measured so far.
+    /// Clears the measurements.
     pub(crate) fn reset(&mut self) {
         self.own_lag.reset();
         self.answering.reset();
         self.bytes = 0;
     }
 
-    /// Publishes at `pace`, and returns when every batch was answered.
+    /// Publishes at `pace`, and returns when every batch has been answered.
     pub(crate) fn publish(&mut self, pace: &Pace) -> Result<(), Failure> {
         let mut stretch = Stretch::new(pace, &self.shared, self.publishers.len());
         for (index, publisher) in self.publishers.iter_mut().enumerate() {
@@ -234,7 +233,7 @@ impl Press {
             }
             let wake = match next {
                 Next::At(due) => due.min(stretch.end),
-                // Past the end there is nothing to be on time for.
+                // After the end, there is no deadline to wake for.
                 _ if now >= stretch.end => u64::MAX,
                 _ => stretch.end,
             };
@@ -243,7 +242,7 @@ impl Press {
         Ok(())
     }
 
-    /// Sends every batch that may go now; tells what comes next.
+    /// Sends every batch that is due, and returns what to wait for next.
     fn send_due(&mut self, stretch: &mut Stretch, now: u64) -> Result<Next, Failure> {
         let mut next = Next::Answer;
         if stretch.is_over(now) {
@@ -268,7 +267,7 @@ impl Press {
         Ok(next)
     }
 
-    /// Grows whenever anything moves.
+    /// Returns counters that change whenever the run makes progress.
     fn movement(&self) -> (u64, u64) {
         (self.shared.delivered.load(Ordering::Relaxed), self.answering.len())
     }
@@ -279,7 +278,7 @@ impl Press {
         let now = self.shared.now();
         let stamp = if interval.is_some() { publisher.due } else { now };
         if interval.is_some() {
-            // Grows by itself: nothing is out of range.
+            // The histogram resizes automatically, so this cannot fail.
             let recorded = self.own_lag.record(now.saturating_sub(publisher.due.max(publisher.ready_since)));
             debug_assert!(recorded.is_ok());
         }
@@ -304,7 +303,7 @@ impl Press {
         }
     }
 
-    /// Handles what comes until `due`, and wakes no later than that.
+    /// Polls for responses, returning no later than `due`.
     fn wait(&mut self, events: &mut Events, due: u64) -> Result<(), Failure> {
         let now = self.shared.now();
         let left = due.saturating_sub(now);
@@ -314,7 +313,7 @@ impl Press {
             Duration::ZERO
         };
         if timeout.is_zero() && left > 0 {
-            // Answers wait meanwhile, which no latency depends on.
+            // This delays reading responses, but no delivery latency depends on those.
             std::thread::sleep(Duration::from_nanos(left.min(POLL_RESOLUTION_NS / 4)));
         }
         match self.poll.poll(events, Some(timeout)) {

@@ -1,4 +1,4 @@
-//! One publisher: a connection with at most one batch on its way, and the sessions only it writes.
+//! One publisher: a connection with at most one batch in flight, and the sessions that only it writes.
 
 use std::io::{self, Read as _, Write as _};
 use std::sync::Arc;
@@ -16,52 +16,50 @@ use crate::load::failure::Failure;
 use crate::load::target::Target;
 use crate::load::transport::Transport;
 
-/// Bytes of answers read at a time.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// One publisher.
 #[derive(Debug)]
 pub(crate) struct Publisher {
     stream: Transport,
     /// Index of its server among the targets.
     pub(crate) server: usize,
     answers: Answers,
-    /// Bytes to send, and how many of them are gone.
+    /// Queued output, of which `sent` bytes have been written.
     out: Vec<u8>,
     sent: usize,
-    /// Sessions it writes, and whose turn is next.
+    /// Its sessions, used in rotation.
     sessions: Vec<u32>,
     turn: usize,
     /// Replaces the rotation and the fixed rate while a trace is replayed with its recorded timing.
     timetable: Option<Timetable>,
-    /// Answers still to come.
+    /// Responses still expected.
     awaited: usize,
     sent_at: u64,
-    /// When the next batch is meant to go, in nanoseconds of the run, and the exact time it stands for.
+    /// When the next batch is due, in nanoseconds of the run. `due_exact` avoids accumulating rounding errors.
     pub(crate) due: u64,
     due_exact: f64,
-    /// Events it may still send in this stretch.
+    /// Events that it may still send in this phase.
     pub(crate) share: u64,
-    /// When the last answer came.
+    /// When the last response arrived.
     pub(crate) ready_since: u64,
 }
 
-/// How answers are read.
+/// The decoder for the server's responses.
 #[derive(Debug)]
 enum Answers {
     Http(HttpAnswers),
     Stream(Decoder),
 }
 
-/// Responses one behind another.
+/// A decoder for pipelined HTTP responses.
 #[derive(Debug, Default)]
 struct HttpAnswers {
     head: HeadReader,
-    /// The response being read: status, body, and its beginning.
+    /// The current response: its status, its body's framing and the start of its text.
     response: Option<(u16, Body, Vec<u8>)>,
 }
 
-/// What came of reading answers.
+/// A publisher's state after a readiness event.
 #[derive(Debug)]
 pub(crate) enum Turn {
     On,
@@ -81,7 +79,7 @@ impl Publisher {
         let target = target.server(token.0);
         let (out, answers, awaited) = match target.emitter(publishing)? {
             None => (Vec::new(), Answers::Http(HttpAnswers::default()), 0),
-            // The opening ends in a request for a sign that it was read.
+            // The handshake ends with a ping, whose reply is awaited.
             Some((opening, decoder)) => (opening, Answers::Stream(decoder), 1),
         };
         let stream = target.connect()?;
@@ -107,7 +105,7 @@ impl Publisher {
         })
     }
 
-    /// Begins a stretch whose first batch is due then, and in which it sends `share` events at most.
+    /// Starts a phase with its first batch at `due` and at most `share` events.
     pub(crate) fn begin(&mut self, due: u64, share: u64) {
         self.due = due;
         self.due_exact = due as f64;
@@ -115,21 +113,22 @@ impl Publisher {
         self.timetable = None;
     }
 
-    /// Makes the current stretch follow the recorded timing, `speed` times as fast.
+    /// Makes the current phase follow the recorded timing, `speed` times as fast.
     pub(crate) fn follow_recording(&mut self, replay: Arc<Replay>, speed: f64) {
         let timetable = Timetable::new(replay, speed, &self.sessions, self.due);
         self.due = timetable.next().0;
         self.timetable = Some(timetable);
     }
 
-    /// How many of `events` are for its sessions, if all `sessions` get as many, the first ones one more.
+    /// Returns this publisher's share if `events` are divided evenly among all `sessions`. The lowest sessions get the
+    /// remainder.
     pub(crate) fn share_of(&self, events: u64, sessions: u32) -> u64 {
         let sessions = u64::from(sessions);
         let more = self.sessions.iter().filter(|&&session| u64::from(session) < events % sessions).count();
         events / sessions * self.sessions.len() as u64 + more as u64
     }
 
-    /// Whether the last batch was answered.
+    /// Returns whether the last batch has been answered.
     pub(crate) fn is_ready(&self) -> bool {
         self.awaited == 0
     }
@@ -147,12 +146,12 @@ impl Publisher {
         (session, next_seq(session))
     }
 
-    /// Where to put what is to be sent.
+    /// Returns the output buffer.
     pub(crate) fn out(&mut self) -> &mut Vec<u8> {
         &mut self.out
     }
 
-    /// A batch of so many events was put into [`out`](Self::out).
+    /// Records that a batch was appended to [`out`](Self::out), and schedules the next one.
     pub(crate) fn on_sent(&mut self, now: u64, events: u64, answers: usize, interval: Option<f64>) {
         self.awaited += answers;
         self.share = self.share.saturating_sub(events);
@@ -161,7 +160,7 @@ impl Publisher {
         self.due = self.timetable.as_ref().map_or(self.due_exact as u64, |timetable| timetable.next().0);
     }
 
-    /// Sends what the socket takes.
+    /// Writes queued bytes until the socket is full.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while let Some(rest) = self.out.get(self.sent..).filter(|rest| !rest.is_empty()) {
             match self.stream.write(rest) {
@@ -176,7 +175,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// Sends what waits and reads the answers that are there, to the end if the server has `closed`.
+    /// Sends queued bytes and reads responses. If the server has `closed`, reads to the end.
     pub(crate) fn turn(&mut self, now: u64, closed: bool, answering: &mut Histogram<u64>) -> Turn {
         if let Err(error) = self.flush() {
             return Turn::Ended(error.to_string());
@@ -214,7 +213,7 @@ impl Publisher {
                     self.awaited = self.awaited.saturating_sub(taken);
                     if self.awaited == 0 {
                         self.ready_since = now;
-                        // Grows by itself: nothing is out of range.
+                        // The histogram resizes automatically, so this cannot fail.
                         let recorded = answering.record(now.saturating_sub(self.sent_at));
                         debug_assert!(recorded.is_ok());
                     }
@@ -231,7 +230,7 @@ impl Publisher {
 }
 
 impl HttpAnswers {
-    /// Counts complete answers that say yes; the first other one is `refused`.
+    /// Returns the number of complete 2xx responses, and stores the first other response in `refused`.
     fn feed(&mut self, input: &[u8], refused: &mut Option<(u16, String)>) -> Result<usize, Fault> {
         let mut rest = input;
         let mut taken = 0;

@@ -1,10 +1,10 @@
-//! One figure to be read: its label and unit, both from its name, and its value in a unit that fits it.
+//! Formats a measured value, deriving its label and unit from its JSON key.
 
 use serde_json::{Value, json};
 
 use crate::load::span::Spread;
 
-/// Ends of names, and the units they stand for; the first that fits.
+/// Name suffixes and their units. The first match applies.
 const UNITS: [(&str, &str); 8] = [
     ("_per_server_cpu_s", "/s of server CPU"),
     ("_per_s", "/s"),
@@ -36,22 +36,22 @@ const WORDING: [(&str, &str); 18] = [
     ("registering", "registration time"),
     ("accounts_wrong", "accounts whose devices are not all listed as connected"),
 ];
-/// Larger units, by the one that a figure has: from how much on each is taken, in that one. Largest first.
+/// For each base unit, the larger units and their factors, largest first.
 const LARGER: [(&str, &[(f64, &str)]); 2] =
     [("µs", &[(1e6, "s"), (1e3, "ms")]), ("bytes", &[(1_073_741_824.0, "GiB"), (1_048_576.0, "MiB"), (1024.0, "KiB")])];
 
-/// What was measured.
+/// A named measurement.
 #[derive(Debug)]
 pub(super) struct Figure {
-    /// Ends in its unit or, where it is a quotient, has it before `per`.
+    /// The JSON key, with the unit at the end or before `per`.
     pub(super) name: String,
     pub(super) value: f64,
-    /// Least and greatest over parts of the run.
+    /// The minimum and maximum over parts of the run.
     pub(super) spread: Option<Spread>,
 }
 
 impl Figure {
-    /// The name to be read, without what the unit tells.
+    /// Returns the human-readable name, without the unit.
     pub(super) fn label(&self) -> String {
         let name = self.name.as_str();
         let quotient = name.replace("_us_per_", "_per_");
@@ -64,18 +64,18 @@ impl Figure {
         WORDING.iter().fold(short.to_owned(), |label, (key, words)| label.replace(key, words)).replace('_', " ")
     }
 
-    /// The value and its unit, which a count has none of.
+    /// Returns the formatted value and its unit, which is empty for a count.
     pub(super) fn shown(&self) -> (String, &'static str) {
         (self.written(self.value), fitting(self.value, unit(&self.name)).1)
     }
 
-    /// Least and greatest in the unit of the value: "0.97–1.10"; empty where they are not known.
+    /// Returns the range in the value's unit, such as "0.97–1.10", or an empty string if it is unknown.
     pub(super) fn range(&self) -> String {
         let range = |spread: Spread| format!("{}–{}", self.written(spread.least), self.written(spread.greatest));
         self.spread.map(range).unwrap_or_default()
     }
 
-    /// A value of this figure in the unit that fits its own; of a ratio always to the hundredth.
+    /// Formats `value` in this figure's display unit. Ratios have two decimals.
     fn written(&self, value: f64) -> String {
         match fitting(self.value, unit(&self.name)) {
             (_, "×") => format!("{value:.2}"),
@@ -83,7 +83,7 @@ impl Figure {
         }
     }
 
-    /// Name and value as machines read them, and so the spread, if there is one.
+    /// Returns the JSON members for the value and its range, if any.
     pub(super) fn members(&self) -> impl Iterator<Item = (String, Value)> {
         let spread = self.spread.map(|Spread { least, greatest }| [("_least", least), ("_greatest", greatest)]);
         std::iter::once(("", self.value))
@@ -102,24 +102,24 @@ fn unit(name: &str) -> &'static str {
     UNITS.iter().find(|(end, _)| name.ends_with(end)).map_or("", |(_, unit)| unit)
 }
 
-/// The unit in which a value is a short number, and how much of its own it is.
+/// Returns the factor and name of the largest unit in which `value` is at least 1, or else the base unit.
 fn fitting(value: f64, unit: &'static str) -> (f64, &'static str) {
     let larger = LARGER.iter().find(|(of, _)| *of == unit).map_or(&[][..], |(_, larger)| larger);
     larger.iter().copied().find(|(from, _)| value.abs() >= *from).unwrap_or((1.0, unit))
 }
 
-/// A time to be read: "1.23 ms".
+/// Formats microseconds, for example as "1.23 ms".
 pub(super) fn time(micros: f64) -> String {
     let (scale, unit) = fitting(micros, "µs");
     format!("{} {unit}", shown(micros / scale))
 }
 
-/// A whole number as such.
+/// Converts a value to JSON, as an integer if it is whole.
 fn number(value: f64) -> Value {
     if value.fract() == 0.0 && value.abs() < 9e15 { json!(value as i64) } else { json!(value) }
 }
 
-/// A number to be read: counts in groups of three, the others with three digits.
+/// Formats a number: fractions below 100 with three digits, others rounded and in groups of three.
 pub(crate) fn shown(value: f64) -> String {
     if value.fract() != 0.0 && value.abs() < 100.0 {
         let places = if value.abs() < 1.0 { 3 } else { 1 + usize::from(value.abs() < 10.0) };

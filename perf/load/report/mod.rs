@@ -1,8 +1,7 @@
-//! A run's figures: one list, told as text, as JSON, and as an HTML page ([`page`]) with pictures ([`picture`]).
+//! A run's results, rendered as text, JSON or an HTML [`page`].
 //!
-//! A figure's name ends in its unit or, where it is a quotient, has it before `per` ([`figure`]). A ratio says how far it
-//! spreads over parts of the run. What it all comes to is a [`verdict`]. The report of an incomplete run tells how many
-//! events were undelivered instead of lost: what was on its way cannot be told from it.
+//! A [`figure`]'s name includes its unit, at the end or before `per`. An incomplete run reports missing events as
+//! `undelivered` rather than `lost`, because they may still have been in flight.
 
 mod figure;
 mod page;
@@ -27,42 +26,37 @@ pub(crate) use page::Page;
 use picture::Run;
 pub(crate) use verdict::Verdict;
 
-/// CPU of a thread, as a share of a processor, from which the generator may have been the bottleneck.
+/// The CPU utilization from which the generator may have been the bottleneck.
 const BUSY: f64 = 0.9;
-/// From this part of the latency measured on, the generator's own lag is no longer beside the point; both at the 99th
-/// percentile.
+/// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
 const LAG_PART: f64 = 0.2;
-/// The generator's own.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Percentiles told.
 const PERCENTILES: [(&str, f64); 5] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99)];
 
-/// What a run found out.
+/// The results of a run.
 #[derive(Debug)]
 pub(crate) struct Report {
-    /// Name of the scenario.
     pub(crate) scenario: &'static str,
-    /// Arguments, as given to the process.
+    /// The command-line arguments.
     pub(crate) parameters: Vec<String>,
-    /// In the order they are told.
+    /// In output order.
     figures: Vec<Figure>,
-    /// What to know when reading the figures.
+    /// Warnings and caveats.
     pub(crate) notes: Vec<String>,
-    /// Whether everything arrived once, whole and in order; of an incomplete run, what arrived.
+    /// Whether every event arrived once, intact and in order. An incomplete run ignores missing events.
     pub(crate) sound: bool,
-    /// What was wrong with what arrived, and how often.
+    /// Descriptions of the errors found.
     faults: Vec<String>,
-    /// Events that arrived.
     delivered: u64,
-    /// What the run is called that is told next, where a scenario makes several.
+    /// The label for the next curves and timelines, if a scenario compares several runs.
     pub(crate) run: &'static str,
-    /// Why the run ended early, if it did. Told before the account of what arrived.
+    /// Why the run ended early, if it did. Set it before calling `tally` or `judge`.
     pub(crate) incomplete: Option<String>,
     /// When the run began, UTC.
     date: String,
-    /// Where the generator ran.
+    /// A description of the generator's machine.
     machine: String,
-    /// Times to be drawn by percentile, and of what they are.
+    /// Titled histograms to plot by percentile.
     curves: Vec<(&'static str, Run<Histogram<u64>>)>,
     timelines: Vec<Run<Vec<Slice>>>,
 }
@@ -86,20 +80,19 @@ impl Report {
         }
     }
 
-    /// Adds a figure.
     pub(crate) fn figure(&mut self, name: impl Into<String>, value: f64) {
         self.spreading(name, value, None);
     }
 
-    /// Adds a figure with the least and greatest of it that parts of the run have.
+    /// Adds a figure with its minimum and maximum over parts of the run.
     fn spreading(&mut self, name: impl Into<String>, value: f64, spread: Option<Spread>) {
-        // What came behind the last whole slice is in the value alone.
+        // The parts omit the time after the last full slice, so the value may be outside their range.
         let spread =
             spread.map(|Spread { least, greatest }| Spread { least: least.min(value), greatest: greatest.max(value) });
         self.figures.push(Figure { name: name.into(), value, spread });
     }
 
-    /// Adds the ratio of a figure with something to the same without it, and how far it spreads over parts of the runs.
+    /// Adds the ratio of two runs' values, and its range over their `parts`.
     pub(crate) fn ratio(&mut self, name: &str, with_without: [f64; 2], parts: impl Iterator<Item = [f64; 2]>) {
         let ratio = |[with, without]: [f64; 2]| with / without;
         let spread = Spread::of(parts.map(ratio));
@@ -111,7 +104,7 @@ impl Report {
         self.spreading(name, ratio(with_without), spread);
     }
 
-    /// Adds the account of what arrived, and whether it is sound.
+    /// Adds the delivery counts as figures, and updates the verdict.
     pub(crate) fn tally(&mut self, tally: &Tally, expected: u64) {
         self.figure("expected", expected as f64);
         self.figure("delivered", tally.delivered as f64);
@@ -131,7 +124,7 @@ impl Report {
         self.judge(tally);
     }
 
-    /// Adds whether what arrived is sound.
+    /// Updates the verdict from the delivery counts.
     pub(crate) fn judge(&mut self, tally: &Tally) {
         let lost = if self.incomplete.is_some() { 0 } else { tally.lost };
         let tally = Tally { lost, ..*tally };
@@ -141,13 +134,13 @@ impl Report {
         self.faults.extend(found.map(|(what, count)| format!("{count} {what}")));
     }
 
-    /// Adds what is wrong beside what arrived.
+    /// Fails the run with an error other than a delivery count.
     pub(crate) fn fault(&mut self, what: String) {
         self.sound = false;
         self.faults.push(what);
     }
 
-    /// Adds what publishing cost without and with subscriptions that do not match.
+    /// Compares the cost of publishing without and with non-matching subscriptions.
     pub(crate) fn beside(&mut self, without: &Span, with: &Span) {
         if without.server_cpu.is_some() {
             let cpu = Slice::cpu_us_per_event;
@@ -199,19 +192,19 @@ impl Report {
         self.timeline(span.timeline);
     }
 
-    /// Has a run's throughput drawn.
+    /// Adds a run to the throughput chart.
     pub(crate) fn timeline(&mut self, timeline: Vec<Slice>) {
         if !timeline.is_empty() {
             self.timelines.push((self.run, timeline));
         }
     }
 
-    /// Has a run's times drawn by percentile.
+    /// Adds a run to the percentile chart.
     pub(crate) fn curve(&mut self, of: &'static str, times: &Histogram<u64>) {
         self.curves.push((of, (self.run, times.clone())));
     }
 
-    /// Adds latencies, and how late the generator itself was.
+    /// Adds the latencies and the generator's send delay.
     pub(crate) fn latency(&mut self, latency: &Histogram<u64>, own_lag: &Histogram<u64>) {
         if !own_lag.is_empty() {
             let lag = p99_us(own_lag);
@@ -240,7 +233,7 @@ impl Report {
         self.figure(format!("{what}_max_us"), histogram.max() as f64 / 1e3);
     }
 
-    /// Adds what consumers saw beside events.
+    /// Adds the consumers' delivery counts, compression, reconnects and gaps.
     pub(crate) fn seen(&mut self, seen: &Seen, expected: u64) {
         self.tally(&seen.tally, expected);
         self.compression(seen);
@@ -277,7 +270,7 @@ impl Report {
         }
     }
 
-    /// Adds what became of tracked deliveries, of which the server still holds so many.
+    /// Adds the outcomes of tracked deliveries. `pending` is the number that the server unexpectedly still holds.
     pub(crate) fn outcomes(&mut self, seen: &Seen, pending: u64) {
         let outcomes = &seen.outcomes;
         for (name, count) in [
@@ -295,7 +288,7 @@ impl Report {
         self.percentiles("ack", &seen.acknowledging);
     }
 
-    /// Adds memory per connection, from what the server held before and after them.
+    /// Adds memory per connection, from the server's memory before and after connecting.
     pub(crate) fn memory(&mut self, before: Option<u64>, after: Option<u64>, connections: u64) {
         if let (Some(before), Some(after)) = (before, after) {
             self.figure("server_memory_bytes", after as f64);
@@ -307,7 +300,7 @@ impl Report {
     pub(crate) fn print(&self, as_json: bool) -> Result<(), Failure> {
         let text = if as_json { format!("{:#}\n", self.json()) } else { self.text() };
         match std::io::stdout().write_all(text.as_bytes()) {
-            // A reader that has seen enough.
+            // The reader, such as `head`, has exited.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
             written => written.map_err(|error| Failure::Local("writing to standard output", error)),
         }
@@ -348,7 +341,6 @@ impl Report {
     }
 }
 
-/// The 99th percentile in microseconds.
 fn p99_us(nanoseconds: &Histogram<u64>) -> f64 {
     nanoseconds.value_at_percentile(99.0) as f64 / 1e3
 }

@@ -1,5 +1,4 @@
-//! The report as one self-contained HTML page: verdict, four tiles, pictures, every figure; light and dark, and readable
-//! on a phone.
+//! Renders the report as a self-contained, responsive HTML page with light and dark modes.
 
 use std::fs::{self, OpenOptions};
 use std::path::Path;
@@ -12,7 +11,7 @@ use super::{Report, VERSION};
 use crate::ink;
 use crate::load::failure::Failure;
 
-/// What one looks for first: a figure, and what it is called here.
+/// The headline figures and their titles.
 const TILES: [(&str, &str); 4] = [
     ("deliveries_per_s", "Deliveries"),
     ("latency_p99_us", "Latency, p99"),
@@ -22,13 +21,12 @@ const TILES: [(&str, &str); 4] = [
 
 const STYLE: &str = include_str!("page.css");
 
-/// Where the page goes.
+/// The path of the HTML report.
 #[derive(Debug)]
 pub(crate) struct Page<'a>(&'a Path);
 
 impl<'a> Page<'a> {
-    /// A file that can be written, as is found out before the run. What was there, or nothing, stays until there is a
-    /// report.
+    /// Checks before the run that `path` is writable, without changing or leaving a file.
     pub(crate) fn open(path: &'a Path) -> Result<Self, Failure> {
         let is_new = !path.exists();
         let opened = OpenOptions::new().create(true).append(true).open(path);
@@ -36,19 +34,18 @@ impl<'a> Page<'a> {
         tried.map(|()| Self(path)).map_err(|error| Failure::Page(path.into(), error))
     }
 
-    /// Writes the report's page.
     pub(crate) fn write(&self, report: &Report) -> Result<(), Failure> {
         fs::write(self.0, report.page()).map_err(|error| Failure::Page(self.0.into(), error))
     }
 }
 
 impl Report {
-    /// The page.
+    /// Returns the report as HTML.
     pub(super) fn page(&self) -> String {
         let (word, why) = self.judgement();
         let class = word.split(' ').next().unwrap_or_default().to_lowercase();
         let tiles: String = TILES.iter().map(|(name, title)| self.tile(name, title)).collect();
-        // What a scenario that makes two runs is there to tell.
+        // Ratios are the main result of scenarios that compare two runs.
         let ratios = self.figures.iter().filter(|figure| figure.shown().1 == "×");
         let ratios: String = ratios.map(ratio).collect();
         let notes: String =
@@ -74,7 +71,7 @@ impl Report {
         )
     }
 
-    /// One figure in large, or why there is none.
+    /// Renders a headline figure, or the reason why it is missing.
     fn tile(&self, name: &str, title: &str) -> String {
         let (value, unit, below) = match self.figures.iter().find(|figure| figure.name == name) {
             Some(figure) => {

@@ -1,7 +1,6 @@
-//! The report's pictures, SVG: times by percentile, and throughput over time, with a line for each run.
+//! The report's SVG charts: times by percentile, and throughput over time, with one line per run.
 //!
-//! A percentile is drawn only if at least [`BEYOND`] samples lie beyond it: further out a curve tells of single events.
-//! The axis of percentiles stretches their tail; a step on it is another "nine": 90, 99, 99.9 %.
+//! The percentile axis is logarithmic, with one "nine" per step: 90, 99, 99.9 %.
 
 use hdrhistogram::Histogram;
 use plotters::coord::Shift;
@@ -13,47 +12,47 @@ use super::figure::time;
 use crate::ink::{BESIDE, FAINT, GRID, MAIN, MINOR, TEXT, titled};
 use crate::load::span::Slice;
 
-/// Samples that must lie beyond a percentile.
+/// Samples required above a percentile to plot it. With fewer, the curve would show individual events.
 const BEYOND: f64 = 5.0;
-/// How far out the axis of percentiles goes at most.
+/// The end of the percentile axis: 99.999 %.
 const NINES_MAX: f64 = 5.0;
 /// Percentiles that are marked on every curve.
 const MARKED: [f64; 3] = [50.0, 99.0, 99.9];
-/// Small, so that its text keeps its size on a phone.
+/// Small, so that the text is not scaled down on a phone.
 const SIZE: (u32, u32) = (480, 300);
-/// The library draws letters a fifth smaller.
+/// `plotters` draws text a fifth smaller.
 const LETTERS: (&str, u32) = ("sans-serif", 16);
 
 type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
-/// One of the runs that are drawn in a picture: its name, empty where there is but one, and what was measured.
+/// A run's name (empty if there is only one run) and its data.
 pub(super) type Run<T> = (&'static str, T);
 
-/// A picture, and what its lines are.
+/// A chart and its legend.
 #[derive(Debug)]
 pub(super) struct Picture {
     pub(super) svg: String,
-    /// By run: its colour, and what is to be said of it.
+    /// Each run's colour and caption.
     pub(super) legend: Vec<(RGBColor, String)>,
 }
 
-/// Colour of a run: the last is what it is about, others are held against it.
+/// Returns a run's colour. The last run is the subject, and the others are baselines.
 fn colour(place: usize, runs: usize) -> RGBColor {
     if place + 1 == runs { MAIN } else { BESIDE }
 }
 
-/// "Nines" of a percentile: 2 for 99 %.
+/// Returns a percentile's number of nines: 2 for 99 %.
 fn nines(percentile: f64) -> f64 {
     -(1.0 - percentile / 100.0).log10()
 }
 
-/// How far out so many samples are drawn; nothing, if not even half of them.
+/// Returns how many nines `samples` support, or `None` if they do not support the median.
 fn reach(samples: u64) -> Option<f64> {
     let reach = (samples as f64 / BEYOND).log10().min(NINES_MAX);
     (reach >= nines(50.0)).then_some(reach)
 }
 
-/// Nanoseconds over percentiles.
+/// Plots histograms of nanoseconds by percentile.
 pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture> {
     let value =
         |times: &Histogram<u64>, nines: f64| (times.value_at_quantile(1.0 - 10_f64.powf(-nines)) as f64 / 1e3).max(0.1);
@@ -80,7 +79,7 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture
         mesh(&mut chart, "percentile", "", &|rarity| percentile_label(*rarity), &|micros| time(*micros))?;
         let mark =
             |times: &Histogram<u64>, percentile| (10_f64.powf(nines(percentile)), value(times, nines(percentile)));
-        // Stems lie below every line.
+        // Draw the stems first, so that the curves cover them.
         for (_, reach, (_, times)) in &lines {
             let stems = marked(*reach).map(|percentile| mark(times, percentile));
             chart.draw_series(stems.map(|at| PathElement::new([(at.0, low), at], FAINT.stroke_width(1))))?;
@@ -91,10 +90,10 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture
             chart.draw_series(LineSeries::new(points, colour.stroke_width(2)))?;
             for percentile in marked(*reach) {
                 let at = mark(times, percentile);
-                // Above the curve, which rises, there is room to its left, and below it to its right.
+                // The curve rises, so there is free space above it to the left and below it to the right.
                 let (to, place) = if percentile > 50.0 { (HPos::Right, (-2, -14)) } else { (HPos::Left, (6, 14)) };
                 let style = LETTERS.into_font().color(&TEXT).pos(Pos::new(to, VPos::Center));
-                // Of several runs the legend tells the times.
+                // With several runs, the values are in the legend.
                 let said = if lines.len() == 1 { format!("p{percentile} {}", time(at.1)) } else { String::new() };
                 let dot =
                     EmptyElement::at(at) + Circle::new((0, 0), 4, colour.filled()) + Text::new(said, place, style);
@@ -111,7 +110,7 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture
     Some(Picture { svg, legend })
 }
 
-/// Deliveries a second over time, or events where nothing was delivered.
+/// Plots deliveries per second over time, or events per second if nothing was delivered.
 pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Picture> {
     let all = || runs.iter().flat_map(|(_, timeline)| timeline);
     let end = all().map(|slice| slice.at).reduce(f64::max)?;
@@ -140,14 +139,14 @@ pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Pictur
     Some(Picture { svg, legend })
 }
 
-/// A span of times with some room about it, and at least a decade, so that there is a label in it.
+/// Adds a margin to a range and widens it to at least a decade, so that it contains a label.
 fn roomy(least: f64, greatest: f64) -> (f64, f64) {
     let (low, high) = (least / 1.4, greatest * 1.6);
     let widened = (10.0 * low / high).sqrt().max(1.0);
     (low / widened, high * widened)
 }
 
-/// Where a logarithmic axis has labels, and where it has lines between them.
+/// Returns the labelled and the minor grid lines of a logarithmic axis.
 fn decades(low: f64, high: f64) -> (Vec<f64>, Vec<f64>) {
     let lines = |digits: &[f64]| -> Vec<f64> {
         let powers = (low.log10().floor() as i32..=high.log10().ceil() as i32).map(|power| 10_f64.powi(power));
@@ -158,8 +157,8 @@ fn decades(low: f64, high: f64) -> (Vec<f64>, Vec<f64>) {
     (lines(labelled), lines(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0, 9.0]))
 }
 
-/// The same of an axis of percentiles that ends after so many nines. Its values are how many samples there are to one
-/// that lies beyond: 100 at the 99th percentile.
+/// Returns the labelled and the minor grid lines of a percentile axis of `end` nines. Axis values are 1 / (1 −
+/// quantile): 100 at the 99th percentile.
 fn percentiles(end: f64) -> (Vec<f64>, Vec<f64>) {
     let within = |line: &f64| line.log10() <= end + 1e-9;
     let powers = || (0..=5).map(|power| 10_f64.powi(power));
@@ -167,18 +166,18 @@ fn percentiles(end: f64) -> (Vec<f64>, Vec<f64>) {
     (powers().chain([2.0]).filter(within).collect(), between.filter(within).collect())
 }
 
-/// "0", "50", "90", "99", "99.9" … for one beyond in 1, 2, 10, 100, 1000.
+/// Formats the axis values 1, 2, 10, 100, 1000 as "0", "50", "90", "99", "99.9".
 fn percentile_label(rarity: f64) -> String {
     let places = (rarity.log10() - 2.0).max(0.0).round() as usize;
     format!("{:.places$}", 100.0 * (1.0 - 1.0 / rarity))
 }
 
-/// A number on a linear axis.
+/// Formats a linear axis label with up to two decimals.
 fn brief(value: &f64) -> String {
     format!("{}", (value * 100.0).round() / 100.0)
 }
 
-/// Grid, axes and their words.
+/// Draws the grid, axes and labels.
 fn mesh<'a, X, Y>(
     chart: &mut ChartContext<'a, SVGBackend<'a>, Cartesian2d<X, Y>>,
     across: &str,
@@ -204,7 +203,7 @@ where
         .draw()
 }
 
-/// An SVG picture, or nothing if it cannot be drawn: the figures say the same.
+/// Renders an SVG. A failure only omits the chart, since the table has the figures.
 fn draw(title: &str, picture: impl FnOnce(DrawingArea<SVGBackend<'_>, Shift>) -> Drawn) -> Option<String> {
     let mut svg = String::new();
     let drawn = {

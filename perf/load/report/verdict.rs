@@ -1,22 +1,19 @@
-//! What a run came to, as a status for the process and in words for people.
-//!
-//! Who has seen nothing delivered has not seen that nothing was lost, and is not told so.
+//! A run's verdict and its wording. A run without deliveries never claims that nothing was lost.
 
 use super::Report;
 
-/// What a run came to.
+/// The overall result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Everything arrived once, whole and in order.
+    /// Every event arrived once, intact and in order.
     Sound,
-    /// It did not.
+    /// Errors were found.
     Faulty,
-    /// The run ended early: why.
+    /// The run ended early, for this reason.
     Incomplete(String),
 }
 
 impl Report {
-    /// What the run came to.
     pub(crate) fn verdict(&self) -> Verdict {
         match &self.incomplete {
             Some(why) => Verdict::Incomplete(why.clone()),
@@ -25,7 +22,7 @@ impl Report {
         }
     }
 
-    /// The verdict's word, and the reason for it.
+    /// Returns the verdict's headline and explanation.
     pub(super) fn judgement(&self) -> (&'static str, String) {
         let faults = self.faults.join(", ");
         match self.verdict() {

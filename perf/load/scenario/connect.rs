@@ -1,4 +1,4 @@
-//! Connections that are opened and held: how fast they open, and what an idle one costs.
+//! The `connect` scenario: measures the connection rate and the cost of idle connections.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) fn run(
     let memory = rig.server_memory();
     let mut plans = plans(consumers, &rig.shared);
     for plan in &mut plans {
-        // Nothing is published, so nobody's account needs room for sessions.
+        // Nothing is published, so the checkers need no per-session state.
         plan.follows = crate::load::check::Follows::none();
     }
     let (fleet, opening) = rig.measured_opening(plans, ramp.map(f64::from), false)?;
@@ -42,7 +42,7 @@ pub(super) fn run(
     report.compression(&seen);
     report.percentiles("opening", &seen.opening);
     report.curve("Time to open", &seen.opening);
-    // A server that ended them all has ended itself: that is an incomplete run, and no fault.
+    // If every connection ended, the server has stopped: the run is incomplete rather than failed.
     let ended = rig.shared.ended.load(Ordering::SeqCst);
     if ended > 0 && ended != connections {
         report.fault(format!("{ended} connections ended by the server"));

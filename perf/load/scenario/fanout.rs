@@ -1,4 +1,4 @@
-//! Publishers, and consumers that each receive what they follow.
+//! The `fanout` scenario: measures delivery from publishers to many consumers.
 
 use std::sync::atomic::Ordering;
 

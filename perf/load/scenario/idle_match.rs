@@ -1,4 +1,4 @@
-//! The cost of publishing without and with many subscriptions that do not match.
+//! The `idle-match` scenario: compares the cost of publishing without and with many non-matching subscriptions.
 
 use super::{troubles, warm_up};
 use crate::load::arguments::{Common, LoadArgs, Shape};

@@ -1,4 +1,4 @@
-//! Publishers alone: what admission costs.
+//! The `ingest` scenario: measures publishing without consumers.
 
 use super::{troubles, warm_up};
 use crate::load::arguments::{Common, LoadArgs};

@@ -1,4 +1,4 @@
-//! What can be done with a server: one file per scenario, each from arguments to report.
+//! The scenarios, one per subcommand. Each turns its arguments into a report.
 
 mod connect;
 mod devices;
@@ -18,12 +18,12 @@ use super::publishers::{Pace, Press};
 use super::report::Report;
 use super::rig::Rig;
 
-/// Things that are done at once with the same.
+/// Maximum threads for setup requests.
 const AT_ONCE_MAX: usize = 32;
-/// Descriptors a run needs beside its connections.
+/// File descriptors needed in addition to the connections.
 const SPARE_DESCRIPTORS: u64 = 32;
 
-/// How long the stretches of a scenario are to take that end by the clock.
+/// Returns the total duration of a scenario's timed phases.
 pub(crate) fn planned(command: &Command) -> Duration {
     let paced = |pace: &PaceArgs, times: u32| pace.warmup + pace.duration * times;
     match command {
@@ -37,7 +37,7 @@ pub(crate) fn planned(command: &Command) -> Duration {
     }
 }
 
-/// Runs a scenario, with that many `descriptors` to use.
+/// Runs a scenario, unless it needs more than `descriptors` file descriptors.
 pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Result<Report, Failure> {
     let needed = match command {
         Command::Fanout { consumers, load, extra } => {
@@ -51,7 +51,7 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
         }
         Command::Ingest { load } => load.pace.publishers.into(),
         Command::Connect { consumers, .. } => consumers.consumers.into(),
-        // Each session acknowledges on a connection of its own.
+        // Each session needs an extra connection for acknowledgements.
         Command::Sessions { sessions, pace } => {
             sessions.connections() + u64::from(sessions.subscribers.max(1)) + u64::from(pace.publishers)
         }
@@ -81,7 +81,7 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
     }
 }
 
-/// Does the same with each of them, several at a time, since each waits for the disk.
+/// Calls `act` on every item, in parallel because each request waits for the server's disk.
 fn at_once<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
     std::thread::scope(|scope| {
         let shares = all.chunks(all.len().div_ceil(AT_ONCE_MAX).max(1));
@@ -99,7 +99,7 @@ fn warm_up(rig: &Rig<'_>, press: &mut Press, pace: Pace, time: Duration) -> Resu
     Ok(())
 }
 
-/// Notes what went wrong without ending the run.
+/// Adds the run's non-fatal problems to the report.
 fn troubles(report: &mut Report, rig: &Rig<'_>) {
     let ended = rig.shared.ended.load(std::sync::atomic::Ordering::SeqCst);
     if ended > 0 {
@@ -121,7 +121,7 @@ fn troubles(report: &mut Report, rig: &Rig<'_>) {
     }
 }
 
-/// Deliveries that were due.
+/// Returns the number of expected deliveries.
 fn expected(rig: &Rig<'_>, seen: &Seen) -> u64 {
     rig.shared.due.load(std::sync::atomic::Ordering::SeqCst).max(seen.tally.delivered)
 }

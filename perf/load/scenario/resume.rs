@@ -1,4 +1,4 @@
-//! Consumers that begin with a long replay, or cut their connection again and again and resume where they were.
+//! The `resume` scenario: consumers replay buffered events, or repeatedly disconnect and resume.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::load::report::Report;
 use crate::load::rig::Rig;
 use crate::load::span::Span;
 
-/// Events of one batch of the preload.
+/// Events per batch while preloading.
 const PRELOAD_BATCH: u32 = 500;
 
 pub(super) fn run(
@@ -91,7 +91,7 @@ pub(super) fn run(
     report.span(span);
     report.percentiles("opening", &seen.opening);
     if live {
-        // After a cut an event's latency includes the time its consumer was away.
+        // These latencies include the time that a consumer was disconnected.
         report.latency(&seen.latency.whole(), &press.own_lag);
     }
     troubles(&mut report, &rig);

@@ -1,5 +1,4 @@
-//! The session transport: sessions that subscribe to what is published, acknowledge what is tracked, and leave some to be
-//! sent again or given up.
+//! The `sessions` scenario: sessions subscribe to events and acknowledge tracked ones, skipping some to force retries.
 
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use crate::load::report::Report;
 use crate::load::rig::{Rig, now};
 use crate::load::target::Target;
 
-/// Subscriptions that nothing matches, of one session.
+/// Non-matching subscriptions per session.
 const UNMATCHED_EACH: u32 = 200;
 
 pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> Result<Report, Failure> {
@@ -48,7 +47,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     report.figure("published", published.iter().sum::<u64>() as f64);
     report.seen(&seen, expected(&rig, &seen));
     if course.tracks() {
-        // Where no stream is there to acknowledge, all of it waits for one.
+        // Without streams, nothing is acknowledged and all tracked events stay pending.
         let tracked = (0..).zip(&published).filter(|(strand, _)| course.is_tracked(*strand)).map(|(_, count)| count);
         let kept = if arguments.streams == 0 { tracked.sum() } else { 0 } * u64::from(arguments.subscribers.max(1));
         report.outcomes(&seen, rig.target.pending()?.abs_diff(pending + kept));
@@ -66,7 +65,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     Ok(report)
 }
 
-/// Opens the session that is published in, and those that subscribe to it.
+/// Opens the publishing session and its subscribers.
 fn open_sessions(rig: &Rig<'_>, course: &Course, subscribers: u32) -> Result<(), Failure> {
     let run = rig.shared.run;
     let own = if subscribers == 0 && course.tracks() { course.filters() } else { Vec::new() };
@@ -74,7 +73,7 @@ fn open_sessions(rig: &Rig<'_>, course: &Course, subscribers: u32) -> Result<(),
     open(&rig.target, &std::iter::once((publishing_session(run), own)).chain(subscribing).collect::<Vec<_>>())
 }
 
-/// Opens sessions whose subscriptions nothing matches.
+/// Opens sessions with non-matching subscriptions.
 fn open_unmatched(rig: &Rig<'_>, subscriptions: u32) -> Result<(), Failure> {
     let session = |first: u32| {
         let numbers = first..subscriptions.min(first + UNMATCHED_EACH);
@@ -84,7 +83,7 @@ fn open_unmatched(rig: &Rig<'_>, subscriptions: u32) -> Result<(), Failure> {
     open(&rig.target, &(0..subscriptions).step_by(UNMATCHED_EACH as usize).map(session).collect::<Vec<_>>())
 }
 
-/// Opens sessions, each with these subscriptions.
+/// Opens each session with its subscriptions.
 fn open(target: &Target, sessions: &[(String, Vec<String>)]) -> Result<(), Failure> {
     at_once(sessions, |(session, filters)| {
         let requested = filters.iter().map(|filter| posted("subscription.requested", filter));
@@ -93,7 +92,7 @@ fn open(target: &Target, sessions: &[(String, Vec<String>)]) -> Result<(), Failu
     })
 }
 
-/// The streams, the first of each session being the one that acknowledges.
+/// Plans the streams. The first stream of each session acknowledges.
 fn plans(rig: &Rig<'_>, course: &Arc<Course>, arguments: &SessionArgs) -> Vec<Plan> {
     let run = rig.shared.run;
     let watched: Vec<Arc<str>> = match arguments.subscribers {

@@ -1,4 +1,4 @@
-//! The same load without and with consumers that stop reading: what the others notice of them.
+//! The `slow` scenario: compares latency without and with consumers that stop reading.
 
 use hdrhistogram::Histogram;
 
@@ -42,7 +42,7 @@ pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, sh
     Ok(report)
 }
 
-/// One run, whose figures are the report's if some consumers are stalled. The others are as many in both runs.
+/// Runs the load with `stalled` of the consumers not reading. Only a run with stalled consumers adds the main figures.
 fn load_once(
     common: &Common,
     consumers: &ConsumerArgs,

@@ -1,5 +1,5 @@
-//! The accounts of a run, made with the relay's own commands; their devices, entered over HTTP as an app does it; and
-//! whether the relay says of them in the end what is so.
+//! Creates test accounts with the relay's CLI, adds their devices over HTTP, and verifies the device lists after the
+//! run.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,10 +13,9 @@ use crate::load::arguments::{Common, DeviceArgs, Kind};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
 
-/// Between two looks at what the relay says of devices.
+/// The interval for polling a device list.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// One account.
 #[derive(Debug)]
 pub(super) struct Account {
     /// The server, with the account's token.
@@ -25,7 +24,7 @@ pub(super) struct Account {
     pub(super) devices: Vec<String>,
 }
 
-/// Makes the accounts, and enters their devices. A bare forwarder knows neither.
+/// Creates the accounts and their devices. For `aep-forward`, only generates the ids.
 pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<Vec<Account>, Failure> {
     let is_relay = common.kind == Kind::Aep;
     let each = u64::from(arguments.desktops + arguments.phones);
@@ -52,7 +51,7 @@ pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<
     Ok(accounts)
 }
 
-/// Runs a command of the relay. Answers the last line that it prints.
+/// Runs an `aep-relay` command and returns its last line of output.
 fn command(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
     let beside = || std::env::current_exe().unwrap_or_default().with_file_name("aep-relay");
     let relay: PathBuf = arguments.relay.clone().unwrap_or_else(beside);
@@ -70,8 +69,8 @@ fn command(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
     Ok(printed.lines().last().unwrap_or_default().to_owned())
 }
 
-/// Waits until the relay says of each account that it has just these devices, and that all are connected. Answers of
-/// how many accounts it does not.
+/// Waits up to `patience` for each account to list exactly its devices, all connected. Returns the number of accounts
+/// that do not.
 pub(super) fn wrong(accounts: &[Account], patience: Duration) -> Result<u64, Failure> {
     let until = Instant::now() + patience;
     let mut wrong = 0;

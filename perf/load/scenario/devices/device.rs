@@ -1,4 +1,4 @@
-//! One device as the run knows it, and what all of them have seen.
+//! The state of one simulated device, and the statistics of all devices.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,49 +10,47 @@ use crate::load::check::Tally;
 use crate::load::consumers::Link;
 use crate::load::span::nanoseconds;
 
-/// Updates of which it is remembered when they were sent.
+/// Send times remembered per desktop.
 const UPDATES_REMEMBERED: usize = 64;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Device {
     pub(super) account: usize,
-    /// Of a phone: the desktop that it calls, and whose session it shows.
+    /// For a phone, the index of its desktop.
     pub(super) desktop: Option<usize>,
     pub(super) link: Option<Link>,
-    /// When its connection was begun.
+    /// When its connection was started.
     pub(super) began: Instant,
-    /// Since when it is registered; none: it is not.
+    /// When it registered, if it is registered.
     pub(super) since: Option<Instant>,
     pub(super) resume_token: Option<String>,
-    /// How much it has said.
+    /// The number of its latest message.
     pub(super) count: u64,
     pub(super) calling: Calling,
-    /// The call that was under way when its connection was dropped: its reply may come, or not.
+    /// The call that was in flight when its connection was dropped. The reply may or may not arrive.
     pub(super) dropped_call: Option<Number>,
-    /// The last of a phone's calls that its desktop has heard.
+    /// For a phone, the latest call that its desktop received.
     pub(super) heard: u64,
-    /// The last of its account's events that it was told.
+    /// The latest account event received.
     pub(super) told: u64,
-    /// Of a desktop: what an update has to bear, while a phone shows its session.
+    /// For a desktop, the member that its updates must carry while a phone is subscribed.
     pub(super) authorization: Option<Vec<u8>>,
-    /// Of a desktop: the last updates that it sent, and when.
+    /// For a desktop, its latest updates and their send times.
     pub(super) updates: VecDeque<(u64, Instant)>,
-    /// Of a phone: the last update that came, and when.
+    /// For a phone, the latest update and its arrival time.
     pub(super) shown: Option<(u64, Instant)>,
-    /// How many have come.
     pub(super) updates_seen: u64,
 }
 
-/// How far a phone is with its calls.
+/// The state of a phone's call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Calling {
     Not,
-    /// It calls then.
+    /// The next call is scheduled for this time.
     Due(Instant),
     Open {
         number: Number,
-        /// When it should have been made.
+        /// The scheduled send time.
         due: Instant,
         sent: Instant,
     },
@@ -87,7 +85,7 @@ impl Device {
         matches!(self.calling, Calling::Open { .. })
     }
 
-    /// What it says next is called so.
+    /// Returns the id for the device's next message.
     pub(super) fn next_number(&mut self, device: usize) -> Number {
         self.count += 1;
         Number { device, count: self.count }
@@ -100,32 +98,32 @@ impl Device {
         }
     }
 
-    /// How long there has been a newer update than that one.
+    /// Returns how long ago the first update after number `count` was sent, or zero.
     pub(super) fn outdated(&self, count: u64, now: Instant) -> Duration {
         let newer = self.updates.iter().find(|(newer, _)| *newer > count);
         newer.map_or(Duration::ZERO, |(_, sent)| now - *sent)
     }
 }
 
-/// What all devices have seen.
+/// The statistics of all devices. Histograms are in nanoseconds.
 #[derive(Debug)]
 pub(super) struct Seen {
-    /// Calls, updates, events, and frames of the flood.
+    /// Calls, updates, events and flood frames sent.
     pub(super) sent: u64,
-    /// Replies, updates and events that came.
+    /// Replies, updates and events received.
     pub(super) tally: Tally,
-    /// Calls that were not carried out, as they may where connections are dropped.
+    /// Calls refused because the desktop was away or the rate limit was exceeded.
     pub(super) refused: u64,
     pub(super) drops: u64,
-    /// Nanoseconds from when a call was due to its reply, or from an event's sending to its receipt.
+    /// From a call's or event's scheduled time to the reply or the event's receipt.
     pub(super) latency: Histogram<u64>,
-    /// From when something was due to its sending.
+    /// From a message's scheduled time to its sending.
     pub(super) own_lag: Histogram<u64>,
     /// From connecting to being registered.
     pub(super) registering: Histogram<u64>,
-    /// Between two updates of a phone, less the pause that the relay makes.
+    /// The time between two updates to a phone, minus the relay's pause.
     pub(super) lateness: Histogram<u64>,
-    /// How long there had been a newer update than the one that came.
+    /// How long a received update had already been superseded.
     pub(super) outdated: Histogram<u64>,
 }
 
@@ -146,7 +144,7 @@ impl Seen {
 }
 
 pub(super) fn record(histogram: &mut Histogram<u64>, time: Duration) {
-    // It grows by itself: nothing is out of range.
+    // The histogram resizes automatically, so this cannot fail.
     let recorded = histogram.record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     debug_assert!(recorded.is_ok());
 }

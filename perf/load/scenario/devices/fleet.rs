@@ -1,4 +1,4 @@
-//! All devices of a run, in one thread: they connect, do what is due, and answer what comes (`hearing.rs`).
+//! The single-threaded event loop that connects all devices and runs their scheduled actions.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -15,37 +15,36 @@ use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
 use crate::load::consumers::{Link, Turn};
 use crate::load::failure::Failure;
 
-/// Connections that are not registered yet, at a time: below every server's accept backlog.
+/// Maximum connections that are not yet registered, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
-/// Bytes read at a time.
 const BUFFER_BYTES: usize = 256 << 10;
-/// How often a phone says what it shows.
+/// How often a phone renews its timeline subscription.
 const RENEWAL: Duration = Duration::from_secs(20);
-/// How long nothing is to be polled for: a poll may sleep a millisecond longer than it is told.
+/// Subtracted from poll timeouts, because a poll may oversleep by a millisecond.
 const SLEEP_LEAST: Duration = Duration::from_micros(1500);
-/// Frames of a flood that are written at once, and how often in one turn.
+/// Flood frames per write, and writes per task.
 const FLOOD: [u64; 2] = [200, 64];
 const INTEREST: &[u8] =
     br#"{"type":"event","eventType":"chat:timeline-interest","payload":{"appSessionId":"load","active":true}}"#;
 
-/// What is to be done at some time, and by whom.
+/// A scheduled action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Task {
     /// A phone calls its desktop.
     Call(usize),
-    /// A desktop has something new of its session.
+    /// A desktop sends a timeline update.
     Update(usize),
-    /// An account's first desktop tells all others something.
+    /// An account's first desktop broadcasts an event.
     Tell(usize),
-    /// A phone says what it shows, if it is registered since then.
+    /// A phone renews its timeline subscription, unless it has reconnected since this registration time.
     Show(usize, Instant),
-    /// Some device loses its connection.
+    /// One device drops its connection.
     Drop,
-    /// A phone goes on with its flood.
+    /// A phone continues flooding.
     Flood(usize),
 }
 
-/// What devices say.
+/// The templates of all messages.
 #[derive(Debug)]
 pub(super) struct Texts {
     pub(super) call: Text,
@@ -74,16 +73,16 @@ impl Texts {
     }
 }
 
-/// An event of an account that is told to all its devices.
+/// An account's latest broadcast event.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Told {
     pub(super) number: Number,
     pub(super) at: Instant,
-    /// Who has not heard it yet.
+    /// The number of devices that have not received it yet.
     pub(super) awaited: usize,
 }
 
-/// See the module.
+/// All simulated devices.
 #[derive(Debug)]
 pub(super) struct Fleet<'a> {
     common: &'a Common,
@@ -91,10 +90,10 @@ pub(super) struct Fleet<'a> {
     accounts: &'a [Account],
     poll: Poll,
     pub(super) devices: Vec<Device>,
-    /// By account.
+    /// Indexed by account.
     pub(super) told: Vec<Option<Told>>,
     agenda: BinaryHeap<Reverse<(Instant, Task)>>,
-    /// Devices that are to be connected.
+    /// Devices waiting to connect.
     waiting: VecDeque<usize>,
     pub(super) registered: usize,
     pub(super) is_working: bool,
@@ -106,13 +105,13 @@ pub(super) struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// Nobody is connected yet.
+    /// Creates the devices without connecting them.
     pub(super) fn new(common: &'a Common, arguments: &'a DeviceArgs, accounts: &'a [Account]) -> Result<Self, Failure> {
         let (desktops, each) = (arguments.desktops as usize, (arguments.desktops + arguments.phones) as usize);
         let device = |place: usize| {
             let (account, within) = (place / each, place % each);
             let phone = within.checked_sub(desktops);
-            // A flood has nobody to go to.
+            // An account may have no desktops, as with `--flood`.
             let desktop = phone.map(|phone| place - within + phone.checked_rem(desktops).unwrap_or_default());
             Device::new(account, desktop)
         };
@@ -140,7 +139,7 @@ impl<'a> Fleet<'a> {
         self.common.kind == Kind::Aep
     }
 
-    // ── what happens when ──
+    // Scheduling
 
     /// Connects all devices, and waits until they are registered.
     pub(super) fn register(&mut self) -> Result<(), Failure> {
@@ -160,7 +159,7 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
-    /// Everybody begins with what is to be done, one behind the other where it is done at a rate.
+    /// Schedules every device's first action, staggering periodic ones.
     pub(super) fn begin(&mut self) {
         self.is_working = true;
         let now = Instant::now();
@@ -186,20 +185,20 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    /// Goes on for so long.
+    /// Runs the event loop for `time`.
     pub(super) fn go_on(&mut self, time: Duration) -> Result<(), Failure> {
         self.common.progress.next(time);
         self.work(Instant::now() + time, |_| false)
     }
 
-    /// Nothing new is begun; waits until what was is over. What still is not, is lost.
+    /// Stops sending and waits for messages in flight. Those that time out count as lost.
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
         self.is_working = false;
         let all = self.devices.len();
         let until = Instant::now() + self.common.patience;
         self.work(until, |fleet| fleet.registered == all && fleet.unheard() == 0)?;
         if self.arguments.updates > 0.0 {
-            // Whoever shows a session now gets its newest state, which some may have missed.
+            // Send a final update, which every phone must receive even if it missed earlier ones.
             self.go_on(2 * super::PAUSE)?;
             (0..all).for_each(|place| self.update(place, Instant::now()));
             self.work(until, |fleet| fleet.behind() == 0)?;
@@ -209,19 +208,19 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
-    /// Calls without a reply, and devices that have not heard the last event.
+    /// Returns the number of unanswered calls plus outstanding deliveries of broadcasts.
     fn unheard(&self) -> u64 {
         let calls = self.devices.iter().filter(|device| device.is_calling()).count();
         (calls + self.told.iter().flatten().map(|told| told.awaited).sum::<usize>()) as u64
     }
 
-    /// The updates of the phone that got fewest.
+    /// Returns the fewest updates that any phone received.
     pub(super) fn slowest(&self) -> u64 {
         let phones = self.devices.iter().filter(|device| device.is_phone());
         phones.map(|phone| phone.updates_seen).min().unwrap_or_default()
     }
 
-    /// Phones that do not have the newest update.
+    /// Returns the number of phones without the newest update.
     fn behind(&self) -> u64 {
         let is_behind = |phone: &&Device| {
             let newest = phone.desktop.and_then(|desktop| self.devices[desktop].updates.back());
@@ -230,7 +229,7 @@ impl<'a> Fleet<'a> {
         self.devices.iter().filter(is_behind).count() as u64
     }
 
-    /// Does what is due and hears what comes, until then or until it is `done`.
+    /// Runs the event loop until the time `until`, or until `done`.
     fn work(&mut self, until: Instant, done: impl Fn(&Self) -> bool) -> Result<(), Failure> {
         let mut events = Events::with_capacity(1024);
         let began = Instant::now();
@@ -261,7 +260,7 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
-    /// Has the terminal show how far it is; until all are registered it is their number that counts, and not the time.
+    /// Updates the progress bar with `share` or, outside the working phase, the fraction of registered devices.
     fn show(&self, share: f64) {
         let (registered, all) = (self.registered, self.devices.len());
         let share = if self.is_working { share } else { registered as f64 / all as f64 };
@@ -284,7 +283,7 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    /// From one call of a phone to its next.
+    /// Returns the interval between one phone's calls.
     pub(super) fn call_period(&self) -> Duration {
         let phones = self.accounts.len() as f64 * f64::from(self.arguments.phones);
         match self.arguments.calls {
@@ -314,12 +313,12 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    // ── saying ──
+    // Sending
 
     fn say(&mut self, place: usize, write: impl FnOnce(&mut Texts, &mut Vec<u8>)) {
         if let Some(link) = &mut self.devices[place].link {
             write(&mut self.texts, &mut link.out);
-            // An error comes again with the next event of the socket.
+            // An error recurs on the socket's next readiness event.
             let _told_later = link.flush();
         }
     }
@@ -352,7 +351,7 @@ impl<'a> Fleet<'a> {
         let each = self.devices.len() / self.accounts.len();
         let desktop = account * each;
         if self.told[account].is_some_and(|told| told.awaited > 0) {
-            // It is told when all have heard the last.
+            // `on_event` schedules the next broadcast once all devices have this one.
             return;
         }
         let number = self.devices[desktop].next_number(desktop);
@@ -361,7 +360,7 @@ impl<'a> Fleet<'a> {
         self.say(desktop, |texts, out| texts.event.push(out, number, b""));
     }
 
-    /// Sends on until the socket is full, or for long enough.
+    /// Sends flood frames until the socket is full or the `FLOOD` budget is spent.
     fn flood(&mut self, phone: usize) {
         let [frames, times] = FLOOD;
         for _ in 0..times {
@@ -376,7 +375,7 @@ impl<'a> Fleet<'a> {
         self.plan(Instant::now(), Task::Flood(phone));
     }
 
-    // ── connections ──
+    // Connections
 
     fn open_more(&mut self) -> Result<(), Failure> {
         let connected = self.devices.len() - self.waiting.len();
@@ -413,7 +412,7 @@ impl<'a> Fleet<'a> {
 
     fn drop_one(&mut self) {
         self.seen.drops += 1;
-        // Far apart, and all in the end.
+        // A prime stride spreads the drops over all devices.
         let place = (self.seen.drops as usize).wrapping_mul(7919) % self.devices.len();
         let device = &mut self.devices[place];
         if device.since.take().is_none() {

@@ -1,5 +1,4 @@
-//! What devices hear, and whether it is right: each text is known to the last byte, or is a frame that the relay writes
-//! and that can be so.
+//! Verifies the messages that devices receive. Each must match a template exactly or be a valid frame from the relay.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +10,13 @@ use super::text::Number;
 use crate::load::arguments::Frequency;
 use crate::load::decode::Said;
 
-/// Troubles that are told in words.
+/// Maximum distinct problems listed in the report.
 const TROUBLES_MAX: usize = 5;
-/// When a call that was refused is made again.
+/// The delay before retrying a refused call.
 const AGAIN: Duration = Duration::from_millis(50);
-/// Calls that were not carried out: the desktop is offline, reconnecting, or was lost meanwhile.
+/// The error codes for a desktop that is offline, reconnecting or was disconnected during the call.
 const AWAY: [i64; 2] = [-32010, -32011];
-/// A call over the rate limit.
+/// The error code for exceeding the rate limit.
 const LIMITED: i64 = -32028;
 
 impl Fleet<'_> {
@@ -27,7 +26,7 @@ impl Fleet<'_> {
         }
     }
 
-    /// A device hears something. What it answers at once is appended to `replies`.
+    /// Handles a message for the device at `place`, and appends any reply to `replies`.
     pub(super) fn hear(&mut self, place: usize, said: Said<'_>, replies: &mut Vec<u8>) {
         match said {
             Said::Event(text, _) if self.understand(place, text, replies).is_none() => {
@@ -43,7 +42,7 @@ impl Fleet<'_> {
         }
     }
 
-    /// Acts on a text; none if it cannot be right.
+    /// Handles a text message. Returns `None` if it is invalid.
     fn understand(&mut self, place: usize, text: &[u8], replies: &mut Vec<u8>) -> Option<()> {
         if let Some((number, route)) = self.texts.call.read(text) {
             return self.on_call(place, number, route, replies);
@@ -132,7 +131,7 @@ impl Fleet<'_> {
         Some(())
     }
 
-    // ── what the relay itself says ──
+    // Frames that the relay generates
 
     fn on_frame(&mut self, place: usize, frame: &Value) -> Option<()> {
         let payload = &frame["payload"];
@@ -150,7 +149,7 @@ impl Fleet<'_> {
                 self.devices[place].authorization = payload["active"].as_bool()?.then_some(member);
                 Some(())
             }
-            // What a phone says of itself goes to its desktop as it is.
+            // `aep-forward` passes a phone's subscription to the desktop unchanged.
             ("event", Some("chat:timeline-interest")) if !self.is_relay() => Some(()),
             _ => None,
         }
@@ -178,7 +177,7 @@ impl Fleet<'_> {
         Some(())
     }
 
-    /// A call was not carried out, or may have been: that can be only if its desktop was away.
+    /// Handles a call's error reply, which is valid only if the desktop was away or the rate limit was exceeded.
     fn on_refusal(&mut self, place: usize, frame: &Value) -> Option<()> {
         let phone = &self.devices[place];
         let code = frame["error"]["code"].as_i64().filter(|code| AWAY.contains(code) || *code == LIMITED)?;

@@ -1,5 +1,5 @@
-//! The device relay: accounts whose phones call their desktops and show what is new of a session, or the bare forwarder
-//! with the same frames.
+//! The `devices` scenario: phones call their desktops and receive timeline updates, through the device relay or
+//! `aep-forward`.
 
 mod accounts;
 mod device;
@@ -18,7 +18,7 @@ use crate::load::span::Span;
 
 use fleet::Fleet;
 
-/// The pause that the relay makes behind an update.
+/// The relay's pause between two updates to a phone.
 const PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Failure> {
@@ -38,7 +38,7 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
     report.percentiles("registering", &fleet.seen.registering);
     fleet.begin();
     fleet.go_on(arguments.warmup)?;
-    // What was wrong until now is so.
+    // Errors during the warm-up still count.
     let early = std::mem::replace(&mut fleet.seen, device::Seen::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
     let span = measured(common, &mut fleet, |fleet| fleet.go_on(arguments.duration))?;
@@ -72,7 +72,7 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
     Ok(report)
 }
 
-/// What the devices did, and what it cost.
+/// Runs `act` and measures its traffic and CPU use.
 fn measured<'a>(
     common: &Common,
     fleet: &mut Fleet<'a>,

@@ -1,36 +1,35 @@
-//! What devices say to one another: texts that are the same to the last byte but for a number, and for a member that a
-//! relay puts in or takes out. So whoever hears one knows what it had to be.
+//! Message templates for devices. Messages differ only in an id and in one member that the relay adds or removes, so a
+//! receiver can verify every other byte.
 
 use crate::load::decode::websocket::push_text;
 
-/// Digits of a number.
+/// Digits in an encoded id.
 const DIGITS: usize = 16;
-/// Added to every number, so that all have as many digits.
+/// Added to every id to give it `DIGITS` digits.
 const BASE: u64 = 1_000_000_000_000_000;
-/// Numbers of one device.
+/// Ids reserved per device.
 const EACH: u64 = 1_000_000_000;
 
-/// What something is called that a device says: who it is, and how much it has said before.
+/// A message's id: its sender and the sender's message count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Number {
     pub(super) device: usize,
     pub(super) count: u64,
 }
 
-/// See the module.
+/// A message template.
 #[derive(Debug)]
 pub(super) struct Text {
     bytes: Vec<u8>,
-    /// Where the number stands.
+    /// The offset of the id.
     number_at: usize,
-    /// Where there may be one more member.
+    /// The offset of the optional member.
     member_at: usize,
     said: Vec<u8>,
 }
 
 impl Text {
-    /// The text of these parts: `#` stands for the number, `@` for the member, `*` for as much as it takes to have
-    /// `size` bytes.
+    /// Creates a template. In `pattern`, `#` is the id, `@` the optional member and `*` the padding up to `size` bytes.
     pub(super) fn new(pattern: &str, size: usize) -> Self {
         let bare = pattern.replace(['#', '@', '*'], "");
         let padding = "x".repeat(size.saturating_sub(bare.len() + DIGITS));
@@ -41,7 +40,7 @@ impl Text {
         Self { bytes: text.replace('@', "").into_bytes(), number_at, member_at, said: Vec::new() }
     }
 
-    /// Appends it as a message, with that number and one more member.
+    /// Appends a WebSocket frame with this id and optional member.
     pub(super) fn push(&mut self, out: &mut Vec<u8>, number: Number, member: &[u8]) {
         let digits = (BASE + number.device as u64 * EACH + number.count).to_string();
         let (before, behind) = self.bytes.split_at(self.member_at);
@@ -54,7 +53,7 @@ impl Text {
         push_text(out, &self.said);
     }
 
-    /// The number in what was heard, and the member that it has more; none if it is not this text.
+    /// Returns a message's id and optional member, or `None` if it does not match the template.
     pub(super) fn read<'a>(&self, heard: &'a [u8]) -> Option<(Number, &'a [u8])> {
         let more = heard.len().checked_sub(self.bytes.len())?;
         let (before, rest) = heard.split_at_checked(self.member_at)?;
