@@ -1,11 +1,7 @@
-//! The bearer token: what a valid one looks like, and whether a request presents it (contract §4).
+//! Parses bearer tokens and checks the one that a request presents.
 //!
-//! Works on plain values: the `Authorization` field and the query's `access_token` as the gateway found them. Knows
-//! no request, no endpoint and no answer.
-//!
-//! Invariants: a token is 1 to [`TOKEN_BYTES_MAX`] visible ASCII characters; neither `Debug` nor any error shows it;
-//! a comparison takes the same steps whatever was presented, so that its time tells neither how much of a guess was
-//! right nor how long the token is.
+//! A token is 1 to [`TOKEN_BYTES_MAX`] visible ASCII characters. `Debug` and errors never show it. Comparisons take
+//! constant time, so they reveal neither the token's length nor how much of a guess was right.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -30,7 +26,7 @@ pub(crate) fn hash(secret: &[u8]) -> TokenHash {
     Sha256::digest(secret).into()
 }
 
-/// The configured token. Neither displayed nor compared with `==`.
+/// A bearer token. It is never displayed, and is compared in constant time.
 #[derive(Clone)]
 pub struct Token(
     Padded,
@@ -39,10 +35,10 @@ pub struct Token(
 );
 
 impl Token {
-    /// What [`Token::parse`] takes, for the line that refuses anything else.
+    /// Describes a valid token, for error messages.
     pub const ACCEPTED: &'static str = "1 to 1024 visible ASCII characters, no spaces";
 
-    /// A token, if the bytes can be one: anything else could not be sent in a header field or would be cut there.
+    /// Parses a token. Returns `None` unless it matches [`Token::ACCEPTED`], which a header can carry intact.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         bytes.iter().all(u8::is_ascii_graphic).then(|| Padded::new(bytes))?.map(|padded| Self(padded, None))
@@ -67,24 +63,23 @@ impl Token {
         hash(bearer(self.authorization().as_bytes()).unwrap_or_default())
     }
 
-    /// The `Authorization` field of who presents it.
+    /// Returns the `Authorization` header value for this token.
     #[must_use]
     pub fn authorization(&self) -> String {
-        // No token has a zero in it.
+        // Zero bytes are padding.
         let bytes = self.0.words.iter().flat_map(|word| word.to_be_bytes()).filter(|byte| *byte != 0);
         let token: String = bytes.map(char::from).collect();
         format!("Bearer {}", self.1.as_deref().unwrap_or(&token))
     }
 
     fn matches(&self, presented: &[u8]) -> bool {
-        // What is too long or empty is compared with a value that no token has.
+        // Compare even if the input is empty or too long, to take the same time.
         let (presented, possible) = Padded::new(presented).map_or((Padded::EMPTY, 0), |padded| (padded, 1));
         let equal = self.0.words.ct_eq(&presented.words) & self.0.len.ct_eq(&presented.len);
         (equal & subtle::Choice::from(possible)).into()
     }
 }
 
-/// In constant time, too.
 impl PartialEq for Token {
     fn eq(&self, other: &Self) -> bool {
         bool::from(self.0.words.ct_eq(&other.0.words) & self.0.len.ct_eq(&other.0.len)) && self.1 == other.1
@@ -99,7 +94,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Bytes at the one fixed size at which tokens are compared.
+/// A token padded to a fixed size for constant-time comparison.
 #[derive(Clone)]
 struct Padded {
     words: [u64; WORDS],
@@ -109,7 +104,7 @@ struct Padded {
 impl Padded {
     const EMPTY: Self = Self { words: [0; WORDS], len: 0 };
 
-    /// `None` for none at all, or more than a token can have.
+    /// Returns `None` if `bytes` is empty or too long.
     fn new(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() || bytes.len() > TOKEN_BYTES_MAX {
             return None;
@@ -122,29 +117,29 @@ impl Padded {
     }
 }
 
-/// Who may do what: everybody, or who presents the token.
+/// Access control by one optional token.
 #[derive(Debug, Clone)]
 pub struct Access {
     token: Option<Token>,
 }
 
 impl Access {
-    /// Access by that token; without one, observation and ingest are open to all and control is refused.
+    /// Requires `token`. Without one, any client may read and publish, and commands are refused.
     #[must_use]
     pub fn new(token: Option<Token>) -> Self {
         Self { token }
     }
 
-    /// Whether control commands are routed at all: only where a token is configured, this machine's own users
-    /// included (§7).
+    /// Returns whether control commands are routed. They need a configured token, even for local clients.
     #[must_use]
     pub fn control_enabled(&self) -> bool {
         self.token.is_some()
     }
 
-    /// Whether a request may proceed, given its `Authorization` field and, where the endpoint takes one, the decoded
-    /// `access_token` of its query. A `Bearer` field, once sent, decides alone: a wrong one is not rescued by a right
-    /// query. Another scheme carries no token: a proxy puts its own credentials there.
+    /// Checks a request's `Authorization` header or its decoded `access_token` query parameter.
+    ///
+    /// A `Bearer` header takes precedence, even if it is wrong. Other schemes are ignored, because proxies use them for
+    /// their own credentials.
     #[must_use]
     pub fn permits(&self, authorization: Option<&[u8]>, access_token: Option<&str>) -> bool {
         let Some(token) = &self.token else { return true };
@@ -152,7 +147,7 @@ impl Access {
     }
 }
 
-/// The token that a request presents, given the same two. Where neither has one there is none.
+/// Returns the token in a `Bearer` header, or else `access_token`.
 #[must_use]
 pub fn presented<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
     authorization.and_then(bearer).or(access_token.map(str::as_bytes))
@@ -160,9 +155,8 @@ pub fn presented<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a s
 
 const SCHEME: &[u8] = b"bearer";
 
-/// The credentials of an `Authorization` field, if its scheme is `Bearer` (in any case). One space or more stand
-/// between the two (RFC 9110 §11.4); where there is something else, or nothing, the credentials are none that a token
-/// can equal.
+/// Returns the credentials of an `Authorization` header whose scheme is `Bearer`, in any case. RFC 9110 §11.4 requires
+/// spaces after the scheme; without them, the result matches no token.
 fn bearer(field: &[u8]) -> Option<&[u8]> {
     let (scheme, rest) = field.split_at_checked(SCHEME.len())?;
     let ends = rest.first().is_none_or(|byte| !byte.is_ascii_graphic());

@@ -79,71 +79,69 @@ use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_bounds, rows};
 use unknown::Unknown;
 
 const PORT_DEFAULT: u16 = 8787;
-/// Parts into which defaults are divided to make them fit the memory.
+/// The resolution at which defaults are scaled down to fit the memory budget.
 const SHARES: usize = 1 << 10;
-/// Fewer connections than this are worth a warning.
+/// The relay warns if the descriptor limit allows fewer connections.
 const FEW_CONNECTIONS: usize = 1000;
-/// Connections by default, where the descriptors allow that many.
+/// The default connection limit, if the descriptor limit allows it.
 const CONNECTIONS_DEFAULT: usize = 100_000;
 
-/// The environment, or what stands for it.
+/// Looks up an environment variable.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
-/// What a push server's URL may be, for the line that refuses anything else.
 const PUSH_URL_ACCEPTED: &str =
     "http://HOST[:PORT] or https://HOST[:PORT], in lower case, without a path or the default port";
 
-/// Everything the process was told, resolved.
+/// The resolved configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// What to do instead of serving.
+    /// The subcommand to run instead of the server.
     pub command: Option<CliCommand>,
     /// The subcommands and arguments that [`CliCommand`] cannot hold.
     pub(crate) arguments: ExtraArguments,
-    /// Where to listen.
+    /// The address to listen on.
     pub host: Host,
-    /// Port to listen on; 0 for any free one.
+    /// The port to listen on; 0 picks a free one.
     pub port: u16,
-    /// The socket in the file system to listen on instead.
+    /// A Unix socket to listen on instead.
     pub socket: Option<PathBuf>,
-    /// The token that guards everything but `/healthz`; without one, control is refused.
+    /// The token that grants full access.
     pub token: Option<Token>,
-    /// Event loops, one thread each.
+    /// The number of event-loop threads.
     pub cores: usize,
     /// Origins that browsers may use the relay from.
     pub origins: Origins,
-    /// Hosts that requests may be for, the one bound among them; all, if none is named.
+    /// Allowed `Host` headers, including the listen address. `None` allows all.
     pub hosts: Option<Hosts>,
     /// Whether `GET /metrics` is served.
     pub metrics: bool,
     /// Whether browsers get the watch page.
     pub page: bool,
-    /// Where to keep what must outlive the process, if anything must.
+    /// The directory for databases.
     pub data_dir: PathBuf,
-    /// The database that has the accounts of the device relay; none: they are in the directory.
+    /// The PostgreSQL database, if one is used.
     pub database_url: Option<DatabaseUrl>,
-    /// The file that says which versions of the device protocol are served.
+    /// The file that lists the allowed device protocol versions.
     pub device_policy: Option<PathBuf>,
     /// Whether the session transport takes events of any type.
     pub any_session_type: bool,
-    /// The server that pushes to phones go through, as an `http` or `https` URL.
+    /// The URL of the push notification server.
     pub push_url: Option<String>,
     /// The APNs topic of push notifications: the iOS app's bundle id.
     pub push_topic: Option<String>,
-    /// Where the replay buffers are left to the next process, if they are.
+    /// The file that keeps the replay buffers across a restart.
     pub snapshot: Option<PathBuf>,
-    /// The admin listener, if there is to be one.
+    /// The admin listener, if enabled.
     pub admin: Option<AdminSettings>,
-    /// The token that guards it; without one nothing can be changed there.
+    /// The admin token. Without one, the admin listener is read-only.
     pub admin_token: Option<Token>,
-    /// Filter of the log lines.
+    /// The log filter.
     pub log: String,
-    /// How they are written.
+    /// The log format.
     pub log_format: LogFormat,
-    /// Every bound.
+    /// The resource limits.
     pub limits: Limits,
     pub(crate) extra_limits: ExtraLimits,
-    /// The cluster to join, if any.
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) tls: TlsSettings,
     /// The `[auth]` table. Even an empty one turns authentication on.
@@ -153,20 +151,20 @@ pub struct Config {
     pub(crate) io_uring: Option<bool>,
     listed: Vec<ListedSetting>,
     files: ReadFiles,
-    /// Bytes that the bounds should not exceed together.
+    /// The memory budget, in bytes.
     memory: usize,
-    /// Whether some are smaller than by default for that.
+    /// Whether defaults were reduced to fit `memory`.
     is_scaled: bool,
     machine: Machine,
     unknown: Unknown,
-    /// The settings that a reload starts from, if a program gave them instead of the process.
+    /// An embedded relay's settings, which a reload starts from.
     embedded: Option<EmbeddedSettings>,
 }
 
-/// A bind address: an IP address, or `localhost`, which is displayed as it was written.
+/// A bind address: an IP address or `localhost`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Host {
-    /// An address.
+    /// An IP address.
     Address(IpAddr),
     /// `localhost`: 127.0.0.1.
     Localhost,
@@ -185,7 +183,7 @@ impl Host {
             Some(bare) => bare.parse().ok().map(IpAddr::V6),
             None => text.parse().ok().or_else(|| Self::look_up(text)),
         };
-        // `::ffff:127.0.0.1` is another way to write 127.0.0.1, and no other address.
+        // Treat `::ffff:127.0.0.1` as 127.0.0.1.
         address.map(|address| Self::Address(address.to_canonical()))
     }
 
@@ -201,7 +199,7 @@ impl Host {
         (name, 0).to_socket_addrs().ok()?.map(|address| address.ip()).min_by_key(IpAddr::is_ipv6)
     }
 
-    /// The address to bind.
+    /// Returns the address to bind.
     #[must_use]
     pub fn ip(self) -> IpAddr {
         match self {
@@ -211,7 +209,7 @@ impl Host {
     }
 }
 
-/// As in a URL: an IPv6 address in brackets.
+/// Brackets an IPv6 address, as in a URL.
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -222,19 +220,19 @@ impl fmt::Display for Host {
     }
 }
 
-/// Why the process ends before it has begun.
+/// The reason to exit during argument parsing.
 #[derive(Debug)]
 pub enum Stop {
     /// `--help` or `--version`: text for standard output, exit status 0.
     Answer(String),
-    /// A setting is wrong: one line for standard error, exit status 2.
+    /// An invalid setting: one line for standard error, exit status 2.
     Refusal(ConfigError),
 }
 
 impl Stop {
-    /// Writes what there is to say and returns the exit status.
+    /// Prints the message and returns the exit status.
     pub fn report(self) -> ExitCode {
-        // Nobody may be there to read it; the status says it all the same.
+        // Write errors are ignored: the pipe may be closed.
         match self {
             Self::Answer(text) => {
                 let _ = io::stdout().write_all(text.as_bytes());
@@ -249,10 +247,10 @@ impl Stop {
 }
 
 impl Config {
-    /// Reads the process's own arguments and environment.
+    /// Reads the process's arguments and environment.
     ///
     /// # Errors
-    /// Help or the version was asked for, or a setting is wrong.
+    /// `--help` or `--version` was given, or a setting is invalid.
     pub fn from_process() -> Result<Self, Stop> {
         let written = CommandLine::parse(std::env::args_os()).map_err(|error| {
             if error.use_stderr() { Stop::Refusal(ConfigError::usage(&error)) } else { Stop::Answer(error.to_string()) }
@@ -262,8 +260,7 @@ impl Config {
         Ok(Self { unknown: Self::unknown(), ..config })
     }
 
-    /// Reads the configuration file and the files that settings name again, for a reload. Also returns the names of the
-    /// settings that changed. Blocks while it reads the files.
+    /// Reloads the configuration, blocking while it reads files. Also returns the names of the changed settings.
     ///
     /// # Errors
     /// A setting is invalid, or needs a restart.
@@ -283,15 +280,15 @@ impl Config {
         Unknown::among(given.map(|(name, _)| name.to_string_lossy().into_owned()))
     }
 
-    /// Resolves what was written, with `variable` as the environment.
+    /// Resolves a command line, with `variable` as the environment.
     ///
     /// # Errors
-    /// The first setting that is wrong.
+    /// The first invalid setting.
     pub fn resolve(written: &CommandLine, variable: Variables<'_>, machine: Machine) -> Result<Self, ConfigError> {
         Self::resolve_beside(written, variable, machine, HashMap::new(), &ReadFiles::default())
     }
 
-    /// The same beside a process for which these settings are as they run, unless they are set.
+    /// Resolves a command line. The values in `running` replace the defaults of their settings.
     fn resolve_beside(
         written: &CommandLine,
         variable: Variables<'_>,
@@ -349,14 +346,14 @@ impl Config {
             memory,
             is_scaled,
             machine,
-            // After every setting that reads a file.
+            // Must come after every setting that reads a file.
             files: settings.files_read(),
             unknown: Unknown::default(),
             embedded: None,
         })
     }
 
-    /// Every setting with its value and source, in the order of the help.
+    /// Returns every setting with its value and source, in help order.
     #[must_use]
     pub fn settings(&self) -> &[ListedSetting] {
         &self.listed
@@ -368,7 +365,7 @@ impl Config {
         self.token.as_ref().or_else(|| self.auth.as_ref().map(|_| Token::internal()))
     }
 
-    /// The address to bind.
+    /// Returns the address to bind.
     #[must_use]
     pub fn address(&self) -> ListenAddress {
         let port = || SocketAddr::new(self.host.ip(), self.port).into();
@@ -460,7 +457,7 @@ impl Config {
         Some(format!("--{} has no effect {condition}", row.flag))
     }
 
-    /// What the bounds allow the process to hold.
+    /// Returns the most memory that the limits allow.
     #[must_use]
     pub fn budget(&self) -> MemoryBudget {
         self.all_limits().memory_budget(self.cores)
@@ -470,7 +467,7 @@ impl Config {
         AllLimits { released: self.limits.clone(), extra: self.extra_limits.clone() }
     }
 
-    /// What the operator may want to know at start, and need not worry about.
+    /// Returns the informational messages to log at startup.
     #[must_use]
     pub fn notices(&self) -> Vec<String> {
         let open = (self.address().is_local() && self.full_access().is_none()).then(|| {
@@ -489,10 +486,10 @@ impl Config {
         open.into_iter().chain(memory).chain(self.unknown.notice()).collect()
     }
 
-    /// How far whoever may publish and read may do so through pages that their browser shows, as the end of a sentence.
+    /// Returns a suffix for the no-token message that says what websites can do.
     fn open_to_pages(&self) -> &'static str {
         match (&self.origins, &self.hosts) {
-            // No page reaches a socket in the file system.
+            // Browsers cannot reach a Unix socket.
             _ if self.socket.is_some() => "",
             (Origins::Any, _) => {
                 "; any website open in a browser can also publish and read events unless you set AEP_ORIGINS and \
@@ -518,7 +515,7 @@ fn resolve_command(written: &CommandLine, settings: &Settings<'_>) -> Result<Opt
     Ok(Some(command))
 }
 
-/// Every bound, the memory that they should fit, and whether some are smaller than by default for that.
+/// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
 fn resolve_limits(
     settings: &Settings<'_>,
     cores: usize,
@@ -570,8 +567,8 @@ fn bundle_id(text: &str) -> Option<String> {
     (is_valid && (1..=255).contains(&text.len())).then(|| text.to_owned())
 }
 
-/// The bounds by the largest share of their defaults with which they fit that memory, or by none of them; and whether
-/// that is not all of them.
+/// Finds the largest share of the defaults that fits `memory`, or share 0 if none fits. Returns its limits, and whether
+/// they are scaled down.
 fn fitting(
     memory: usize,
     cores: usize,
@@ -585,7 +582,7 @@ fn fitting(
     Ok((bounds(fits)?, fits < SHARES))
 }
 
-/// Resolves every bound, with that share of the defaults of what takes memory.
+/// Resolves the limits, scaling the defaults that affect memory by `share / SHARES`.
 fn bounds(
     settings: &Settings<'_>,
     [sessions, devices]: [bool; 2],
@@ -597,10 +594,10 @@ fn bounds(
     let scaled = |default: usize| default * share / SHARES;
     let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.given(flag).is_some());
     let defaults = Limits { tls, cluster, ..Limits::default() };
-    // Half of the memory is for what has to hold whole bodies.
+    // Buffers that must hold whole bodies get at most half of the memory.
     let body_bytes_max = defaults.body_bytes_max.min(memory / 2 / Limits::bodies_min(cores)).max(1);
     let connections_max = scaled(machine.connections(cores).min(CONNECTIONS_DEFAULT)).max(1);
-    // A queue is as large as it has to be, whatever the share.
+    // A write queue default of 0 is raised to its minimum, whatever the share.
     let devices = DeviceLimits { on: devices, ..defaults.devices };
     let defaults = Limits { sessions, devices, body_bytes_max, connections_max, write_queue_bytes_max: 0, ..defaults };
     resolve_bounds(settings, AllLimits { released: defaults, extra: ExtraLimits::default() }, cores, scaled)

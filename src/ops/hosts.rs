@@ -1,13 +1,12 @@
-//! Which hosts a request may be for (contract §4), against DNS rebinding.
+//! Checks the `Host` header against an allowlist, to prevent DNS rebinding.
 //!
-//! A page of `evil.test` whose name is made to resolve to the relay's address is, to its browser, of the relay's own
-//! origin: it may send and read whatever it likes. What it cannot do is have the browser leave its name out of `Host`.
-//! Names are compared whole and without regard to case, addresses as addresses; a port does not count, for proxies and
-//! mappings change it.
+//! If a hostile site's name resolves to the relay, browsers treat its requests as same-origin, but still send that name
+//! in `Host`. Names must match in full, ignoring case. IP addresses are compared by value. The port is ignored, because
+//! proxies and port mappings change it.
 
 use std::net::IpAddr;
 
-/// The hosts that requests may be for.
+/// The allowed hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hosts(Vec<AllowedHost>);
 
@@ -19,23 +18,23 @@ enum AllowedHost {
 }
 
 impl Hosts {
-    /// What [`Hosts::parse`] takes, for the line that refuses anything else.
+    /// Describes a valid list, for error messages.
     pub const ACCEPTED: &'static str = "names or addresses separated by commas, without scheme or port";
 
-    /// Parses a list separated by commas with optional spaces; `None` if any member is malformed.
+    /// Parses a comma-separated list. Returns `None` if any entry is malformed.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         text.split(',').map(|host| AllowedHost::parse(host.trim())).collect::<Option<Vec<_>>>().map(Self)
     }
 
-    /// The same and one more: the address that is bound, or its name.
+    /// Adds a host, unless it is malformed.
     #[must_use]
     pub fn and(mut self, bound: &str) -> Self {
         self.0.extend(AllowedHost::parse(bound));
         self
     }
 
-    /// Whether a request with this `Host` is for one of them.
+    /// Returns whether a `Host` header names an allowed host.
     #[must_use]
     pub fn include(&self, field: &[u8]) -> bool {
         let host = std::str::from_utf8(field).ok().and_then(|text| AllowedHost::parse(without_port(text)));
@@ -60,7 +59,7 @@ impl AllowedHost {
 /// `host:port` → `host`. An IPv6 address in brackets keeps them.
 fn without_port(field: &str) -> &str {
     match field.rsplit_once(':') {
-        // Other colons without brackets are those of an address, the last one too.
+        // In an IPv6 address without brackets, the last colon does not start a port.
         Some((host, port))
             if port.bytes().all(|b| b.is_ascii_digit()) && (host.ends_with(']') || !host.contains(':')) =>
         {

@@ -1,13 +1,10 @@
-//! Log lines: one a line on standard error, with time, level and module.
+//! Logging to standard error.
 //!
-//! Standard output carries the boot line alone, so that a supervisor can wait for it. Callers keep tokens, payloads,
-//! queries and header fields out of what they log; the filter (`AEP_LOG`) only chooses how much is shown.
+//! Standard output is reserved for the startup message, so that a supervisor can wait for it. Callers must not log
+//! tokens, payloads, queries or headers. Text from peers is truncated (`base/excerpt.rs`) and escaped to stay on one
+//! line. Each level is rate-limited (`log/rate_limit.rs`).
 //!
-//! Text that peers chose is cut (`base/excerpt.rs`), and escaped by the format: one line remains one line. How much may
-//! be logged is bounded, too (`log/allowance.rs`).
-//!
-//! Invariant: who logs never waits for who reads ([`Lines`]). What ends the process calls [`flush`] first, so that its
-//! last lines come out wherever somebody does read.
+//! Logging never blocks on the reader ([`Lines`]), so call [`flush`] before exiting.
 
 mod allowance;
 mod format;
@@ -27,11 +24,11 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// What a filter may be, for the line that refuses anything else.
+/// Describes a valid filter, for error messages.
 pub const FILTER_ACCEPTED: &str =
     "error, warn, info, debug, trace, off, or filter directives such as info,aep_relay::engine=debug";
 
-/// Whether a filter can be understood.
+/// Returns whether `text` is a valid log filter.
 #[must_use]
 pub fn is_filter(text: &str) -> bool {
     parse_filter(text).is_some()
@@ -52,28 +49,29 @@ fn parse_filter(text: &str) -> Option<EnvFilter> {
     filter.ok().filter(|_| parts.iter().all(is_valid))
 }
 
-/// The lines of standard error, from [`start`] on.
+/// The queue for standard error, set by [`start`].
 static LINES: OnceLock<Lines> = OnceLock::new();
-/// What replaces the filter, from then on.
+/// Replaces the subscriber's filter.
 static REFILTER: OnceLock<Box<dyn Fn(EnvFilter) + Send + Sync>> = OnceLock::new();
 
-/// Begins with these lines, whose filter can be replaced. Each format is a type of its own.
+/// Installs a subscriber with a reloadable filter. This is a macro because each format has its own type.
 macro_rules! begin {
     ($lines:expr) => {{
         let lines = $lines.with_filter_reloading();
         let filters = lines.reload_handle();
-        // It fails for a subscriber that is gone; this one stays.
+        // `reload` fails only after the subscriber is dropped, which never happens.
         let _first = REFILTER.set(Box::new(move |filter| drop(filters.reload(filter))));
         lines.try_init()
     }};
 }
 
-/// Starts logging in that format through that filter for the rest of the process; a second call changes nothing. Panics
-/// are logged too, whatever the filter: the default would wait for a full pipe, and with it whoever waits for the
-/// thread that panicked.
+/// Starts logging. Does nothing if logging has started or the filter is invalid.
+///
+/// Also logs panics, whatever the filter. The default panic hook would block on a full pipe, and so would any thread
+/// that joins the panicking one.
 ///
 /// # Errors
-/// The process may have no further thread.
+/// The writer thread cannot be started.
 pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     let Some(filter) = parse_filter(filter) else { return Ok(()) };
     let lines = Lines::to(io::stderr(), "log")?;
@@ -92,7 +90,7 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
         LogFormat::Text => begin!(lines),
         LogFormat::Json => begin!(lines.event_format(format::Json)),
     };
-    // Someone else in this process logs already (a test): theirs stays.
+    // Keep a subscriber that is already installed, as in tests.
     drop(started);
     panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
@@ -106,38 +104,36 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     Ok(())
 }
 
-/// From now on lines go through that filter, if it is one.
+/// Replaces the log filter. Ignores an invalid one.
 pub fn refilter(filter: &str) {
     if let (Some(refilter), Some(filter)) = (REFILTER.get(), parse_filter(filter)) {
         refilter(filter);
     }
 }
 
-/// A line for whoever has to see it whatever the filter; before [`start`] nobody does.
+/// Logs a message, bypassing the filter and the rate limit. Does nothing before [`start`].
 pub fn say(what: impl Display) {
     if let Some(lines) = LINES.get() {
         lines.push(format::line(Level::ERROR, &what.to_string()).as_bytes());
     }
 }
 
-/// Waits, not for long, until everything logged so far is written: see [`Lines::flush`].
+/// Waits briefly for queued lines to be written; see [`Lines::flush`].
 pub fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush();
     }
 }
 
-/// How many lines were left out so far, because nobody read those before or because there were too many.
+/// Returns the number of lines dropped by the queue or the rate limit.
 #[must_use]
 pub fn left_out() -> u64 {
     LINES.get().map_or(0, Lines::left_out) + allowance::left_out()
 }
 
-/// Where `tracing` writes to.
 struct Stderr;
 
-/// Takes a line of that level that `tracing` formats, whole in one call.
-/// The flag marks a line of the audit target.
+/// Receives one whole line per `write`. Holds the line's level, and whether it has the audit target.
 struct Line(Level, bool);
 
 impl<'a> MakeWriter<'a> for Stderr {

@@ -1,7 +1,4 @@
-//! What the machine offers the process: processors, file descriptors, memory.
-//!
-//! The soft descriptor limit is often a small default that only old programs need (1024); a server wants what the
-//! hard limit allows, so [`Machine::probe`] raises it, once, at start.
+//! Detects the CPUs, file descriptors and memory available to the process.
 
 use std::fs;
 use std::num::NonZero;
@@ -10,43 +7,40 @@ use std::thread;
 
 use crate::limits::CORES_MAX;
 
-/// Descriptors that are never a client's: standard streams, signals, and what a library opens for a moment.
+/// Descriptors reserved for the process: standard streams, signals and short-lived files.
 const DESCRIPTORS_PROCESS: u64 = 64;
-/// Descriptors of one core beside its connections: poll, waker, listener, the reserve for answering when descriptors
-/// run out, and guests (`engine/core/accept.rs`).
+/// Descriptors reserved for each core: poll, waker, listener, a spare for answering when descriptors run out, and
+/// connections above the limit (`engine/core/accept.rs`).
 const DESCRIPTORS_PER_CORE: u64 = 16;
 
-/// Where control groups are mounted.
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
-/// What the defaults of the configuration depend on.
+/// The resources that default settings depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Machine {
-    /// Processors this process may use, 1 to [`CORES_MAX`].
+    /// Available CPUs, 1 to [`CORES_MAX`].
     pub cores: usize,
-    /// Open descriptors this process may have.
+    /// The file descriptor limit.
     pub descriptors: u64,
-    /// Bytes of memory it may have: the least of what its control groups, its limit of address space and the machine's
-    /// memory allow.
+    /// Available bytes: the smallest of the cgroup limits, the address space limit and RAM.
     pub memory: u64,
 }
 
 impl Machine {
-    /// Raises the soft descriptor limit to the hard one, and returns what the machine offers. If the system does not
-    /// report them, assumes one core and 1,024 descriptors.
+    /// Raises the soft descriptor limit, often only 1,024, to the hard one, and detects the resources. If the system
+    /// does not report them, assumes one core and 1,024 descriptors.
     #[must_use]
     pub fn probe() -> Self {
         Self { descriptors: rlimit::increase_nofile_limit(u64::MAX).unwrap_or(1024), ..Self::current() }
     }
 
-    /// Returns what the machine offers, without changing the process's limits.
+    /// Detects the resources without changing the process's limits.
     pub(crate) fn current() -> Self {
         let cores = thread::available_parallelism().map_or(1, NonZero::get).min(CORES_MAX);
         Self { cores, descriptors: rlimit::Resource::NOFILE.get_soft().unwrap_or(1024), memory: memory() }
     }
 
-    /// How many connections the descriptors allow with that many cores: what is left beside the process's own, and at
-    /// least 1.
+    /// Returns how many connections the unreserved descriptors allow, at least 1.
     #[must_use]
     pub fn connections(&self, cores: usize) -> usize {
         let cores = u64::try_from(cores).unwrap_or(u64::MAX);
@@ -66,7 +60,7 @@ pub(crate) fn reserve_descriptor_table(connections: usize) {
     drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), i32::try_from(highest).unwrap_or(0)));
 }
 
-/// What cannot be read limits nothing.
+/// Returns the available bytes, ignoring limits that cannot be read.
 fn memory() -> u64 {
     let space = rlimit::Resource::AS.get_soft().unwrap_or(u64::MAX);
     let installed = fs::read_to_string("/proc/meminfo").ok().and_then(|text| installed(&text)).unwrap_or(u64::MAX);
@@ -74,15 +68,15 @@ fn memory() -> u64 {
     space.min(installed).min(group_limit(&groups, |file| fs::read_to_string(Path::new(CONTROL_GROUPS).join(file)).ok()))
 }
 
-/// `MemTotal` of `/proc/meminfo`, in bytes.
+/// Returns `MemTotal` in bytes.
 fn installed(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok().map(|kib: u64| kib.saturating_mul(1024))
 }
 
-/// The least limit of the process's control groups and all above them, of either version, given `/proc/self/cgroup`. In
-/// a container that file may tell of groups that are not to be seen from within; the uppermost that is to be seen is
-/// then its own.
+/// Returns the lowest memory limit of the process's cgroups (v1 or v2) and their ancestors. `groups` is the content of
+/// `/proc/self/cgroup`. In a container it may name groups that are not visible; the visible root is then the
+/// container's own group.
 fn group_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
     let limits = groups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -93,7 +87,7 @@ fn group_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
             _ if controllers.split(',').any(|name| name == "memory") => ("memory", &["memory.limit_in_bytes"]),
             _ => return None,
         };
-        // Without a limit the file says `max`, or a number that no machine reaches.
+        // Without a limit, the file holds `max` or a huge number.
         let files =
             path.ancestors().flat_map(|group| files.iter().map(move |file| Path::new(mount).join(group).join(file)));
         files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
@@ -145,7 +139,7 @@ mod tests {
         let first =
             [("memory/memory.limit_in_bytes", "9223372036854771712"), ("memory/x/memory.limit_in_bytes", "500")];
         assert_eq!(limit("5:devices:/y\n4:cpu,memory:/x\n0::/\n", &first), 500);
-        // A container of the first version that sees its own group as the uppermost one.
+        // A cgroup v1 container sees its own group as the root.
         assert_eq!(limit("4:memory:/docker/0123\n", &[("memory/memory.limit_in_bytes", "700")]), 700);
         assert_eq!(limit("", &[]), u64::MAX);
     }

@@ -1,18 +1,15 @@
-//! Metrics: one table of name, kind and help, a set of counters per core, and their exposition as text.
+//! Defines the Prometheus metrics.
 //!
 //! [`CoreMetrics`] is released and cannot gain fields, so new metrics go in the table in `metrics/extra.rs`. In both
 //! tables, a row's doc comment is the help text and its field name follows `aep_relay_` in the metric's name. Its type
 //! is [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per member of a label.
 //!
-//! Each core has its own [`CoreMetrics`] and is the only one to write it, so counting is a plain load and store and no
-//! core ever waits for another's cache line. So has each thread that is no core, by its name. A scrape adds them up;
-//! only connections are also told apart by core, since balance over cores is what an operator looks for there.
+//! Each core and each named thread is the only writer of its own [`CoreMetrics`], so counting is a plain load and store
+//! without contention. A scrape sums the sets. Connections and busy time are reported per core, to show the balance
+//! between cores.
 //!
-//! Invariants: labels are enums of ours and never a client's text, so the number of lines is fixed by the table and
-//! the number of cores, whatever clients do; a gauge is what was raised less what was lowered, and never negative.
-//!
-//! What is no core's own stands apart: bounds with their levels (`metrics/bounds.rs`), and what the system tells of the
-//! process (`metrics/process.rs`).
+//! Labels are enums, never client text, so clients cannot add series. `metrics/limit_usage.rs` reports the usage of
+//! limits, and `metrics/process.rs` the `process_` metrics.
 
 /// Declares a set of metrics: the struct, and the list of its rows for the exposition.
 macro_rules! table {
@@ -217,7 +214,6 @@ table! {
     config_reloads: Counters<ReloadOutcome>,
 }
 
-/// One metric of the table.
 struct MetricRow<S> {
     name: &'static str,
     help: &'static str,
@@ -225,28 +221,28 @@ struct MetricRow<S> {
 }
 
 impl CoreMetrics {
-    /// Connections, whatever they speak.
+    /// Returns the open connections of all kinds.
     #[must_use]
     pub fn open_connections(&self) -> u64 {
         ConnectionKind::members().map(|kind| self.connections.value(kind)).sum()
     }
 }
 
-/// How much of a bound is used.
+/// The usage of one limit.
 #[derive(Debug, Clone, Copy)]
 pub struct BoundLevel {
-    /// The bound, as its setting is called.
+    /// The name of the limit's setting.
     pub what: &'static str,
-    /// So much.
+    /// The current usage.
     pub used: u64,
-    /// And so much there is.
+    /// The limit.
     pub max: u64,
 }
 
-/// The metrics of the process: those of each core, and of each thread that is none.
+/// The metrics of all cores and named threads.
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    /// Of the cores, then of the threads.
+    /// The cores' sets, then the threads'.
     sets: Arc<[Arc<CoreMetrics>]>,
     /// One set for each of `sets`.
     extra_sets: Arc<[Arc<ExtraMetrics>]>,
@@ -256,13 +252,13 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Metrics for that many cores, all at 0.
+    /// Creates zeroed metrics for `cores` cores.
     #[must_use]
     pub fn new(cores: usize) -> Self {
         Self::with_threads(cores, &[])
     }
 
-    /// The same, and a set for each of these threads, by its name.
+    /// Creates zeroed metrics for the cores and the named threads.
     #[must_use]
     pub fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
         let sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
@@ -270,20 +266,20 @@ impl Metrics {
         Self { sets, extra_sets, cores, threads: threads.into(), bounds: Arc::default() }
     }
 
-    /// The same, telling also how much of these limits is used.
+    /// Also reports the usage of `limits`.
     #[must_use]
     pub fn within(self, limits: &Limits) -> Self {
         Self { bounds: bounds::bounds(limits, self.cores).into(), ..self }
     }
 
-    /// The set that the thread of that name counts in; one that does not exist counts where nobody looks.
+    /// Returns a named thread's set. The values of an unknown thread are not reported.
     #[must_use]
     pub fn thread(&self, name: &str) -> Arc<CoreMetrics> {
         let place = self.threads.iter().position(|thread| *thread == name);
         place.and_then(|place| self.sets.get(self.cores + place)).cloned().unwrap_or_default()
     }
 
-    /// The set that the core counts in; a core that does not exist counts where nobody looks.
+    /// Returns a core's set. The values of an unknown core are not reported.
     #[must_use]
     pub fn core(&self, index: usize) -> Arc<CoreMetrics> {
         self.sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
@@ -300,13 +296,13 @@ impl Metrics {
         self.extra_sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
     }
 
-    /// Everything as text of that format.
+    /// Encodes all metrics for a scrape.
     #[must_use]
     pub fn exposition(&self, format: Format) -> String {
         exposition::encode(self, format)
     }
 
-    /// These limits hold from now on.
+    /// Updates the reported limits after a reload.
     pub fn relimit(&self, limits: &Limits) {
         let new = bounds::bounds(limits, self.cores);
         for (bound, new) in self.bounds.iter().zip(new) {
@@ -314,7 +310,7 @@ impl Metrics {
         }
     }
 
-    /// How much is used of each limit that it was told.
+    /// Returns the usage of each limit given to [`Self::within`].
     pub fn levels(&self) -> impl Iterator<Item = BoundLevel> {
         self.bounds.iter().map(|bound| BoundLevel {
             what: bound.what,
@@ -323,12 +319,11 @@ impl Metrics {
         })
     }
 
-    /// The sets of the cores, in their order.
     fn cores(&self) -> impl Iterator<Item = &CoreMetrics> {
         self.sets.iter().take(self.cores).map(Arc::as_ref)
     }
 
-    /// The sum of one value over all sets: `metrics.sum(|core| core.sessions.value())`.
+    /// Sums one value over all sets: `metrics.sum(|core| core.sessions.value())`.
     #[must_use]
     pub fn sum(&self, value: impl Fn(&CoreMetrics) -> u64) -> u64 {
         self.sets.iter().map(|set| value(set)).sum()
@@ -341,7 +336,7 @@ mod tests {
     use std::collections::HashSet;
     use std::time::Duration;
 
-    /// Without what the system tells, which changes by itself.
+    /// Returns the exposition without the `process_` metrics, which vary.
     fn own(metrics: &Metrics) -> String {
         let text = metrics.exposition(Format::Text);
         text.lines().filter(|line| !line.contains("process_")).map(|line| format!("{line}\n")).collect()

@@ -1,7 +1,6 @@
 //! Operational support: configuration, authentication, metrics, logging and signal handling.
 //!
-//! This layer does not depend on the engine or the protocols. At startup, `server` passes the settings to the engine
-//! and the protocols.
+//! This layer does not depend on the engine or the protocols; `server` passes the settings to them.
 
 pub mod auth;
 pub mod config;

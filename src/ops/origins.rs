@@ -1,26 +1,25 @@
-//! Which browser origins may read answers (CORS) and open a WebSocket (contract §4, §6).
+//! The browser origins that may read responses (CORS) and open WebSockets.
 //!
-//! An `Origin` is allowed only if it is, byte for byte, one of the configured ones. Comparing suffixes or hosts alone
-//! is how `https://good.example.evil.test` gets in. So that an exact comparison can succeed at all, a configured
-//! origin must be written the way a browser writes it: lower case, no path, no port that is the scheme's default.
+//! An `Origin` must match byte for byte; a looser match could admit `https://good.example.evil.test`. A configured
+//! origin must therefore be written as browsers send it: lower case, without a path or a default port.
 
 /// The configured origins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origins {
-    /// `*`: every origin, and clients are told so.
+    /// `*`: every origin.
     Any,
-    /// That of the host that the request is for, and none is told so.
+    /// Only the origin of the request's `Host`. No CORS headers are sent.
     Own,
     /// Only these, each in the form a browser sends; never empty.
     Listed(Vec<String>),
 }
 
 impl Origins {
-    /// What [`Origins::parse`] takes, for the line that refuses anything else.
+    /// Describes a valid setting, for error messages.
     pub const ACCEPTED: &'static str = "the wildcard *, or origins separated by commas, each as a browser sends it: \
                                         scheme://host or scheme://host:port, lower case, without path or default port";
 
-    /// Parses `*`, or a list separated by commas with optional spaces; `None` if any member is malformed.
+    /// Parses `*` or a comma-separated list. Returns `None` if any entry is malformed.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         if text.trim() == "*" {
@@ -30,12 +29,12 @@ impl Origins {
         Some(Self::Listed(origins.collect::<Option<Vec<_>>>()?))
     }
 
-    /// Whether a request with this `Origin` is allowed.
+    /// Returns whether `origin` is allowed. Always false for [`Self::Own`].
     #[must_use]
     pub fn allows(&self, origin: &[u8]) -> bool {
         match self {
             Self::Any => true,
-            // Who knows the host decides.
+            // The gateway checks this case, which needs `Host`.
             Self::Own => false,
             Self::Listed(origins) => origins.iter().any(|allowed| allowed.as_bytes() == origin),
         }

@@ -1,5 +1,4 @@
-//! Where a relay is reached: `http://` or `https://`, a host, perhaps a port and a path; or `unix:` and the path of a
-//! socket in the file system.
+//! Parses and builds the URLs that commands connect to.
 
 use std::fmt;
 use std::path::Path;
@@ -7,18 +6,18 @@ use std::path::Path;
 use crate::base::listen_address::unix_path;
 use crate::base::text::trim;
 
-/// See the module. Displayed as it was written.
+/// A relay's URL: `http(s)://HOST[:PORT][/PATH]` or `unix:/PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RelayUrl(String);
 
 impl RelayUrl {
-    /// The relay that is spoken with unless another is named.
+    /// The default URL.
     pub const DEFAULT: &'static str = "http://127.0.0.1:8787";
 
-    /// Reads one. An empty text is the default, as for every variable.
+    /// Parses a URL. Empty text stands for [`Self::DEFAULT`].
     ///
     /// # Errors
-    /// What is accepted instead.
+    /// The URL is invalid. The error lists the accepted forms.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         Self::parse_or(Self::DEFAULT, text)
     }
@@ -26,7 +25,7 @@ impl RelayUrl {
     /// Parses a URL, ignoring surrounding whitespace. Empty text stands for `default`.
     ///
     /// # Errors
-    /// What is accepted instead.
+    /// The URL is invalid. The error lists the accepted forms.
     pub fn parse_or(default: &str, text: &str) -> Result<Self, &'static str> {
         let text = trim(text);
         let text = if text.is_empty() { default } else { text };
@@ -43,7 +42,7 @@ impl RelayUrl {
             .ok_or("expected http://HOST[:PORT][/PATH], https://... or unix:/PATH, without credentials or a query")
     }
 
-    /// That of a relay of this machine, by what it says that it listens on.
+    /// Returns the URL for a listen address.
     #[must_use]
     pub fn of_listener(address: &str) -> Self {
         Self(if unix_path(address).is_some() { address.to_owned() } else { format!("http://{address}") })
@@ -57,20 +56,20 @@ impl RelayUrl {
         }
     }
 
-    /// The URL of what is below it, whose path begins with a slash. Through a socket the host is this machine.
+    /// Appends `target`, which starts with a slash. A Unix socket gets the host 127.0.0.1.
     #[must_use]
     pub fn join(&self, target: &str) -> String {
         let base = if self.socket().is_some() { "http://127.0.0.1" } else { &self.0 };
         format!("{base}{target}")
     }
 
-    /// The socket to go through, if there is one.
+    /// Returns the path, for a Unix socket.
     #[must_use]
     pub fn socket(&self) -> Option<&Path> {
         unix_path(&self.0)
     }
 
-    /// Whether it is reached by TLS.
+    /// Returns whether the URL uses TLS.
     #[must_use]
     pub fn is_secure(&self) -> bool {
         self.0.starts_with("https:")

@@ -23,10 +23,9 @@ use crate::ops::log;
 /// then the whole process group.
 const REPEAT_WINDOW: Duration = Duration::from_millis(250);
 
-/// Takes over SIGTERM, SIGINT and SIGHUP for the rest of the process. `drain` is called once, `reload` for every
-/// SIGHUP, each from a thread of its own.
+/// Installs the signal handlers. `drain` runs once and `reload` after SIGHUP, each on a dedicated thread.
 ///
-/// Call it before anything else: a signal that comes earlier ends the process.
+/// Call this early: until then, a signal kills the process.
 ///
 /// # Errors
 /// The handlers or a thread could not be set up.
@@ -55,14 +54,14 @@ pub fn on_signals(drain: impl Fn() + Send + 'static, reload: impl Fn() + Send + 
     Ok(())
 }
 
-/// Starts a thread that does that whenever it is told to.
+/// Starts a thread that runs `work` for each message. At most one message is queued.
 fn on_demand(name: &str, work: impl Fn() + Send + 'static) -> io::Result<Sender<()>> {
     let (demand, demands) = bounded(1);
     thread::Builder::new().name(name.to_owned()).spawn(move || demands.iter().for_each(|()| work()))?;
     Ok(demand)
 }
 
-/// Whether a process of that `/proc/PID/status` ignores the signal.
+/// Returns whether `status`, the content of `/proc/PID/status`, lists `signal` as ignored.
 fn ignores(status: &str, signal: i32) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

@@ -1,27 +1,26 @@
-//! How the process is, as one thread finds out and others tell: its phase, whether it wants clients, which cores hang.
+//! The relay's liveness and readiness, and the watchdog that detects stuck cores.
 //!
-//! A core hangs if it has begun no turn for [`HANGS_AFTER`] looks, each of which asks it for one. It may go on again,
-//! and then no longer hangs. Nothing is done about it here.
+//! A core is stuck if it starts no event-loop iteration for [`HANGS_AFTER`] checks, although each check wakes it. The
+//! state clears when the core runs again. This module only reports it.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Looks without a new turn from which on a core hangs.
 const HANGS_AFTER: u32 = 5;
 
-/// What a process is doing.
+/// The relay's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifePhase {
     /// Its port is not open yet.
     Starting,
-    /// It serves.
+    /// It is serving clients.
     Serving,
-    /// It drains.
+    /// It is shutting down.
     Draining,
 }
 
 impl LifePhase {
-    /// The word for people.
+    /// Returns the phase's name.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -32,15 +31,15 @@ impl LifePhase {
     }
 }
 
-/// See the module.
+/// The relay's health, shared between threads.
 #[derive(Debug)]
 pub struct Vitals {
     phase: AtomicU8,
-    /// An operator wants clients to come.
+    /// False while an operator has marked the relay as not ready.
     wanted: AtomicBool,
     /// Whether JWTs are configured, but no issuer has a key.
     lacks_keys: AtomicBool,
-    /// A bit for each core that hangs.
+    /// One bit per stuck core.
     hanging: AtomicU64,
     /// `None` unless the relay is part of a cluster.
     cluster: Mutex<Option<ClusterStatus>>,
@@ -90,7 +89,7 @@ impl Vitals {
         *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
-    /// What the process is doing.
+    /// Returns the current phase.
     #[must_use]
     pub fn phase(&self) -> LifePhase {
         match self.phase.load(Ordering::Relaxed) {
@@ -100,12 +99,12 @@ impl Vitals {
         }
     }
 
-    /// The process is in that phase from now on. It never goes back. Returns whether it was in an earlier one.
+    /// Advances to `phase`, but never goes back. Returns whether the phase changed.
     pub fn enter(&self, phase: LifePhase) -> bool {
         self.phase.fetch_max(phase as u8, Ordering::Relaxed) < phase as u8
     }
 
-    /// Whether clients are to be sent here, as an operator says.
+    /// Records whether an operator wants the relay to report itself as ready.
     pub fn want(&self, clients: bool) {
         self.wanted.store(clients, Ordering::Relaxed);
     }
@@ -115,13 +114,13 @@ impl Vitals {
         self.lacks_keys.store(lacks_keys, Ordering::Relaxed);
     }
 
-    /// Whether every core takes its turns.
+    /// Returns whether no core is stuck.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.hanging.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether clients should be sent here.
+    /// Returns whether clients should be sent here.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_live()
@@ -131,29 +130,29 @@ impl Vitals {
             && self.cluster().is_none_or(|cluster| cluster.ready)
     }
 
-    /// The cores that hang.
+    /// Returns the stuck cores.
     pub fn hanging(&self) -> impl Iterator<Item = usize> + use<> {
         let hanging = self.hanging.load(Ordering::Relaxed);
         (0..64).filter(move |core| hanging >> core & 1 == 1)
     }
 }
 
-/// Looks at every core once a second.
+/// Detects stuck cores. Call [`Watchdog::look`] once a second.
 #[derive(Debug)]
 pub struct Watchdog {
-    /// By core: its turns when it was last looked at, and how often they have not changed since.
+    /// For each core, its last iteration count and the number of checks since that changed.
     seen: Vec<(u64, u32)>,
 }
 
 impl Watchdog {
-    /// Of a process with that many cores.
+    /// Creates a watchdog for `cores` cores.
     #[must_use]
     pub fn new(cores: usize) -> Self {
         Self { seen: vec![(0, 0); cores] }
     }
 
-    /// Looks at how many turns each core has had, which is asked for another; none if it is no more. Returns the cores
-    /// that hang since this look.
+    /// Checks every core, and returns those that have just become stuck. `turns_of` must wake a core and return its
+    /// iteration count, or `None` if it has exited.
     pub fn look(&mut self, vitals: &Vitals, turns_of: impl Fn(usize) -> Option<u64>) -> Vec<usize> {
         let mut hanging = 0;
         for (index, (turns, looks)) in self.seen.iter_mut().enumerate() {
@@ -175,7 +174,7 @@ mod tests {
     fn a_core_hangs_that_has_no_new_turn_for_long() {
         let (vitals, mut watchdog) = (Vitals::default(), Watchdog::new(2));
         vitals.enter(LifePhase::Serving);
-        // The first core is no more.
+        // Core 0 has exited.
         let mut look = |turns| watchdog.look(&vitals, |core| (core == 1).then_some(turns));
         for _ in 0..=HANGS_AFTER - 1 {
             assert!(look(9).is_empty() && vitals.is_ready());

@@ -1,28 +1,28 @@
-//! The commands for accounts, `aep-relay account …`, `token …`, `key …` and `device …`, with their arguments.
+//! The arguments of `aep-relay account`, `token`, `key` and `device`.
 
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
-/// What is to be done with accounts.
+/// An account management subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountCommand {
-    /// To enter an account of that name.
+    /// Creates the named account.
     Add(String),
-    /// To issue a token for the account of that name.
+    /// Issues a token for the named account.
     IssueToken(String),
-    /// To end the token of that id.
+    /// Revokes the token with this id.
     RevokeToken(String),
-    /// To issue a key.
+    /// Issues an API key.
     IssueKey {
-        /// For the account of that name.
+        /// The account's name.
         account: String,
-        /// Which of `rpc`, `read` and `write` it is good for.
+        /// Any of `rpc`, `read` and `write`.
         scopes: Vec<String>,
     },
-    /// To end the key of that id.
+    /// Revokes the key with this id.
     RevokeKey(String),
-    /// To tell of the devices that the account of that name has.
+    /// Lists the named account's devices.
     ListDevices(String),
     /// Lists all accounts.
     List,
@@ -46,7 +46,6 @@ pub enum AccountCommand {
 }
 
 impl AccountCommand {
-    /// Builds the command from its parsed arguments.
     pub(super) fn read(noun: &str, verb: &str, mut written: ArgMatches) -> Option<Self> {
         let mut operand = |name| written.remove_one::<String>(name);
         Some(match (noun, verb) {

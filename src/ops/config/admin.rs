@@ -1,4 +1,4 @@
-//! The admin listener's settings: where it listens, who may ask, what viewers are shown.
+//! Reads the admin listener's settings.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -8,14 +8,14 @@ use crate::base::listen_address::{ListenAddress, unix_path};
 use crate::ops::auth::Token;
 use crate::ops::hosts::Hosts;
 
-/// How the admin listener is set.
+/// The admin listener's settings.
 #[derive(Debug, Clone)]
 pub struct AdminSettings {
-    /// Where it listens.
+    /// The address to listen on.
     pub address: ListenAddress,
-    /// Connections at once.
+    /// Maximum open connections.
     pub connections_max: usize,
-    /// Hosts that its requests may be for.
+    /// Allowed `Host` headers.
     pub hosts: Hosts,
     /// The highest capture level that viewers are shown.
     pub capture: &'static str,
@@ -23,12 +23,12 @@ pub struct AdminSettings {
 
 const ADDRESS_ACCEPTED: &str = "PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH";
 const CONNECTIONS_MAX: usize = 64;
-/// The most that may be set: the descriptors are the process's.
+/// The highest allowed setting. These connections share the relay's descriptor limit.
 const CONNECTIONS_MOST: usize = 256;
 const CAPTURES: [&str; 4] = ["none", "metadata", "redacted", "full"];
 
-/// The settings, if there is to be one, beside a relay with that token and port, if it has one. And its own token,
-/// which who asks it needs as well, with its source.
+/// Returns the listener's settings if it is enabled, the admin token and the token's source. The admin port and token
+/// must differ from the relay's. The token is returned separately because operator commands need it too.
 pub(super) fn resolve(
     settings: &Settings<'_>,
     relay_token: Option<&Token>,
@@ -69,7 +69,6 @@ pub(super) fn resolve(
     Ok((Some(AdminSettings { address, connections_max, hosts, capture }), token, source))
 }
 
-/// Returns the admin listener's address, if one is set.
 pub(super) fn address(settings: &Settings<'_>) -> Result<Option<ListenAddress>, ConfigError> {
     settings.parsed("admin", ADDRESS_ACCEPTED, parse_address)
 }

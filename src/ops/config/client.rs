@@ -1,6 +1,6 @@
-//! The commands that speak with a relay, `aep-relay tail`, `pub`, `send`, `roster` and `check`, with their arguments.
+//! The arguments of `aep-relay tail`, `pub`, `send`, `roster` and `check`.
 //!
-//! The token is a setting like any other (`token.rs`). `AEP_URL` is read here alone: whoever serves has no use for it.
+//! The server does not read `AEP_URL`, so it is an argument here. The token is a setting (`token.rs`).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,88 +23,88 @@ const RESPOND: &str = "control.attention.respond";
 /// The commands that the protocol defines. Vendors add theirs as `x.VENDOR.control.NAME`.
 const COMMAND_TYPES: [&str; 4] = ["control.cancel", "control.pause", "control.resume", RESPOND];
 
-/// See the module.
+/// A client subcommand with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientCommand {
-    /// The relay to speak with.
+    /// The relay to connect to.
     pub url: RelayUrl,
-    /// Lines of JSON, also on a terminal.
+    /// Print JSON lines, even on a terminal.
     pub json: bool,
-    /// No colours, also on a terminal.
+    /// Disable colours.
     pub colorless: bool,
-    /// What to do.
+    /// The subcommand.
     pub action: ClientAction,
 }
 
-/// What is to be done with a relay.
+/// A client subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientAction {
-    /// To follow events.
+    /// Follows events.
     Tail(TailWish),
-    /// To publish events.
+    /// Publishes events.
     Publish(Publication),
-    /// To send a command to who emits for a session.
+    /// Sends a command to a session's agent.
     Send(Steering),
-    /// To tell who emits for which session.
+    /// Lists agents and their sessions.
     Roster,
-    /// To try whether the relay does what it is there for.
+    /// Tests the relay end to end.
     Check {
-        /// A step that takes longer is worth a warning.
+        /// A slower step is a warning.
         warn: Option<Duration>,
-        /// A step that takes longer counts as failed.
+        /// A slower step is a failure.
         critical: Option<Duration>,
     },
 }
 
-/// Which events to follow, and how.
+/// The arguments of `tail`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TailWish {
-    /// Attributes with the values of which an event has one: `session`, `type`, `agent`.
+    /// The accepted values of `session`, `type` and `agent`.
     pub having: Vec<(&'static str, Vec<String>)>,
-    /// The least severity.
+    /// The lowest severity to show.
     pub severity: Option<String>,
-    /// More conditions, a filter as the relay takes it.
+    /// Further conditions, as a JSON filter.
     pub filter: Option<String>,
     /// Where to begin.
     pub from: TailFrom,
-    /// The highest capture level to be shown.
+    /// The capture ceiling.
     pub capture: Option<String>,
-    /// By WebSocket instead of an event stream.
+    /// Use WebSocket instead of SSE.
     pub ws: bool,
-    /// So many events, and the end.
+    /// Exit after this many events.
     pub count: Option<u64>,
-    /// The file that keeps the positions.
+    /// The file that saves the resume positions.
     pub positions: Option<PathBuf>,
-    /// Bytes as received.
+    /// Print the stream as received.
     pub raw: bool,
 }
 
-/// Where to begin.
+/// Where `tail` starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TailFrom {
-    /// With what comes now.
+    /// With new events.
     Latest,
-    /// With all that the relay holds.
+    /// With all retained events.
     All,
-    /// Behind the positions `(epoch, seq)` of these sessions.
+    /// After these `(session, epoch, seq)` positions.
     Positions(Vec<(String, u64, u64)>),
 }
 
-/// What to publish.
+/// The arguments of `pub`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Publication {
-    /// A line of JSON each, as they are.
+    /// Complete JSON events.
     Lines {
-        /// Where they are; none: standard input.
+        /// The input file, or `None` for standard input.
         file: Option<PathBuf>,
-        /// So many a second at most.
+        /// Maximum events per second.
         rate: Option<u64>,
     },
-    /// One event, of which everything else is filled in.
+    /// One event built from flags.
     Event {
         /// Its type.
         kind: String,
-        /// Who emits it.
+        /// Its `agent`.
         agent: String,
         /// Other attributes.
         attributes: Vec<(&'static str, String)>,
@@ -113,7 +113,7 @@ pub enum Publication {
     },
 }
 
-/// A command to who emits for a session.
+/// The arguments of `send`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Steering {
     /// The session.
@@ -129,7 +129,7 @@ pub struct Steering {
 }
 
 impl ClientCommand {
-    /// The command of that name, if it is one of these.
+    /// Returns `None` if `name` is not a client subcommand.
     pub(super) fn read(name: &str, written: &mut ArgMatches) -> Option<Self> {
         let action = match name {
             "tail" => ClientAction::Tail(tail_wish(written)),
@@ -234,7 +234,7 @@ pub(super) fn attributes(written: &mut ArgMatches, names: &[&'static str]) -> Ve
     names.iter().filter_map(|name| Some((*name, written.remove_one(name)?))).collect()
 }
 
-/// `all`, `latest` or `SESSION:EPOCH:SEQ`, taken apart from its end.
+/// Parses `all`, `latest` or `SESSION:EPOCH:SEQ`. The session may contain colons.
 fn from(text: &str) -> Result<TailFrom, &'static str> {
     let position = || {
         let mut parts = text.rsplitn(3, ':');
@@ -249,7 +249,6 @@ fn from(text: &str) -> Result<TailFrom, &'static str> {
     }
 }
 
-/// Defines the client commands and their arguments.
 pub(super) fn commands() -> [Command; 5] {
     let url = url_argument();
     let base = |name: &'static str, about: &'static str| {

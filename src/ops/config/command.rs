@@ -1,4 +1,4 @@
-//! The subcommands: what the program does instead of serving.
+//! Defines and parses the subcommands.
 
 pub(super) mod extra;
 #[cfg(feature = "client")]
@@ -25,19 +25,19 @@ use scope::SettingScope;
 /// A subcommand with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CliCommand {
-    /// To look after dead letters.
+    /// Manage dead letters.
     DeadLetters(DeadLetterCommand),
-    /// To look after accounts.
+    /// Manage accounts.
     Accounts(AccountCommand),
-    /// To tell every setting, of that configuration file if one is named.
+    /// Print every setting, optionally of this configuration file.
     CheckConfig(Option<String>),
-    /// To speak with a relay.
+    /// Act as a client of a relay.
     #[cfg(feature = "client")]
     Client(Box<ClientCommand>),
-    /// To ask the admin listener of a relay.
+    /// Use a relay's admin listener.
     #[cfg(feature = "client")]
     Operator(OperatorCommand),
-    /// To write files that go with the relay.
+    /// Generate deployment files.
     #[cfg(feature = "client")]
     Generate(GenerateCommand),
     /// Copy the databases to this directory.
@@ -50,7 +50,6 @@ pub enum CliCommand {
 }
 
 impl CliCommand {
-    /// The command that was written, if one was.
     pub(super) fn read(mut matches: ArgMatches) -> Option<Self> {
         let (noun, mut matches) = matches.remove_subcommand()?;
         if noun == "backup" {

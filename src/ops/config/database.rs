@@ -16,7 +16,7 @@ const VARIABLE: &str = "AEP_DATABASE_URL";
 pub struct DatabaseUrl(String, Source, Option<RenewableFile>);
 
 impl DatabaseUrl {
-    /// The text, with the password in it.
+    /// Returns the URL, including the password.
     #[must_use]
     pub fn secret(&self) -> &str {
         &self.0
@@ -49,7 +49,7 @@ impl fmt::Debug for DatabaseUrl {
     }
 }
 
-/// Its name, whether it is set, and where.
+/// Returns the setting's name, whether it is set, and its source.
 pub(super) fn listed(url: Option<&DatabaseUrl>) -> (&'static str, bool, Source) {
     ("database-url", url.is_some(), url.map_or(Source::Default, |url| url.1))
 }

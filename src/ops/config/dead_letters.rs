@@ -1,24 +1,24 @@
-//! The commands for dead letters, `aep-relay dlq …`, with their arguments.
+//! The arguments of `aep-relay dlq`.
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
 
-/// What is to be done with dead letters.
+/// A `dlq` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeadLetterCommand {
-    /// To tell of all, the newest last.
+    /// List dead letters, oldest first.
     List {
-        /// Whose; none: everybody's.
+        /// Only those of this tenant.
         tenant: Option<String>,
-        /// So many at most.
+        /// The most to list.
         limit: Option<u64>,
-        /// Whole, as JSON, instead of a table.
+        /// Print JSON records instead of a table.
         json: bool,
     },
-    /// To tell the whole of the one with that id.
+    /// Print the dead letter with this id.
     Show(String),
-    /// To try it anew.
+    /// Redrive the dead letter with this id.
     Redrive(String),
-    /// To delete it.
+    /// Delete the dead letter with this id.
     Drop(String),
     /// Redrive the dead letter with this id to every matching tracked subscription of its tenant.
     RedriveToAll(String),
@@ -41,7 +41,6 @@ pub enum DeadLetterCommand {
 }
 
 impl DeadLetterCommand {
-    /// The command of that verb.
     pub(super) fn read(verb: &str, mut written: ArgMatches) -> Option<Self> {
         if verb == "list" {
             let json = written.get_flag("json");
@@ -68,7 +67,7 @@ impl DeadLetterCommand {
     }
 }
 
-/// `dlq`, without the settings.
+/// Defines `dlq`, without the settings.
 pub(super) fn command() -> Command {
     let verb = |name: &'static str, about: &'static str, example: &str| {
         Command::new(name).about(about).after_help(format!("{AFTER_HELP}\n\nExample:\n  aep-relay dlq {example}"))

@@ -1,8 +1,7 @@
-//! The configuration file: TOML, a setting a line, named like its flag → settings with their lines.
+//! Reads the TOML configuration file, whose keys are the flag names.
 //!
-//! The only table is `[auth]`, which `file/auth.rs` reads. Values are taken as text, and read by who reads flags and
-//! variables. Invariants: every key is a setting, given once; a refusal names file and line, and never a value that may
-//! be a secret at the wrong place.
+//! The only table is `[auth]` (`file/auth.rs`). Values are converted to text and parsed like flags. Unknown and
+//! repeated keys are errors. These errors give the file and line but not the value, which could be a misplaced secret.
 
 mod auth;
 
@@ -16,7 +15,6 @@ use super::table::{SettingRow, rows};
 use super::unknown::nearest;
 use crate::ops::scoped::AuthSettings;
 
-/// Bytes of a file: thousands of times what all settings take.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 const SYNTAX_HINT: &str =
@@ -36,7 +34,7 @@ fn line_at(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
-/// `path` is what the operator calls it.
+/// Parses the top-level keys. `path` is used only in messages.
 fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
     let line_at = |at: usize| line_at(text, at);
     let refusal = |at, fault: &str| ConfigError::in_file(path, line_at(at), fault);
@@ -61,7 +59,7 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
     entries.into_iter().map(setting).collect()
 }
 
-/// Everything that a file may set: it does not name another one.
+/// Returns the settings that a file may set: all but `config`.
 fn settings() -> impl Iterator<Item = &'static SettingRow> {
     rows().filter(|row| row.flag != "config")
 }
@@ -76,7 +74,7 @@ pub(super) fn unknown(name: &str) -> String {
     }
 }
 
-/// The value as it would be written behind the flag, or what kind of value it is instead.
+/// Converts a value to flag syntax. The error names the unsupported TOML type.
 fn text_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String, &'static str> {
     Ok(match value.into_inner() {
         DeValue::String(text) => text.into_owned(),

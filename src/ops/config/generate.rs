@@ -1,44 +1,43 @@
-//! The command `aep-relay generate …`, with its arguments.
+//! The arguments of `aep-relay generate`.
 
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-/// What is to be generated, and where to.
+/// The arguments of `generate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GenerateCommand {
     /// Which files.
     pub kind: KitKind,
-    /// The directory to write them to; none: standard output.
+    /// The output directory, or `None` for standard output.
     pub output: Option<PathBuf>,
 }
 
-/// Files that belong together.
+/// A set of files to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KitKind {
-    /// Units of the service and its sockets.
+    /// systemd service and socket units.
     Systemd,
     /// A dashboard.
     Grafana,
-    /// Rules for Prometheus.
+    /// Prometheus alerting rules.
     Alerts,
-    /// A proxy's configuration.
+    /// An nginx configuration.
     Nginx,
-    /// Another's.
+    /// An HAProxy configuration.
     Haproxy,
-    /// What builds an image.
+    /// A Containerfile.
     Container,
     /// Every setting, commented out.
     Config,
-    /// The manual's pages.
+    /// Man pages.
     Man,
-    /// What completes a command line in that shell.
+    /// A shell completion script.
     Completions(Shell),
 }
 
 impl GenerateCommand {
-    /// The command of that verb.
     pub(super) fn read(verb: &str, mut written: ArgMatches) -> Option<Self> {
         let kind = match verb {
             "systemd" => KitKind::Systemd,
@@ -55,7 +54,6 @@ impl GenerateCommand {
     }
 }
 
-/// Builds the `generate` subcommand.
 pub(super) fn command() -> Command {
     let verb = |name: &'static str, about: &'static str, example: &str| {
         let output = Arg::new("output").long("output").value_name("DIR").value_parser(value_parser!(PathBuf));

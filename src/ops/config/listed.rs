@@ -1,23 +1,23 @@
-//! Every setting as plain data: what it is, and who said so. For people, never to be read back.
+//! Lists each setting's value and source, for display and for detecting changes on reload.
 
 use super::setting::{Settings, Source};
 use super::table::{in_units, rows};
 use crate::limits::extra::AllLimits;
 
-/// A setting as it holds.
+/// A setting's effective value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedSetting {
-    /// As the flag without its dashes.
+    /// The flag without its leading dashes.
     pub name: &'static str,
-    /// As it could be written; `unset` where there is none, and a secret is only `set`.
+    /// The value in flag syntax, or `unset`. A secret is shown as `set`.
     pub value: String,
     /// Where it comes from.
     pub source: Source,
-    /// Whether a reload changes it; otherwise a start has to.
+    /// Whether it can change without a restart.
     pub reloadable: bool,
 }
 
-/// All of them. `secrets` have no flag; `found` are numbers whose default is the machine's.
+/// Lists all settings. `secrets` have no flag; `found` holds values whose defaults depend on the machine.
 pub(super) fn list(
     settings: &Settings<'_>,
     secrets: [(&'static str, bool, Source); 3],

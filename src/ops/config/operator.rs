@@ -7,56 +7,55 @@ use super::client::{attributes, flag, json_flag, valued};
 use super::setting::value::{parse_duration, parse_switch};
 use crate::ops::relay_url::RelayUrl;
 
-/// The listener that is asked unless another is named.
 const URL_DEFAULT: &str = "http://127.0.0.1:8788";
 
-/// See the module.
+/// An operator subcommand with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OperatorCommand {
     /// The admin listener.
     pub url: RelayUrl,
-    /// Lines of JSON, also on a terminal.
+    /// Print JSON lines, even on a terminal.
     pub json: bool,
-    /// What to do.
+    /// The subcommand.
     pub action: OperatorAction,
 }
 
-/// What the admin listener is asked for.
+/// A request to the admin listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperatorAction {
-    /// To show every second how the process is.
+    /// Shows statistics every second.
     Top,
-    /// To list connections.
+    /// Lists connections.
     Connections(EntrySelection),
-    /// To list connections that were cut.
+    /// Lists disconnected slow consumers.
     Slow(EntrySelection),
-    /// To list sessions.
+    /// Lists sessions.
     Sessions(EntrySelection),
-    /// To end the connection of that id.
+    /// Closes the connection with this id.
     DisconnectOne(String),
-    /// To end connections.
+    /// Closes the selected connections.
     Disconnect(EntrySelection),
-    /// To end the process as a signal does; over so many seconds, if not as it is set.
+    /// Shuts down gracefully, optionally spreading disconnects over this many seconds.
     Drain(Option<u64>),
-    /// To say whether clients should be sent there.
+    /// Sets readiness for load balancers.
     Ready(bool),
-    /// To have the settings read anew.
+    /// Reloads the configuration.
     Reload,
-    /// To have the log go through that filter, for so many seconds.
+    /// Sets the log filter, optionally for this many seconds.
     Log(String, Option<u64>),
 }
 
-/// Which connections or sessions are meant.
+/// A selection of connections or sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntrySelection {
-    /// Conditions, as the listener calls them: `q`, `kind`, `sort`.
+    /// Query parameters: `q`, `kind` and `sort`.
     pub which: Vec<(&'static str, String)>,
-    /// At most so many.
+    /// The most to select.
     pub limit: Option<u64>,
 }
 
 impl OperatorCommand {
-    /// The command of that name, if it is one of these.
+    /// Returns `None` if `name` is not an operator subcommand.
     pub(super) fn read(name: &str, written: &mut ArgMatches) -> Option<Self> {
         let action = match name {
             "top" => OperatorAction::Top,
@@ -85,7 +84,6 @@ fn selection(written: &mut ArgMatches, names: &[&'static str]) -> EntrySelection
     EntrySelection { which: attributes(written, names), limit: written.remove_one("limit") }
 }
 
-/// Defines the operator commands and their arguments.
 pub(super) fn commands() -> [Command; 9] {
     let find = || {
         valued("q", "TEXT", "Select entries that contain TEXT, such as an agent, address or session name").long("find")

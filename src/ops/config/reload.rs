@@ -1,7 +1,7 @@
-//! Settings read anew beside a process that runs by others: all of it holds, or nothing does.
+//! Reloads the configuration: either every change is accepted or none.
 //!
-//! Invariant: what only a start can change is as it was in whatever this returns. Defaults that depend on other
-//! settings are part of that: they stay as they run, and what no longer fits them is refused.
+//! A successful reload never changes a setting that needs a restart. If such a setting's default depends on other
+//! settings, it keeps its running value, and changes that conflict with that value are refused.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,14 +12,14 @@ use super::table::{SettingRow, rows};
 use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, Variables};
 use crate::limits::extra::AllLimits;
 
-/// Why nothing was changed. Displayed as one line for each reason.
+/// Why a reload failed. Displayed as one line per reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReloadError {
-    /// A setting is wrong.
+    /// A setting is invalid.
     Wrong(ConfigError),
-    /// These were changed, which only a restart does.
+    /// These changed settings need a restart.
     NeedsRestart(Vec<&'static str>),
-    /// The process is about to end.
+    /// The relay is shutting down.
     Draining,
 }
 
@@ -102,7 +102,7 @@ impl Config {
     }
 }
 
-/// Bounds that nobody has set and only a start can change.
+/// Returns the running values of the limits that are unset and not reloadable.
 fn running(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
     let kept = rows().filter(|row| !row.reloadable && is_default(row.flag));

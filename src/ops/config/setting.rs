@@ -18,8 +18,7 @@ use super::files::{FileReader, ReadFiles};
 use crate::base::text;
 use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
-/// A setting that cannot be used. Displayed as one line: the setting as the operator wrote it, its value, and what
-/// is accepted.
+/// An invalid setting. Displayed as one line, usually with its name, its value and the accepted values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError(String);
 
@@ -28,7 +27,7 @@ impl ConfigError {
         Self(message.into())
     }
 
-    /// A command line that cannot be understood, in the words of the parser's first paragraph.
+    /// Reports a usage error, using the first paragraph of clap's message.
     pub(super) fn usage(error: &clap::Error) -> Self {
         let text = error.to_string();
         let words: Vec<&str> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();
@@ -59,7 +58,7 @@ impl ConfigError {
         Self(format!("{}:{line}: {fault}", path.escape_debug()))
     }
 
-    /// A refusal that says nothing of the value.
+    /// Reports an invalid secret without showing its value.
     pub(super) fn secret(name: &str, fault: &str, accepted: &str) -> Self {
         Self(format!("{name} {fault}; accepted: {accepted}"))
     }
@@ -73,16 +72,16 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// Where a setting's value comes from; the first of these that has one counts.
+/// Where a setting's value comes from, in order of precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// The command line.
     Flag,
-    /// A variable.
+    /// An environment variable.
     Environment,
     /// The configuration file.
     File,
-    /// Nobody has set it.
+    /// The setting is unset.
     Default,
 }
 
@@ -102,13 +101,12 @@ impl fmt::Display for Source {
 pub(super) struct Setting {
     /// `--port`, `AEP_PORT` or `relay.toml:12: port`.
     pub(super) name: String,
-    /// Which of them.
     pub(super) source: Source,
-    /// As written. A variable that is not UTF-8 has its broken bytes replaced, so that no reading of it succeeds.
+    /// The unparsed value. Invalid UTF-8 in a variable is replaced with U+FFFD.
     pub(super) value: String,
 }
 
-/// Reads settings, given the command line, the environment, and what stands behind them.
+/// Reads settings from flags, variables and fallback values.
 pub(super) struct Settings<'a> {
     flag: &'a dyn Fn(&str) -> Option<String>,
     variable: &'a dyn Fn(&str) -> Option<OsString>,
@@ -149,7 +147,7 @@ impl<'a> Settings<'a> {
         Self::new(self.flag, &|_| None).before(self.behind.clone())
     }
 
-    /// The same with values that count where neither flag nor variable is given.
+    /// Sets the values used when neither a flag nor a variable is given.
     pub(super) fn before(self, behind: HashMap<&'static str, Setting>) -> Self {
         Self { behind, ..self }
     }
@@ -235,8 +233,7 @@ impl<'a> Settings<'a> {
     }
 
     pub(super) fn port(&self, flag: &str, default: u16) -> Result<u16, ConfigError> {
-        // Kubernetes sets `{SERVICE}_PORT=tcp://…` in every container beside a service, and one may well be named
-        // `aep`.
+        // Kubernetes sets `{SERVICE}_PORT=tcp://…` for each Service, and one may be named `aep`.
         let linked = |setting: Setting| setting.name == variable_of(flag) && setting.value.starts_with("tcp://");
         let accepted = if self.given(flag).is_some_and(linked) {
             "0 to 65535 (0 takes any free port); Kubernetes sets AEP_PORT to a tcp:// URL when a Service is named aep; \
@@ -254,7 +251,7 @@ impl<'a> Settings<'a> {
         Ok(count.unwrap_or(default))
     }
 
-    /// `why` says what the lower bound is made of, where it is not a constant.
+    /// Reads a size. `why` explains a minimum that depends on other settings, or is empty.
     pub(super) fn bytes(
         &self,
         flag: &str,

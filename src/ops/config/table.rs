@@ -1,11 +1,9 @@
-//! The settings: one table from which flag, variable, help, default, range and place in [`Limits`] follow.
+//! The table of settings, which defines each one's flag, variable, help, default, range and field in [`Limits`].
 //!
-//! The name of a variable follows from its flag (`--max-body`, `AEP_MAX_BODY`). Chapters and rows stand in the order of
-//! the help. Values are taken as text: what they may be is told in the same words for a flag and for a variable. Every
-//! flag takes exactly one value, and the last of a repeated one counts.
+//! Rows are in help order. The variable's name follows from the flag (`--max-body`, `AEP_MAX_BODY`). Flags are taken as
+//! text, so that flags and variables get the same errors. The last value of a repeated flag counts.
 //!
-//! Invariant: a row of [`SettingKind::Memory`] stands behind those its least value is made of, or these are no such
-//! rows.
+//! A [`SettingKind::Memory`] row must come after any other `Memory` row that its minimum depends on.
 
 pub(super) mod clients;
 pub(super) mod cluster;
@@ -27,39 +25,34 @@ use devices::DEVICE_ROWS;
 pub use example::example_file;
 use sessions::SESSION_ROWS;
 
-/// Bound of every count that has no narrower one.
 const COUNT_MAX: usize = u32::MAX as usize;
-/// Bound of every size that has no narrower one: 1 TiB.
+/// The default maximum of a size: 1 TiB.
 pub(super) const BYTES_MAX: usize = 1 << 40;
-/// Bounds of a request head and a hello; both are held in whole.
+/// The maximum of `head-bytes` and `hello-bytes`. Both messages are buffered whole.
 const HEAD_BYTES_MAX: usize = 16 << 20;
-/// Bounds of every time: 1 ms, a day.
+/// The usual range of a duration.
 const TIMES: [Duration; 2] = [Duration::from_millis(1), Duration::from_secs(86_400)];
-/// Bounds of the heartbeat interval: balancers cut what is silent for half a minute.
+/// Load balancers disconnect after 30 seconds of silence.
 const HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(25)];
-/// Bounds of a session's heartbeat.
 const SESSION_HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
-/// Bounds of a time that may be no time at all, which stands for never.
+/// The range of a duration that 0 disables.
 const TIMES_OR_NEVER: [Duration; 2] = [Duration::ZERO, Duration::from_secs(86_400)];
-/// A chapter of the help.
 pub(super) const SESSIONS: &str = "Session transport";
-/// Another.
 pub(super) const DEVICES: &str = "Device relay";
-/// What has to hold one message of the largest accepted size.
+/// The minimum of a buffer that must hold the largest message.
 const LARGEST: fn(&Limits, usize) -> usize = |limits, _| limits.largest_message_bytes() + FRAMING_BYTES;
 const LARGEST_WHY: &str = "AEP_MAX_BODY plus 65536 bytes of framing";
 
-/// A setting.
+/// The definition of one setting.
 pub(super) struct SettingRow {
-    /// Without its dashes.
+    /// The flag without its leading dashes.
     pub(super) flag: &'static str,
-    /// The chapter of the help.
+    /// The heading in the help.
     pub(super) chapter: &'static str,
-    /// What it is, with its unit and what a peer sees at it.
     help: &'static str,
-    /// The default in words; none where it is that of [`Limits`].
+    /// The default as help text, or `None` to take it from [`Limits`].
     default: Option<&'static str>,
-    /// Whether a reload changes it; otherwise a start has to.
+    /// Whether the setting can change without a restart.
     pub(super) reloadable: bool,
     kind: SettingKind,
 }
@@ -69,24 +62,40 @@ type LimitField<T> = fn(&mut AllLimits) -> &mut T;
 
 /// How a setting is read.
 enum SettingKind {
-    /// By `config.rs`; what stands for its value in the help.
+    /// Read by dedicated code. Holds the value's placeholder in the help.
     Own(&'static str),
-    /// On or off.
-    Switch { field: LimitField<bool> },
+    Switch {
+        field: LimitField<bool>,
+    },
     /// 1 to `most`.
-    Count { bound: LimitField<usize>, most: usize },
-    /// A count that is like another one unless it is set.
-    CountLike { bound: LimitField<usize>, other: fn(&Limits) -> usize },
+    Count {
+        bound: LimitField<usize>,
+        most: usize,
+    },
+    /// A count that defaults to `other`.
+    CountLike {
+        bound: LimitField<usize>,
+        other: fn(&Limits) -> usize,
+    },
     /// 1 to `most` bytes.
-    Bytes { bound: LimitField<usize>, most: usize },
-    /// Bytes that count toward the memory, at least what other bounds and the number of cores ask for. By default such
-    /// a share of its default as fits the memory.
-    Memory { bound: LimitField<usize>, least: fn(&Limits, usize) -> usize, why: &'static str },
-    /// Seconds within that range.
-    Seconds { bound: LimitField<Duration>, range: [Duration; 2] },
+    Bytes {
+        bound: LimitField<usize>,
+        most: usize,
+    },
+    /// A size in the memory budget. Its default is scaled to fit the budget. `least` computes the minimum from the
+    /// other limits and the number of cores, and `why` explains it in errors.
+    Memory {
+        bound: LimitField<usize>,
+        least: fn(&Limits, usize) -> usize,
+        why: &'static str,
+    },
+    Seconds {
+        bound: LimitField<Duration>,
+        range: [Duration; 2],
+    },
 }
 
-/// Every setting that has a flag.
+/// Returns every setting that has a flag.
 pub(super) fn rows() -> impl Iterator<Item = &'static SettingRow> {
     TABLE
         .iter()
@@ -524,12 +533,11 @@ const TABLE: &[SettingRow] = &[
 ];
 
 impl SettingRow {
-    /// Its environment variable.
     pub(super) fn variable(&self) -> String {
         variable_of(self.flag)
     }
 
-    /// What stands for its value in the help.
+    /// Returns the value's name in the help.
     pub(super) fn placeholder(&self) -> &'static str {
         match self.kind {
             SettingKind::Own(placeholder) => placeholder,
@@ -540,13 +548,13 @@ impl SettingRow {
         }
     }
 
-    /// The default as the help tells it.
+    /// Returns the default as help text.
     fn default_text(&self) -> String {
         let default = || format!("default {}", self.value_in(&mut AllLimits::default()).unwrap_or_default());
         self.default.map_or_else(default, str::to_owned)
     }
 
-    /// The default, where it is the same on every machine.
+    /// Returns the default if the row gives a literal one (`default X`, not `default: X`).
     pub(super) fn default_value(&self) -> Option<&'static str> {
         self.default?.strip_prefix("default ")
     }
@@ -563,16 +571,16 @@ impl SettingRow {
     }
 }
 
-/// A size with the largest unit that divides it.
+/// Formats a size with the largest unit that divides it.
 pub(super) fn in_units(bytes: usize) -> String {
     let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let whole = units.iter().find(|(_, shift)| bytes != 0 && bytes.trailing_zeros() >= *shift);
     whole.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
-/// Resolves every bound of the table. `limits` has the defaults; those of [`SettingKind::Memory`] are scaled by
-/// `scaled`. Where one depends on others, its default follows them, and a value that breaks the relation is refused
-/// with the reason.
+/// Resolves the table's limits, starting from the defaults in `limits`. `scaled` scales the [`SettingKind::Memory`]
+/// defaults. Limits that depend on others are resolved in a second pass: a default below the minimum is raised, and an
+/// explicit value is refused.
 pub(super) fn resolve_bounds(
     settings: &Settings<'_>,
     mut limits: AllLimits,

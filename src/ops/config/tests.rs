@@ -1,4 +1,4 @@
-//! Resolution as a whole: sources, defaults, relations, refusals.
+//! Tests of settings: precedence, defaults, dependencies and errors.
 
 use std::collections::HashMap;
 
@@ -347,7 +347,7 @@ fn bounds_that_are_not_set_fit_the_memory_together() {
         assert!(total <= memory << 20 && total > (memory << 20) / 100 * 98, "{memory}: {}", config.budget());
         assert!(config.warnings().is_empty(), "{:?}", config.warnings());
         assert!(config.notices().iter().any(|line| line.contains("AEP_MEMORY")));
-        // One share for all, where no body stands against it.
+        // All defaults shrink by the same factor, unless the body size sets a higher minimum.
         let part = |limits: &Limits| (limits.backlog_bytes_max >> 16, limits.connections_max);
         let ((backlog, connections), (all, most)) = (part(&config.limits), part(&whole.limits));
         assert!((backlog * most).abs_diff(connections * all) < most.max(all) || memory < 300, "{memory}");
@@ -382,7 +382,7 @@ fn the_memory_is_three_quarters_of_the_machine_s_unless_set() {
     assert!(config.budget().total_bytes() <= 300 << 20);
 }
 
-/// A file of settings that is gone when the test is.
+/// A temporary configuration file, removed on drop.
 struct TomlFile(PathBuf);
 
 impl TomlFile {
@@ -458,7 +458,7 @@ fn a_file_that_is_endless_missing_or_no_text_is_refused() {
     }
 }
 
-/// What came of a second look at a file, for a process that runs by the first.
+/// Starts with the file `before`, then reloads it as `after`.
 fn reloaded(environment: &[(&str, &str)], before: &str, after: &str) -> Result<(Config, Vec<&'static str>), String> {
     let file = TomlFile::holding("reload", before);
     let raw = CommandLine::parse(["aep-relay", "--config", file.path()]).unwrap();
@@ -470,7 +470,7 @@ fn reloaded(environment: &[(&str, &str)], before: &str, after: &str) -> Result<(
 
 #[test]
 fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
-    // Where memory is short, the default of every bound depends on all others.
+    // With little memory, each default depends on all other limits.
     let short = [("AEP_MEMORY", "300MiB")];
     let (config, changed) = reloaded(&short, "max-body = \"4MiB\"", "max-body = \"2MiB\"\nbuffer = 7").unwrap();
     assert_eq!(changed, ["buffer", "max-body"]);

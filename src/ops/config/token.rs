@@ -11,7 +11,6 @@ use crate::ops::auth::Token;
 use crate::ops::renewable::RenewableFile;
 use crate::ops::scoped::AuthSettings;
 
-/// Maximum size of a file that holds a secret.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a bearer token as a [`secret`].

@@ -1,27 +1,25 @@
-//! Variables named like settings that are none: a setting misspelt, which must not be ignored in silence, or one of
-//! another tool of the protocol, which is nothing to be warned of.
+//! Finds `AEP_` variables that are not settings.
 //!
-//! The two are told apart by their distance from the settings there are. Only names are read here, never values.
+//! A name that is close to a setting's is probably misspelt and gets a warning. Others may belong to another AEP tool
+//! and get only a notice. Values are never read here.
 
 use super::table::{SettingRow, rows};
 
-/// Edits from a setting's name up to which a name counts as that setting misspelt.
+/// The largest edit distance that counts as a misspelling.
 const EDITS_MAX: usize = 2;
 
-/// Names beginning with `AEP_` that are no setting.
+/// The names of unrecognized `AEP_` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Unknown {
-    /// With the setting that was probably meant.
+    /// Each name with the setting that was probably meant.
     misspelt: Vec<(String, String)>,
-    /// Others.
     foreign: Vec<String>,
 }
 
 impl Unknown {
-    /// Those among the names of an environment.
     pub(super) fn among(names: impl IntoIterator<Item = String>) -> Self {
         let mut settings: Vec<String> = rows().map(SettingRow::variable).collect();
-        // These have no flag, or none of who serves. The last two are the build's, and `cargo run` hands them on.
+        // These are not in the table. `cargo run` passes on the last two from the build script.
         let others =
             ["AEP_TOKEN", "AEP_ADMIN_TOKEN", "AEP_CLUSTER_PASSWORD", "AEP_DATABASE_URL", "AEP_URL", "AEP_ADMIN_URL"];
         settings.extend(others.into_iter().chain(["AEP_BUILD", "AEP_COMMIT"]).map(str::to_owned));
@@ -30,7 +28,7 @@ impl Unknown {
         names.sort_unstable();
         for name in names.into_iter().filter(|name| !settings.contains(name)) {
             let meant = nearest(&name, settings.iter().map(String::as_str)).map(str::to_owned);
-            // Whatever a name holds, it is told on one line.
+            // Keep the message on one line.
             let name = name.escape_debug().to_string();
             match meant {
                 Some(setting) => unknown.misspelt.push((name, setting)),
@@ -40,19 +38,17 @@ impl Unknown {
         unknown
     }
 
-    /// A sentence for each that looks like a setting misspelt.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         self.misspelt.iter().map(|(name, setting)| format!("ignoring unknown variable {name}; did you mean {setting}?"))
     }
 
-    /// A sentence about the others, if there are any.
     pub(super) fn notice(&self) -> Option<String> {
         (!self.foreign.is_empty())
             .then(|| format!("ignoring variables that are not relay settings: {}", self.foreign.join(", ")))
     }
 }
 
-/// Which of the settings a name counts as misspelt.
+/// Returns the closest setting within [`EDITS_MAX`] edits of `name`.
 pub(super) fn nearest<'a>(name: &str, settings: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let (distance, setting) = settings.map(|setting| (strsim::levenshtein(name, setting), setting)).min()?;
     (distance <= EDITS_MAX).then_some(setting)

@@ -1,7 +1,7 @@
-//! How much may be logged: each level so many bytes a second, so that no client fills a disk by being refused.
+//! Limits the log's bytes per second, so that a client cannot fill a disk by causing errors.
 //!
-//! Levels have an allowance each, for a flood of one must not hide the others. What is beyond it is left out, counted,
-//! and told in front of the next line of that level.
+//! Each level has its own limit, so a flood at one level cannot hide the others. The number of dropped lines is
+//! reported before the level's next line.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,19 +16,17 @@ use crate::limits::{LOG_BURST_BYTES, LOG_BYTES_PER_SECOND};
 /// One for each level, and one for the audit target.
 static ALLOWANCES: LazyLock<[Allowance; 6]> = LazyLock::new(|| std::array::from_fn(|_| Allowance::new()));
 
-/// When this process first logged.
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Allowance {
     bytes: SharedTokenBucket,
-    /// Lines left out since the last that was not.
+    /// Lines dropped since the last admitted one.
     gap: AtomicU64,
     left_out: AtomicU64,
 }
 
-/// Returns the allowance of the audit target, or else that of the level.
+/// Returns the limiter of the audit target, or else that of the level.
 pub(super) fn of(level: Level, is_audit: bool) -> &'static Allowance {
     let [error, warn, info, debug, trace, audit] = &*ALLOWANCES;
     match level {
@@ -41,12 +39,11 @@ pub(super) fn of(level: Level, is_audit: bool) -> &'static Allowance {
     }
 }
 
-/// Lines of all levels that were left out.
+/// Returns the lines dropped at all levels.
 pub(super) fn left_out() -> u64 {
     ALLOWANCES.iter().map(|allowance| allowance.left_out.load(Ordering::Relaxed)).sum()
 }
 
-/// By now.
 pub(super) fn now() -> Now {
     Now(whole_ms(STARTED.elapsed()))
 }
@@ -57,7 +54,7 @@ impl Allowance {
         Self { bytes, gap: AtomicU64::new(0), left_out: AtomicU64::new(0) }
     }
 
-    /// Whether a line of so many bytes may be written; if so, how many were left out before it.
+    /// Admits a line and returns how many were dropped just before it, or returns `None` to drop it.
     pub(super) fn admit(&self, bytes: usize, now: Now) -> Option<u64> {
         self.bytes.refill(now);
         if self.bytes.is_empty() {
@@ -80,7 +77,7 @@ mod tests {
         let line = 128;
         let written = (0..1_000_000).filter(|_| allowance.admit(line, Now(0)).is_some()).count();
         assert_eq!(written, LOG_BURST_BYTES / line);
-        // A second later there is room for what a second allows, and the first line tells of the gap.
+        // One second refills the bucket by its rate, and the first line reports the gap.
         let later: Vec<u64> = (0..1_000).filter_map(|_| allowance.admit(line, Now(1000))).collect();
         assert_eq!(later.len() as u64, LOG_BYTES_PER_SECOND / line as u64);
         assert_eq!(later.first(), Some(&(1_000_000 - written as u64)));

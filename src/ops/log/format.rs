@@ -1,6 +1,6 @@
-//! How a line looks: as text, with colours where a terminal reads it, or as one JSON object.
+//! Formats log lines as text or JSON.
 //!
-//! An object has `time`, `level`, `target` and `message`, and behind these the fields of the line, each once.
+//! A JSON line has `time`, `level`, `target`, `message` and the event's fields.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -14,21 +14,21 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::wire::json::ObjectWriter;
 
-/// How lines are written.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
-    /// For people.
+    /// Plain text.
     #[default]
     Text,
-    /// For programs: an object a line.
+    /// One JSON object per line.
     Json,
 }
 
 impl LogFormat {
-    /// What a setting may say.
+    /// Describes the valid names, for error messages.
     pub const ACCEPTED: &'static str = "text or json";
 
-    /// The format of that word.
+    /// Parses a format's name, ignoring case.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         match word.to_ascii_lowercase().as_str() {
@@ -39,10 +39,10 @@ impl LogFormat {
     }
 }
 
-/// That of standard error, once it is known.
+/// Set when logging starts.
 pub(super) static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
-/// A line that no event made, with its line feed: plain text, or an object like all others.
+/// Formats a message that does not come from `tracing`, with a final line feed.
 pub(super) fn line(level: Level, message: &str) -> String {
     match FORMAT.get() {
         Some(LogFormat::Json) => {
@@ -82,7 +82,6 @@ where
     }
 }
 
-/// Fields become members.
 struct JsonFields(ObjectWriter);
 
 impl Visit for JsonFields {

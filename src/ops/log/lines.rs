@@ -1,11 +1,10 @@
-//! Lines on their way to a stream that perhaps nobody reads: a bounded buffer, and one thread that writes.
+//! A bounded queue of log lines, and the thread that writes them.
 //!
-//! Nobody but that thread ever waits for the stream, so that a full pipe stops no core, no signal and no drain. Lines
-//! that do not fit are left out and counted, and where they are missing the stream says so once it takes bytes again.
+//! Only that thread blocks on the stream, so a full pipe cannot stall a core, a signal handler or a drain. The lock is
+//! never held during a write.
 //!
-//! Invariants: at most [`LOG_BYTES_MAX`] wait, and as much again is being written; lines keep their order; once one was
-//! left out, so is what follows, until the buffer is taken: a stream has one gap, and the notice stands in it. The lock
-//! is held for copying a line and never while writing.
+//! At most [`LOG_BYTES_MAX`] bytes are queued, and as many are being written. Once a line is dropped, so are all
+//! further lines until the writer takes the queue. That leaves a single gap, which the writer marks with a notice.
 
 use std::io::{self, ErrorKind, Write};
 use std::mem;
@@ -18,19 +17,19 @@ use tracing::Level;
 use super::format::line;
 use crate::limits::{LOG_BYTES_MAX, LOG_EXIT_TIME};
 
-/// How soon a stream that refuses bytes for the moment, as one without blocking may, is asked again.
+/// The delay before retrying a write that would block.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
 
-/// A stream's lines. Clones lead to the same stream, whose thread ends with the process.
+/// A queue of log lines for one stream. Clones share it. Its writer thread runs until the process exits.
 #[derive(Debug, Clone)]
 pub struct Lines(Arc<SharedLines>);
 
 #[derive(Debug, Default)]
 struct SharedLines {
     state: Mutex<LinesState>,
-    /// Something waits to be written.
+    /// Signalled when a line is queued.
     more: Condvar,
-    /// Something was written.
+    /// Signalled when a batch has been written.
     less: Condvar,
 }
 
@@ -38,13 +37,12 @@ struct SharedLines {
 struct LinesState {
     /// Whole lines.
     waiting: Vec<u8>,
-    /// Lines left out since the buffer was last taken.
+    /// Lines dropped since the writer last took the queue.
     gap: u64,
-    /// Lines left out in all.
+    /// Total lines dropped.
     left_out: u64,
-    /// What was taken is not all written.
     is_writing: bool,
-    /// Since when the stream has taken nothing of it.
+    /// When the current batch was taken or last made progress.
     stuck_since: Option<Instant>,
 }
 
@@ -52,7 +50,7 @@ impl Lines {
     /// Starts the thread that writes to `stream`.
     ///
     /// # Errors
-    /// The process may have no further thread.
+    /// The thread cannot be started.
     pub fn to(stream: impl Write + Send + 'static, thread: &str) -> io::Result<Self> {
         let lines = Self(Arc::default());
         let shared = Arc::clone(&lines.0);
@@ -60,7 +58,7 @@ impl Lines {
         Ok(lines)
     }
 
-    /// Adds a line, which ends in a line feed, or leaves it out.
+    /// Queues a line, which must end in a line feed. Drops it if the queue is full.
     pub fn push(&self, line: &[u8]) {
         let mut state = self.0.lock();
         if state.gap > 0 || state.waiting.len() + line.len() > LOG_BYTES_MAX {
@@ -72,14 +70,14 @@ impl Lines {
         self.0.more.notify_one();
     }
 
-    /// How many lines were left out so far, those that the stream refused for good included.
+    /// Returns the number of lines dropped, including those lost to write errors.
     #[must_use]
     pub fn left_out(&self) -> u64 {
         self.0.lock().left_out
     }
 
-    /// Waits until everything is written: [`LOG_EXIT_TIME`] at most, and no longer at a stream that has taken nothing
-    /// for as long already.
+    /// Waits up to [`LOG_EXIT_TIME`] for all lines to be written. Time for which the stream has already been stalled
+    /// counts toward that timeout.
     pub fn flush(&self) {
         let asked = Instant::now();
         let mut state = self.0.lock();
@@ -102,7 +100,7 @@ impl LinesState {
 }
 
 impl SharedLines {
-    /// The state is whole after every statement that changes it, whoever panicked meanwhile.
+    /// Ignores poisoning, because every statement leaves the state consistent.
     fn lock(&self) -> MutexGuard<'_, LinesState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -122,7 +120,7 @@ impl SharedLines {
         }
     }
 
-    /// Waits for lines and takes them all; what was left out behind them is noted where it is missing.
+    /// Waits for lines and moves them to `taken`, followed by a notice if any were dropped.
     fn take(&self, taken: &mut Vec<u8>) {
         let mut state = self.lock();
         while state.waiting.is_empty() {
@@ -140,7 +138,7 @@ impl SharedLines {
         }
     }
 
-    /// Writes all of it, however long that takes. Returns how many lines the stream has refused for good.
+    /// Writes all of `rest`, without a timeout. Returns the number of lines lost to a write error.
     fn write(&self, mut rest: &[u8], stream: &mut impl Write) -> u64 {
         while !rest.is_empty() {
             match stream.write(rest) {
@@ -153,7 +151,7 @@ impl SharedLines {
                 Ok(_) | Err(_) => return memchr::memchr_iter(b'\n', rest).count() as u64,
             }
         }
-        // Whoever cannot be flushed now is flushed with the next lines.
+        // A failed flush is repeated with the next batch.
         let _later = stream.flush();
         0
     }
@@ -164,7 +162,7 @@ mod tests {
     use super::*;
     use std::sync::mpsc::{self, Receiver, SyncSender};
 
-    /// Tells what is written, and takes it when it is told to.
+    /// Blocks each write until the test receives it.
     struct Stream {
         written: SyncSender<Vec<u8>>,
     }
@@ -180,7 +178,6 @@ mod tests {
         }
     }
 
-    /// Lines to a stream that takes each write when the test receives it.
     fn stream() -> (Lines, Receiver<Vec<u8>>) {
         let (written, receiver) = mpsc::sync_channel(0);
         (Lines::to(Stream { written }, "lines").unwrap(), receiver)
@@ -190,7 +187,7 @@ mod tests {
     fn who_writes_never_waits_and_what_is_missing_is_told_where_it_is_missing() {
         let (lines, receiver) = stream();
         lines.push(b"first\n");
-        // It is being written from now on, and the rest waits behind it.
+        // Once the writer has taken this line, it blocks and later lines queue up.
         while !lines.0.lock().waiting.is_empty() {
             thread::yield_now();
         }
@@ -214,7 +211,7 @@ mod tests {
     fn a_flush_waits_for_a_stream_that_takes_and_not_for_one_that_does_not() {
         let (lines, receiver) = stream();
         lines.push(b"a\n");
-        // Nobody receives: it comes back all the same.
+        // The flush times out, because the test is not receiving.
         lines.flush();
         assert_eq!(receiver.recv().unwrap(), b"a\n");
         while lines.0.lock().is_writing {

@@ -1,26 +1,23 @@
-//! Bounds of the process that have a level: how much of each is used, and how much there is.
+//! Lists the limits whose usage is exported.
 //!
-//! Two metrics with the same label, so that one expression tells of all that they are nearly full:
-//! `aep_relay_limit_used / aep_relay_limit > 0.9`. A bound is named as its setting is, which is what an operator would
-//! change.
+//! Usage and limit share one label, the setting's name, so one alert covers them all: `aep_relay_limit_used /
+//! aep_relay_limit > 0.9`.
 
 use std::sync::atomic::AtomicUsize;
 
 use super::CoreMetrics;
 use crate::limits::{Limits, STORE_BYTES};
 
-/// A bound and its level.
 #[derive(Debug)]
 pub(super) struct LimitRow {
-    /// The setting's flag, or what it would be.
+    /// The setting's flag, or a name in that style.
     pub(super) what: &'static str,
-    /// What one core, or thread, uses of it.
+    /// Reads the usage of one core or thread.
     pub(super) used: fn(&CoreMetrics) -> u64,
-    /// What all may use; a reload may change it.
+    /// The process-wide limit. A reload may change it.
     pub(super) max: AtomicUsize,
 }
 
-/// The bounds of a process with so many cores.
 pub(super) fn bounds(limits: &Limits, cores: usize) -> Vec<LimitRow> {
     let bound = |what, used, max| LimitRow { what, used, max: AtomicUsize::new(max) };
     let mut bounds = vec![

@@ -1,8 +1,7 @@
-//! The table → text, through `prometheus-client`'s encoder, which knows the format's escapes, suffixes and order. The
-//! registry is made for one scrape: it holds nothing that could be kept.
+//! Encodes the metrics with `prometheus-client`, using a new registry for each scrape.
 //!
-//! The encoder writes OpenMetrics. The older text format, which whoever does not ask for that one gets, differs in two
-//! lines only, which are rewritten here: it names a counter as its samples, and it has no mark at its end.
+//! That crate writes OpenMetrics. The older text format is derived from it by adding `_total` to the counters' `HELP`
+//! and `TYPE` lines and removing `# EOF`.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -18,19 +17,18 @@ use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
 
-/// The one metric of the table that is told apart by core.
+/// The only row of the table that is reported per core.
 const BY_CORE: &str = "connections";
 
 /// Metrics that are served under two names: the name in the table, and the conventional Prometheus name.
 const RENAMED: [(&str, &str); 2] = [("bytes_in", "network_receive_bytes"), ("bytes_out", "network_transmit_bytes")];
 
-/// The commit that the program was built from, where the build says so.
 const COMMIT: &str = match option_env!("AEP_COMMIT") {
     Some(commit) => commit,
     None => "unknown",
 };
 
-/// How the metrics are written.
+/// An exposition format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Prometheus text format 0.0.4, which every scraper reads.
@@ -40,7 +38,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// What to answer to a request with these values of `Accept`: OpenMetrics to whom names it, whatever the weight.
+    /// Chooses OpenMetrics if an `Accept` header names it, whatever its weight, and text otherwise.
     pub fn accepted<'a>(accept: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut types = accept.into_iter().flat_map(|value| value.split(|byte| *byte == b','));
         let is_asked = types.any(|media| {
@@ -50,7 +48,7 @@ impl Format {
         if is_asked { Self::OpenMetrics } else { Self::Text }
     }
 
-    /// Its media type.
+    /// Returns the media type.
     #[must_use]
     pub fn content_type(self) -> &'static str {
         match self {
@@ -66,7 +64,7 @@ pub(super) fn encode(metrics: &Metrics, format: Format) -> String {
     let mut process = Registry::with_prefix("process");
     process.register_collector(Box::new(ProcessTable { connections: metrics.sum(CoreMetrics::open_connections) }));
     let mut exposition = String::new();
-    // Writing to a string does not fail, and the table's names are fit for the format (tested beside it).
+    // Writing to a string cannot fail, and a test checks the table's names.
     let encoded = text::encode_registry(&mut exposition, &relay)
         .and_then(|()| text::encode_registry(&mut exposition, &process))
         .and_then(|()| text::encode_eof(&mut exposition));
@@ -74,7 +72,7 @@ pub(super) fn encode(metrics: &Metrics, format: Format) -> String {
     if format == Format::Text { to_text(&exposition) } else { exposition }
 }
 
-/// OpenMetrics → text format 0.0.4.
+/// Converts OpenMetrics to text format 0.0.4.
 fn to_text(exposition: &str) -> String {
     let mut text = String::with_capacity(exposition.len());
     let mut lines = exposition.lines();
@@ -85,7 +83,7 @@ fn to_text(exposition: &str) -> String {
             }
             continue;
         };
-        // The type follows, which tells whether the name gets a suffix.
+        // The next line is `TYPE`, which decides the suffix.
         let (name, help) = help.split_once(' ').unwrap_or((help, ""));
         let kind = lines.next().and_then(|line| line.rsplit(' ').next()).unwrap_or("untyped");
         let suffix = if kind == "counter" { "_total" } else { "" };
@@ -94,7 +92,7 @@ fn to_text(exposition: &str) -> String {
     text
 }
 
-/// What cores and threads have counted.
+/// Collects the `aep_relay_` metrics.
 #[derive(Debug)]
 struct Table(Metrics);
 
@@ -126,7 +124,7 @@ impl Collector for Table {
             )?
             .encode_family(&labels)?
             .encode_gauge(&1u64)?;
-        // The one count that is the process's: any thread may log.
+        // This count is global, because any thread may log.
         encoder
             .encode_descriptor(
                 "log_lines_dropped",
@@ -138,7 +136,7 @@ impl Collector for Table {
     }
 }
 
-/// What the system tells.
+/// Collects the `process_` metrics.
 #[derive(Debug)]
 struct ProcessTable {
     connections: u64,
@@ -159,7 +157,7 @@ impl Collector for ProcessTable {
     }
 }
 
-/// How long each core was held by its turns: the sums of `turn_seconds`, told apart.
+/// Encodes each core's sum of `turn_seconds`.
 fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let help = "Time each core spent working. Its rate is the core's utilization, from 0 to 1.";
     let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, MetricType::Counter)?;
@@ -233,7 +231,7 @@ fn encode_row<S>(
     Ok(())
 }
 
-/// The row's samples, each added up over all sets.
+/// Sums each of the row's samples over all sets.
 fn sum<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
     let mut sets = sets.iter().map(|set| (row.value)(set).samples());
     let mut total = sets.next().unwrap_or_default();

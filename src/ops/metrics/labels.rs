@@ -1,14 +1,14 @@
-//! The labels: closed sets of words, so that no client can add a line to the exposition.
+//! Metric labels. Each is a closed set of values, so that clients cannot add series.
 //!
-//! The words are those of the wire and of the log: a rejection by its contract code, an ending by its reason.
+//! The values match the protocols' error codes and the reasons in the log.
 
 /// A closed set of label values.
 pub trait Label: Copy {
-    /// All members, in the order of their index.
+    /// Returns all members in index order.
     fn members() -> impl Iterator<Item = Self>;
-    /// Position among the members.
+    /// Returns this member's position in [`Self::members`].
     fn index(self) -> usize;
-    /// Label names and values of this member.
+    /// Returns this member's label names and values.
     fn labels(self) -> Vec<(&'static str, &'static str)>;
 }
 
@@ -22,7 +22,7 @@ macro_rules! labels {
         impl $name {
             const MEMBERS: &'static [Self] = &[$(Self::$member,)+];
 
-            /// The word in the exposition.
+            /// Returns the label value.
             #[must_use]
             pub fn word(self) -> &'static str {
                 match self { $(Self::$member => $word,)+ }
@@ -48,9 +48,9 @@ macro_rules! labels {
 pub(super) use labels;
 
 labels! {
-    /// What a connection speaks.
+    /// A connection's protocol.
     ConnectionKind as "kind" {
-        /// Requests and answers.
+        /// Plain HTTP requests.
         Http => "http",
         /// An event stream.
         EventStream => "sse",
@@ -62,35 +62,35 @@ labels! {
 labels! {
     /// Why a connection ended.
     Ending as "reason" {
-        /// The peer ended it.
+        /// The peer closed it.
         Peer => "peer",
         /// A read or write failed.
         SocketError => "socket-error",
-        /// Complete: the answer or the stream came to its end.
+        /// The response or stream was complete.
         Complete => "complete",
-        /// A deadline of HTTP, or of a WebSocket message, passed.
+        /// A request or WebSocket message timed out.
         Timeout => "timeout",
-        /// Kept alive without a request for too long.
+        /// The keep-alive timeout passed.
         Idle => "idle",
-        /// It broke HTTP or WebSocket.
+        /// The peer violated HTTP or WebSocket.
         ProtocolError => "protocol-error",
         /// A protocol closed it.
         Service => "service",
-        /// It was too slow for what it asked for.
+        /// The consumer read too slowly.
         SlowConsumer => "slow-consumer",
-        /// What it said contradicts what it had said before.
+        /// A desktop sent conflicting snapshots.
         Conflict => "conflict",
-        /// The peer was silent for too long.
+        /// The peer stopped responding or reading.
         Silent => "silent",
-        /// Over the connection limit, or no memory for what it was sending.
+        /// The connection limit was reached, or receive buffers were full.
         Refused => "refused",
-        /// The process drains.
+        /// The relay shut down.
         Drain => "drain",
     }
 }
 
 labels! {
-    /// What a request was for.
+    /// A request's endpoint.
     Endpoint as "endpoint" {
         /// `POST /events`.
         Events => "events",
@@ -116,17 +116,17 @@ labels! {
         Metrics => "metrics",
         /// `GET /` by a browser.
         Page => "page",
-        /// Anything else, preflights and heads that could not be read included.
+        /// Anything else, including preflights and unparsable requests.
         Other => "other",
     }
 }
 
 labels! {
-    /// How a request was answered.
+    /// The class of a response's status.
     StatusClass as "status" {
         /// 101.
         Switched => "1xx",
-        /// 200 to 299.
+        /// 200 to 399.
         Success => "2xx",
         /// 400 to 499.
         ClientError => "4xx",
@@ -136,7 +136,7 @@ labels! {
 }
 
 impl StatusClass {
-    /// The class of a status the relay sends.
+    /// Returns the class of `status`.
     #[must_use]
     pub fn of(status: u16) -> Self {
         match status {
@@ -148,12 +148,12 @@ impl StatusClass {
     }
 }
 
-/// An endpoint and the class of its answer.
+/// The labels of the request counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RequestLabels {
-    /// What it was for.
+    /// The endpoint.
     pub endpoint: Endpoint,
-    /// How it was answered.
+    /// The status class.
     pub status: StatusClass,
 }
 
@@ -172,17 +172,17 @@ impl Label for RequestLabels {
 }
 
 labels! {
-    /// Why an event or a batch was not taken.
+    /// Why an event or a batch was rejected.
     RejectionCode as "code" {
-        /// No JSON.
+        /// Invalid JSON.
         InvalidJson => "invalid-json",
-        /// No event.
+        /// An invalid event.
         InvalidEvent => "invalid-event",
         /// A command by POST.
         ControlRequiresDuplex => "control-requires-duplex",
-        /// More bytes than a body may have.
+        /// The body is too large.
         PayloadTooLarge => "payload-too-large",
-        /// More events than a batch may have.
+        /// The batch has too many events.
         TooManyEvents => "too-many-events",
         /// An event outside the grants of a scoped token.
         Unauthorized => "unauthorized",
@@ -192,7 +192,7 @@ labels! {
 }
 
 labels! {
-    /// Which bound evicted a session.
+    /// The limit that evicted a session.
     EvictionCause as "cause" {
         /// The number of sessions.
         Sessions => "sessions",
@@ -202,13 +202,13 @@ labels! {
 }
 
 labels! {
-    /// What became of a control command.
+    /// The outcome of a control command.
     CommandOutcome as "outcome" {
         /// Handed to its target.
         Routed => "routed",
         /// No token is configured.
         Unauthorized => "unauthorized",
-        /// Nobody claims the session, or its claimant could not take the command.
+        /// The session is unclaimed, or its claimant could not take the command.
         NoRoute => "no-route",
         /// More than one connection claims the session.
         Ambiguous => "ambiguous",
@@ -218,17 +218,17 @@ labels! {
 }
 
 labels! {
-    /// What an operator asked for through the admin listener.
+    /// An action of the admin API.
     AdminAction as "action" {
-        /// To end connections.
+        /// Close connections.
         Disconnect => "disconnect",
-        /// To end the process.
+        /// Shut down.
         Drain => "drain",
-        /// To read the settings anew.
+        /// Reload the settings.
         Reload => "reload",
-        /// To send clients here, or no more.
+        /// Set readiness.
         Ready => "ready",
-        /// To log through another filter.
+        /// Change the log filter.
         Log => "log",
         /// A change to an account or its credentials.
         Account => "account",
@@ -236,7 +236,7 @@ labels! {
 }
 
 labels! {
-    /// What became of it.
+    /// The outcome of an admin action.
     AdminOutcome as "outcome" {
         /// It was done.
         Done => "done",
@@ -245,12 +245,12 @@ labels! {
     }
 }
 
-/// What an operator asked for, and what became of it.
+/// The labels of the admin action counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AdminLabels {
-    /// What was asked for.
+    /// The action.
     pub action: AdminAction,
-    /// What became of it.
+    /// Its outcome.
     pub outcome: AdminOutcome,
 }
 
@@ -269,36 +269,36 @@ impl Label for AdminLabels {
 }
 
 labels! {
-    /// What became of a push to a phone.
+    /// The outcome of a push notification.
     PushOutcome as "outcome" {
-        /// The push server has taken it.
+        /// The push server accepted it.
         Sent => "sent",
-        /// The push server never will.
+        /// It failed permanently.
         Refused => "refused",
-        /// It was tried for too long.
+        /// Its retries were used up.
         GivenUp => "given-up",
-        /// Too many waited.
+        /// It was discarded, for example because the queue was full.
         Dropped => "dropped",
     }
 }
 
 labels! {
-    /// How much waits for a connection whose socket is full, at the least.
+    /// A threshold of bytes queued for a connection whose socket is full.
     LaggingOver as "over" {
-        /// Some events.
+        /// 64 KiB.
         Kibibytes64 => "64KiB",
-        /// A burst of them.
+        /// 1 MiB.
         Mebibyte => "1MiB",
-        /// As much as a queue takes by default.
+        /// 16 MiB, about the default queue size.
         Mebibytes16 => "16MiB",
     }
 }
 
 impl LaggingOver {
-    /// How many of these there are.
+    /// The number of thresholds.
     pub const COUNT: usize = Self::MEMBERS.len();
 
-    /// The bytes beyond which a connection counts.
+    /// Returns the threshold in bytes.
     #[must_use]
     pub const fn bytes(self) -> usize {
         match self {
@@ -310,11 +310,11 @@ impl LaggingOver {
 }
 
 labels! {
-    /// What became of a reload of the configuration.
+    /// The outcome of a configuration reload.
     ReloadOutcome as "outcome" {
-        /// It holds from now on.
+        /// It took effect.
         Applied => "applied",
-        /// Something was wrong, or needs a restart: nothing has changed.
+        /// A setting was invalid or needs a restart. Nothing changed.
         Refused => "refused",
     }
 }

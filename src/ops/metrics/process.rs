@@ -1,30 +1,26 @@
-//! What the system tells of the process, under the names that every Prometheus client uses (`process_…`).
+//! Reads the standard Prometheus `process_` metrics from `/proc`, omitting unreadable ones.
 //!
-//! Read from `/proc` for each scrape; what is not to be read there is left out. Nothing here takes longer the more
-//! connections there are, for a core waits for it.
+//! A scrape blocks a core, so the work must stay bounded however many connections are open.
 
 use std::fs;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Ticks of the times in `/proc`, whatever the kernel's own are.
+/// The unit of times in `/proc`, whatever the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// With more connections descriptors are not counted one by one: the kernel takes a microsecond for each.
+/// Above this many connections, descriptors are estimated: listing them takes a microsecond each.
 const COUNTED_MAX: u64 = 1000;
 
-/// One figure of the process.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Figure {
-    /// Behind `process_`.
+    /// The name without `process_`.
     pub(super) name: &'static str,
     pub(super) help: &'static str,
-    /// Whether it only rises.
     pub(super) is_counter: bool,
     pub(super) value: f64,
 }
 
-/// Everything that can be read, with that many connections open.
 pub(super) fn figures(connections: u64) -> Vec<Figure> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
@@ -41,7 +37,8 @@ pub(super) fn figures(connections: u64) -> Vec<Figure> {
     rows.into_iter().flatten().collect()
 }
 
-/// A field of `/proc/self/stat` by its number in `proc(5)`, from 3 on: the name before may hold anything.
+/// Returns a field of `/proc/self/stat` by its number in `proc(5)`, which must be at least 3. Field 2, the process
+/// name, may contain any character.
 fn stat_field(stat: &str, number: usize) -> Option<f64> {
     let (_, behind_name) = stat.rsplit_once(") ")?;
     behind_name.split(' ').nth(number - 3)?.parse().ok()
@@ -64,8 +61,8 @@ fn descriptors_max() -> Option<f64> {
     rlimit::Resource::NOFILE.get_soft().ok().map(|max| max as f64)
 }
 
-/// Linux tells it since 6.2 as the directory's size. Before, the entries are counted, which makes the kernel look each
-/// of them up; with many connections these are added to what else was open when it was counted last.
+/// Counts open descriptors. Since Linux 6.2, the count is the size of `/proc/self/fd`. On older kernels, lists that
+/// directory, or with many connections adds them to the other descriptors of the last listing.
 fn open_descriptors(connections: u64) -> Option<u64> {
     static OTHERS: AtomicU64 = AtomicU64::new(0);
     let told = fs::metadata("/proc/self/fd").ok()?.len();
@@ -75,13 +72,13 @@ fn open_descriptors(connections: u64) -> Option<u64> {
     if connections > COUNTED_MAX {
         return Some(connections + OTHERS.load(Ordering::Relaxed));
     }
-    // One of them is for the counting.
+    // The listing itself uses one descriptor.
     let all = (fs::read_dir("/proc/self/fd").ok()?.count() as u64).saturating_sub(1);
     OTHERS.store(all.saturating_sub(connections), Ordering::Relaxed);
     Some(all)
 }
 
-/// Worked out once: the clock may be set, and the process has still begun only once.
+/// Returns the start time in Unix seconds. It is cached, so that setting the clock does not move it.
 fn started(stat: &str) -> Option<f64> {
     static STARTED: OnceLock<Option<f64>> = OnceLock::new();
     *STARTED.get_or_init(|| {

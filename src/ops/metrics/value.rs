@@ -1,8 +1,7 @@
-//! The values a core counts in: counters and gauges, single or one per member of a label, and histograms of times.
+//! Counters, gauges and histograms.
 //!
-//! One writer each, any number of readers: a change is a relaxed load and a relaxed store, without a locked
-//! instruction. A second writer would lose changes, so a value belongs to its core's thread. Readers see each value
-//! whole, though not all values of one instant.
+//! An update is a relaxed load and store, without a locked instruction. Each value must therefore have a single writer,
+//! or updates are lost. Any thread may read a value, but several reads do not form a consistent snapshot.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -26,7 +25,7 @@ impl Counter {
         self.0.store(self.value().wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// The count.
+    /// Returns the count.
     #[must_use]
     pub fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
@@ -43,7 +42,7 @@ impl Gauge {
         self.set(self.value().saturating_add(n));
     }
 
-    /// Lowers the level by `n`, which had been raised before.
+    /// Lowers the level by `n`, which must not exceed it.
     pub fn lower(&self, n: u64) {
         debug_assert!(self.value() >= n, "a gauge is lowered by what it was raised by");
         self.set(self.value().saturating_sub(n));
@@ -54,7 +53,7 @@ impl Gauge {
         self.0.store(level, Ordering::Relaxed);
     }
 
-    /// The level.
+    /// Returns the level.
     #[must_use]
     pub fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
@@ -75,7 +74,7 @@ impl<L: Label> Counters<L> {
         self.0.of(member, |counter| counter.add(n));
     }
 
-    /// The member's count.
+    /// Returns the member's count.
     #[must_use]
     pub fn value(&self, member: L) -> u64 {
         self.0.of(member, Counter::value)
@@ -101,37 +100,36 @@ impl<L: Label> Gauges<L> {
         self.0.of(member, |gauge| gauge.set(level));
     }
 
-    /// The member's level.
+    /// Returns the member's level.
     #[must_use]
     pub fn value(&self, member: L) -> u64 {
         self.0.of(member, Gauge::value)
     }
 }
 
-/// Upper ends of the buckets of a [`Histogram`], seconds; what is longer goes into one more.
+/// The upper bounds of a [`Histogram`]'s buckets, in seconds. One more bucket holds longer durations.
 pub(super) const BUCKETS: [f64; 15] =
     [0.0001, 0.0003, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
-/// The same in microseconds.
+/// [`BUCKETS`] in microseconds.
 const BUCKETS_US: [u64; BUCKETS.len()] = [
     100, 300, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000, 1_000_000, 2_000_000, 5_000_000,
     10_000_000,
 ];
 
-/// How many times took how long.
+/// A histogram of durations.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    /// One more than [`BUCKETS`].
     counts: [Counter; BUCKETS.len() + 1],
     sum_us: Counter,
 }
 
 impl Histogram {
-    /// Counts one time.
+    /// Records one duration.
     pub fn observe(&self, time: Duration) {
         self.observe_each(time, 1);
     }
 
-    /// Counts so many that took that long each.
+    /// Records a duration `times` times.
     pub fn observe_each(&self, time: Duration, times: u64) {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKETS_US.iter().position(|end| us <= *end).unwrap_or(BUCKETS_US.len());
@@ -141,20 +139,20 @@ impl Histogram {
         self.sum_us.add(us.saturating_mul(times));
     }
 
-    /// All of them together, seconds.
+    /// Returns the sum in seconds.
     pub(super) fn sum(&self) -> f64 {
         self.sum_us.value() as f64 / 1e6
     }
 
-    /// Upper ends of the buckets, microseconds; what is longer goes into one more.
+    /// The buckets' upper bounds, in microseconds. One more bucket holds longer durations.
     pub const ENDS_US: [u64; BUCKETS.len()] = BUCKETS_US;
 
-    /// How many times fell into each bucket.
+    /// Returns each bucket's count, not cumulative.
     pub fn counts(&self) -> impl Iterator<Item = u64> + '_ {
         self.counts.iter().map(Counter::value)
     }
 
-    /// All times together, in microseconds.
+    /// Returns the sum in microseconds.
     #[must_use]
     pub fn total_us(&self) -> u64 {
         self.sum_us.value()
@@ -174,7 +172,7 @@ impl<V: Default, L: Label> PerMember<V, L> {
 }
 
 impl<V, L: Label> PerMember<V, L> {
-    /// `members()` and `index()` come from one declaration, so the value is there.
+    /// Applies `act` to the member's value, which always exists.
     fn of<T: Default>(&self, member: L, act: impl FnOnce(&V) -> T) -> T {
         let value = self.values.get(member.index());
         debug_assert!(value.is_some(), "a label's index lies within its members");
@@ -199,25 +197,21 @@ macro_rules! per_member_traits {
 }
 per_member_traits!(Counters, Gauges);
 
-/// What the samples of a value mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MetricKind {
-    /// It only rises.
     Counter,
-    /// It rises and falls.
     Gauge,
-    /// A count for each of [`BUCKETS`] and for what is longer, then the sum of all times in microseconds.
+    /// The samples are each bucket's count, then the sum in microseconds.
     Histogram,
 }
 
-/// One line's worth of a value.
 pub(super) struct Sample {
-    /// Label names and members, none for a single value.
+    /// Label names and values.
     pub(super) labels: Vec<(&'static str, &'static str)>,
     pub(super) value: u64,
 }
 
-/// What the exposition asks of every value: always the same samples in the same order.
+/// A metric that can be encoded. It must always return the same series in the same order.
 pub(super) trait MetricValue {
     fn kind(&self) -> MetricKind;
     fn samples(&self) -> Vec<Sample>;

@@ -50,7 +50,6 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
 }
 
 impl ExtraArguments {
-    /// Reads the arguments from the matches of the whole command line.
     pub(in crate::ops::config) fn read(matches: &ArgMatches) -> Self {
         let none = Self::default();
         match matches.subcommand() {

@@ -8,7 +8,6 @@ use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::config::token;
 use crate::ops::renewable::RenewableFile;
 
-/// The heading in the help text.
 pub(in crate::ops::config) const CLUSTER: &str = "Cluster";
 
 const URL_ACCEPTED: &str = "nats://HOST[:PORT] or tls://HOST[:PORT], or several separated by commas; put credentials in \

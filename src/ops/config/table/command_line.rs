@@ -114,12 +114,10 @@ impl CommandLine {
         })
     }
 
-    /// Creates a command line that has only these settings.
     pub(in crate::ops::config) fn of_settings(flags: HashMap<&'static str, String>) -> Self {
         Self { flags, ..Self::default() }
     }
 
-    /// Returns the subcommand, if one was given.
     pub(in crate::ops::config) fn command(&self) -> Option<&CliCommand> {
         self.command.as_ref()
     }
@@ -138,7 +136,6 @@ impl CommandLine {
         Ok(self.extra.clone())
     }
 
-    /// Returns the value of a flag, if it was given.
     pub(in crate::ops::config) fn flag(&self, flag: &str) -> Option<&str> {
         self.flags.get(flag).map(String::as_str)
     }

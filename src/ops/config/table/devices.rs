@@ -1,4 +1,4 @@
-//! The settings of the device relay: every bound and time of its contract.
+//! The settings of the device relay.
 
 use std::time::Duration;
 
@@ -21,7 +21,6 @@ const fn bytes(flag: &'static str, help: &'static str, bound: LimitField<usize>)
     row(flag, help, SettingKind::Bytes { bound, most: MESSAGE_BYTES_MAX })
 }
 
-/// See the module.
 pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "devices",

@@ -1,4 +1,4 @@
-//! The settings as a configuration file: every one, commented out, with its help and a value that it may have.
+//! Generates an example configuration file from the table of settings.
 
 use std::fmt::Write;
 
@@ -12,10 +12,10 @@ const HEAD: &str = "\
 # Plain numbers are bytes or seconds. Put quotes around values with units: \"16MiB\", \"5m\".
 # Keep secrets in separate files. Check this file with: aep-relay check-config FILE
 ";
-/// What a line may hold behind its `# `.
+/// The width of a comment, excluding its `# `.
 const COLUMNS: usize = 98;
 
-/// See the module.
+/// Returns a configuration file with every setting described and commented out.
 #[must_use]
 pub fn example_file() -> String {
     let mut file = HEAD.to_owned();
@@ -30,13 +30,13 @@ pub fn example_file() -> String {
     file
 }
 
-/// All but the one that says where the file is.
+/// Returns every row except `config`.
 fn listed() -> impl Iterator<Item = &'static SettingRow> {
     rows().filter(|row| !matches!(row.kind, SettingKind::Own("FILE")))
 }
 
 impl SettingRow {
-    /// Help and default, as lines of a comment.
+    /// Formats the help and the default as a TOML comment.
     fn comment(&self) -> String {
         let mut lines = vec![String::new()];
         for word in format!("{} [{}]", self.help, self.default_text()).split(' ') {
@@ -52,7 +52,7 @@ impl SettingRow {
         lines.iter().map(|line| format!("# {line}\n")).collect()
     }
 
-    /// A value as it stands in the file: the default where there is one, else something that is accepted.
+    /// Returns the default in TOML, or a valid example if there is none.
     fn example(&self) -> String {
         let mut limits = AllLimits::default();
         let default = self.default.and_then(|text| text.strip_prefix("default "));
@@ -94,7 +94,7 @@ mod tests {
             let line = lines.find(|line| !line.starts_with("##")).unwrap();
             let (flag, value) = line[1..].split_once(" = ").unwrap();
             assert_eq!(flag, row.flag);
-            // Such a file does not exist here.
+            // The example paths do not exist.
             if !flag.ends_with("-file")
                 && !flag.starts_with("tls-")
                 && (cfg!(feature = "cluster") || flag != "cluster-url")

@@ -8,7 +8,6 @@ use crate::limits::{self, Limits};
 /// The range of `AEP_SUBSCRIPTION_EXPIRY`: up to ten years.
 const EXPIRIES: [Duration; 2] = [Duration::ZERO, Duration::from_secs(3650 * 86_400)];
 
-/// The session transport's settings, in the order of the help text.
 pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "sessions",
