@@ -1,8 +1,7 @@
-//! What `--version` and `aep_relay_build_info` tell beside the number: the commit and the target.
+//! Provides the commit and target for `--version` and `aep_relay_build_info`.
 //!
-//! The commit is `AEP_COMMIT` if that is set, as where an image or a package is built without the repository;
-//! else what git says, with `-dirty` where files differ from it; without git there is none. Builds for development do
-//! not ask, so that a commit does not compile the crate anew.
+//! The commit is `AEP_COMMIT` if set, as in builds without the repository. Otherwise release builds ask git, which adds
+//! `-dirty` for modified files. Development builds do not, so that a commit causes no rebuild.
 
 #![allow(clippy::print_stdout, reason = "it is how a build script speaks to cargo")]
 
@@ -23,7 +22,7 @@ fn main() {
     println!("cargo::rustc-env=AEP_BUILD={build}");
 }
 
-/// Of this folder's own repository, not of one that it may lie in.
+/// Returns the commit of this directory's own repository, ignoring any enclosing one.
 fn commit_of_repository() -> Option<String> {
     let git = |arguments: &[&str]| {
         let output = Command::new("git").arg("--git-dir=.git").args(arguments).output().ok()?;

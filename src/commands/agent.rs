@@ -1,6 +1,6 @@
-//! How commands speak HTTP with a relay: over the network, or through its socket in the file system.
+//! The commands' HTTP client, over TCP or a Unix socket.
 //!
-//! No proxy is asked and no redirection followed: the token is for the relay that was named.
+//! It uses no proxy and follows no redirects, so the token reaches only the named relay.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -18,10 +18,9 @@ use ureq::{Agent, Error};
 
 use crate::ops::https;
 
-/// How long a relay may take to be connected, or to answer.
+/// The default timeout for connecting and for each read.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What holds for every relay; what is refused is an answer, too.
 pub(super) fn config() -> ConfigBuilder<AgentScope> {
     Agent::config_builder()
         .proxy(None)
@@ -31,7 +30,6 @@ pub(super) fn config() -> ConfigBuilder<AgentScope> {
         .timeout_per_read(Some(PATIENCE))
 }
 
-/// An agent that goes by that, through a socket if there is one.
 pub(super) fn agent(config: Config, socket: Option<&Path>) -> Agent {
     match socket {
         Some(path) => Agent::with_parts(config, SocketConnector(path.to_owned()), DefaultResolver::default()),
@@ -51,10 +49,10 @@ pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
     TlsConfig::builder().disable_verification(true).build()
 }
 
-/// A connection to that socket.
+/// Connects to a Unix socket.
 pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // It also bounds how long a relay that accepts nobody is waited for.
+    // The write timeout also limits `connect` when the relay's accept queue is full.
     socket.set_write_timeout(Some(PATIENCE))?;
     socket.connect(&SockAddr::unix(path)?).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "the connection timed out"),
@@ -63,7 +61,7 @@ pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Connects to that socket, whatever address is asked for.
+/// Connects to a Unix socket, whatever the request's host.
 #[derive(Debug)]
 struct SocketConnector(PathBuf);
 
@@ -105,7 +103,7 @@ impl Transport for SocketTransport {
         Ok(read > 0)
     }
 
-    /// Each request has a connection of its own.
+    /// Prevents connection reuse.
     fn is_open(&mut self) -> bool {
         false
     }

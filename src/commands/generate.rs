@@ -1,6 +1,6 @@
-//! The command `aep-relay generate …`: the files of `src/kit/`, and what is made of the command line and its settings.
+//! `aep-relay generate`: writes deployment files (`src/kit/`), an example configuration, man pages or completions.
 //!
-//! Nothing that exists is overwritten: an operator may have changed it.
+//! It never overwrites a file, because an operator may have edited it.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -39,7 +39,7 @@ pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), 
     Ok(())
 }
 
-/// Names and contents.
+/// Returns each file's name and content.
 fn files(kind: KitKind) -> io::Result<Vec<(String, Vec<u8>)>> {
     let kept = |name: &str, content: &str| (name.to_owned(), content.as_bytes().to_vec());
     Ok(match kind {
@@ -72,7 +72,7 @@ fn files(kind: KitKind) -> io::Result<Vec<(String, Vec<u8>)>> {
     })
 }
 
-/// The command's page, and those of the commands below it.
+/// Adds the man pages of `command` and its subcommands.
 fn add_pages(command: Command, source: &str, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
     let below: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_first = pages.is_empty();
@@ -81,7 +81,7 @@ fn add_pages(command: Command, source: &str, pages: &mut Vec<(String, Vec<u8>)>)
     if is_first {
         page.render_title(&mut text)?;
         page.render_name_section(&mut text)?;
-        // Seventy flags in a row would tell nobody anything.
+        // The generated synopsis would list every flag.
         text.write_all(b".SH SYNOPSIS\n\\fBaep\\-relay\\fR [\\fISETTINGS\\fR] [\\fICOMMAND\\fR]\n")?;
         page.render_options_section(&mut text)?;
         page.render_subcommands_section(&mut text)?;

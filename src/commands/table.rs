@@ -1,22 +1,21 @@
-//! Rows as a table for people, a page at a time.
+//! Formats text tables page by page.
 
 use std::fmt::Write;
 
 use super::terminal::printable;
 
-/// A table as wide as what has stood in it.
+/// A table whose columns grow to fit the widest cell so far.
 pub(super) struct TextTable<const N: usize> {
     head: Option<[&'static str; N]>,
     widths: [usize; N],
 }
 
 impl<const N: usize> TextTable<N> {
-    /// A table below these words.
     pub(super) const fn new(head: [&'static str; N]) -> Self {
         Self { head: Some(head), widths: [0; N] }
     }
 
-    /// The lines of these rows, below the head if they are the first.
+    /// Formats `rows`. The first page starts with the headings.
     pub(super) fn page(&mut self, rows: impl Iterator<Item = [String; N]>) -> String {
         let head = self.head.take().map(|head| head.map(str::to_owned));
         // Cells contain untrusted text.

@@ -1,8 +1,10 @@
-//! `aep-relay check`: tries what a relay is there for, times each step, and tells it as monitoring plugins do: a line
-//! with the verdict and the times, then one a step, and the verdict as exit status.
+//! `aep-relay check`: tests a relay end to end and times each step.
 //!
-//! Its events are of a session of its own, always the same, so that no other session is evicted for it; they are known
-//! by their ids, so that several checks may run at once.
+//! The output follows monitoring plugins: a line with the verdict and the timings, one line per step, and the verdict
+//! as exit status.
+//!
+//! Every check uses the same session, so that repeated checks do not evict other sessions. Events are matched by id, so
+//! checks can run concurrently.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -21,7 +23,7 @@ const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
 const VERDICTS: [&str; 4] = ["OK", "WARNING", "CRITICAL", "UNKNOWN"];
 
-/// Tries it, with the times beyond which a step is a warning, and critical.
+/// Runs the check. `bounds` holds the warning and critical thresholds for a step's duration.
 pub(super) fn run(
     link: &RelayLink,
     bounds: [Option<Duration>; 2],
@@ -31,7 +33,7 @@ pub(super) fn run(
     let mut checkup = Checkup { steps: Vec::new() };
     let status = match checkup.examine(link) {
         Ok(()) => checkup.pace(bounds),
-        // It may be well: it is not for this command to know.
+        // Access was denied, so the relay's health is unknown.
         Err(LinkFault::Refused(refusal)) if matches!(refusal.status, 401 | 403) => 3,
         Err(_) => 2,
     };
@@ -44,21 +46,18 @@ pub(super) fn run(
     Ok(status)
 }
 
-/// A step that was taken.
 struct CheckStep {
     name: &'static str,
     took: Duration,
-    /// What went wrong.
     fault: Option<String>,
 }
 
-/// See the module.
 struct Checkup {
     steps: Vec<CheckStep>,
 }
 
 impl Checkup {
-    /// All steps, up to the first that fails.
+    /// Runs the steps, stopping at the first failure.
     fn examine(&mut self, link: &RelayLink) -> Result<(), LinkFault> {
         self.step("discovery", || {
             let discovery = link.get("/.well-known/aep")?;
@@ -97,7 +96,7 @@ impl Checkup {
         done
     }
 
-    /// The verdict on how long the steps took.
+    /// Returns the exit status that the steps' durations call for.
     fn pace(&self, [warn, critical]: [Option<Duration>; 2]) -> u8 {
         let exceeds =
             |bound: Option<Duration>| bound.is_some_and(|bound| self.steps.iter().any(|step| step.took > bound));
@@ -115,7 +114,7 @@ impl Checkup {
         let times = self.steps.iter().filter(|step| step.fault.is_none());
         let times: Vec<String> =
             times.map(|step| format!("{}={:.1}ms;{warn};{critical}", step.name, ms(step.took))).collect();
-        // What a plugin says ends at the first bar.
+        // In plugin output, the first `|` ends the message.
         let times = if times.is_empty() { String::new() } else { format!(" | {}", times.join(" ")) };
         writeln!(out, "AEP {}: {}{times}", VERDICTS[usize::from(status)], told.replace('|', "/"))?;
         for CheckStep { name, took, fault } in &self.steps {
@@ -154,7 +153,7 @@ fn open(link: &RelayLink, seq: u64) -> Result<Feed, LinkFault> {
     Ok(feed)
 }
 
-/// Publishes an event; its id.
+/// Publishes a test event and returns its id.
 fn publish(link: &RelayLink, seq: u64) -> Result<String, LinkFault> {
     let (id, mut event) = compose::begin("x.aep-relay.check.canary", "aep-relay");
     event.string("session", SESSION);
@@ -163,7 +162,6 @@ fn publish(link: &RelayLink, seq: u64) -> Result<String, LinkFault> {
     link.publish(&event.finish(), "application/json").map(|_| id)
 }
 
-/// Waits for the event of that id.
 fn see(feed: &mut Feed, id: &str) -> Result<(), LinkFault> {
     let end = Instant::now() + PATIENCE;
     while Instant::now() < end {

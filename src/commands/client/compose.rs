@@ -1,4 +1,4 @@
-//! Events of the commands' own: the attributes that every one has, filled in.
+//! Builds the events that commands publish.
 
 use std::error::Error;
 use std::time::SystemTime;

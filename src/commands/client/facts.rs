@@ -1,11 +1,11 @@
-//! The attributes of an event that the commands look at, found in one walk over its text.
+//! Extracts the attributes that commands need from an event, in one pass.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use crate::wire::json::{Value, unescape, value_at};
 
-/// An event's place within its session.
+/// An event's position within its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventPlace {
     pub(super) epoch: u64,
@@ -21,7 +21,7 @@ impl fmt::Display for EventPlace {
     }
 }
 
-/// See the module. What is absent is empty.
+/// An event's attributes. Absent strings are empty.
 #[derive(Debug, Default)]
 pub(super) struct EventFacts<'a> {
     pub(super) id: Cow<'a, str>,
@@ -32,9 +32,9 @@ pub(super) struct EventFacts<'a> {
     pub(super) session: Cow<'a, str>,
     pub(super) severity: Cow<'a, str>,
     pub(super) cause: Cow<'a, str>,
-    /// What it is about: `subject`, or else its run.
+    /// `subject`, or else `run`.
     pub(super) about: Cow<'a, str>,
-    /// Where it stands in its session, if it has a place of its own.
+    /// `None` if the event has no `seq`.
     pub(super) place: Option<EventPlace>,
     pub(super) data: Option<Value<'a>>,
 }

@@ -1,4 +1,4 @@
-//! What stands in the way to a relay: nobody answers, or it refuses.
+//! The errors of requests to a relay.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,33 +6,31 @@ use std::time::Duration;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
-/// Why a relay did not do what it was asked for.
+/// Why a request failed.
 #[derive(Debug)]
 pub(in crate::commands) enum LinkFault {
-    /// Nobody answers, or no longer; why.
+    /// The relay is unreachable, the connection failed or the response is unusable.
     Away(String),
-    /// It will not.
     Refused(RelayRefusal),
 }
 
-/// A refusal, as the relay words it.
+/// An error response or error frame.
 #[derive(Debug, Default)]
 pub(in crate::commands) struct RelayRefusal {
-    /// Of HTTP; 0 if it came otherwise.
+    /// The HTTP status, or 0 for a WebSocket frame.
     pub(in crate::commands) status: u16,
     pub(in crate::commands) code: String,
     pub(in crate::commands) detail: String,
-    /// When to come again.
     pub(super) retry_after: Option<Duration>,
 }
 
 impl RelayRefusal {
-    /// Whether another try may succeed without anything being changed.
+    /// Returns whether repeating the same request may succeed.
     pub(super) fn is_passing(&self) -> bool {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
     }
 
-    /// What an answer or a message of that text says.
+    /// Parses a response body or an error frame.
     pub(super) fn read(status: u16, text: &str) -> Self {
         let object = value_at(text.trim_start(), 0);
         let member = |name| object.and_then(|object| object.member(name));
@@ -40,7 +38,7 @@ impl RelayRefusal {
         let code = word("error").or_else(|| word("code")).unwrap_or_default();
         Self {
             status,
-            // Who has no code says it otherwise.
+            // Without a code, as from a proxy, the whole text is the detail.
             detail: word("detail")
                 .unwrap_or_else(|| if code.is_empty() { text.trim().to_owned() } else { String::new() }),
             code,

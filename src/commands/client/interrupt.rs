@@ -17,7 +17,7 @@ use signal_hook::iterator::Signals;
 
 static WHOLE: Mutex<()> = Mutex::new(());
 
-/// While this lives, a first signal waits.
+/// Delays the exit for a first signal or closed output until the guard is dropped.
 pub(in crate::commands) fn hold() -> MutexGuard<'static, ()> {
     WHOLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -38,7 +38,7 @@ pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
     Ok(())
 }
 
-/// Takes over both signals for the rest of the process.
+/// Installs the SIGINT and SIGTERM handlers.
 pub(in crate::commands) fn install() -> io::Result<()> {
     let again = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {

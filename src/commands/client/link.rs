@@ -1,4 +1,4 @@
-//! The way to a relay over HTTP.
+//! Makes a client command's authenticated requests to a relay.
 
 use std::fs::File;
 use std::io::Read;
@@ -20,16 +20,15 @@ use crate::ops::config::Config;
 use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;
 
-/// Silence after which a stream is taken to be cut: a relay says something every 30 s at least.
+/// The read timeout of a subscription. A relay sends something at least every 30 seconds.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(75);
 
-/// Of a refusal's text, bytes that are read.
+/// The rest of an error response is ignored.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
-/// Maximum size of a token file.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The way to one relay.
+/// The client for one relay.
 #[derive(Debug)]
 pub(in crate::commands) struct RelayLink {
     agent: Agent,
@@ -95,22 +94,22 @@ impl RelayLink {
         Token::parse_outgoing(text::trim(&content)).as_ref().map(Token::authorization)
     }
 
-    /// What the relay answers to `GET`.
+    /// Sends a `GET` and returns the response body.
     pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkFault> {
         self.text(self.ask("GET", target, "", (), PATIENCE)?)
     }
 
-    /// Publishes an event, or one a line.
+    /// Publishes one event or an NDJSON batch. `kind` is the media type.
     pub(super) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkFault> {
         self.post("/events", events, kind)
     }
 
-    /// What the relay answers to a `POST` of that media type.
+    /// Sends a `POST` with the media type `kind` and returns the response body.
     pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkFault> {
         self.text(self.ask("POST", target, kind, body, PATIENCE * 6)?)
     }
 
-    /// An event stream, whose silence is borne for so long.
+    /// Opens an SSE stream with the read timeout `silence`.
     pub(in crate::commands) fn stream(
         &self,
         target: &str,
@@ -166,7 +165,7 @@ impl RelayLink {
         }
         let field = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.trim().parse().ok());
         let mut text = Vec::new();
-        // Less of it says less.
+        // After a read error, report the part that arrived.
         let _cut = answer.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
         let refusal = RelayRefusal::read(answer.status().as_u16(), &String::from_utf8_lossy(&text));
         Err(LinkFault::Refused(RelayRefusal { retry_after: field.map(Duration::from_secs), ..refusal }))
@@ -190,7 +189,7 @@ impl RelayLink {
     }
 }
 
-/// A text as a query has it, whatever is in it.
+/// Percent-encodes a query value or path segment.
 pub(in crate::commands) fn encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
     for byte in text.bytes() {

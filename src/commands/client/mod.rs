@@ -34,7 +34,7 @@ use crate::ops::relay_url::RelayUrl;
 use link::RelayLink;
 use show::Printing;
 
-/// Does what is asked, and answers the exit status.
+/// Runs a client command and returns its exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
     let link = RelayLink::configured(&command.url, config);

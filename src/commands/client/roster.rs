@@ -1,4 +1,4 @@
-//! `aep-relay roster`: who emits for which session, and what commands they take.
+//! `aep-relay roster`: lists each claimed session's agent and the commands that it accepts.
 
 use std::error::Error;
 use std::io::Write;
@@ -11,7 +11,6 @@ use crate::wire::json::{Value, value_at};
 
 const HEAD: [&str; 4] = ["SESSION", "AGENT", "INSTANCE", "ACCEPTS"];
 
-/// Prints the roster.
 pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let mut socket = link.socket()?;
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;

@@ -1,6 +1,6 @@
-//! Prints events: as a summary coloured by severity for people, and as one line of JSON for programs.
+//! Prints events as coloured summaries or as JSON lines.
 //!
-//! Signs and words are those of the watch page.
+//! The symbols and wording match the watch page.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
@@ -9,7 +9,7 @@ use super::facts::{EventFacts, attribute_text};
 use crate::commands::terminal::printable;
 use crate::wire::json::{Kind, Value, compact, has_line_break, unescape};
 
-/// Each severity's sign, and its colour as terminals have it.
+/// Each severity's name, symbol and ANSI colour.
 const SEVERITIES: [(&str, &str, &str); 6] = [
     ("debug", "·", "2"),
     ("info", "•", "36"),
@@ -42,7 +42,7 @@ const TELLING: &[(&str, &str)] = &[
     ("cost.total", "cost {}"),
 ];
 
-/// Members that a line tells, at most, and characters of one.
+/// The most members in a summary, and the most characters of each.
 const TOLD_MAX: usize = 4;
 const CHARS_MAX: usize = 300;
 
@@ -51,19 +51,18 @@ const QUESTION: &str = "attention.requested";
 /// How events are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Printing {
-    /// As they are, one a line.
+    /// One line of JSON per event.
     Json,
-    /// For people.
+    /// A text summary.
     Readable { is_colored: bool },
 }
 
 impl Printing {
-    /// For whoever reads standard output.
+    /// Chooses text if standard output is a terminal, unless `json` is set.
     pub(in crate::commands) fn to_stdout(json: bool, colorless: bool) -> Self {
         if json || !io::stdout().is_terminal() { Self::Json } else { Self::Readable { is_colored: !colorless } }
     }
 
-    /// Prints an event.
     pub(super) fn event(self, out: &mut dyn Write, text: &str, facts: &EventFacts<'_>) -> io::Result<()> {
         let Self::Readable { is_colored } = self else {
             if !has_line_break(text.as_bytes()) {
@@ -157,7 +156,6 @@ pub(super) fn says(facts: &EventFacts<'_>) -> String {
     printable(&words).into_owned()
 }
 
-/// The beginning of a text that is too long.
 fn cut(text: &str) -> Cow<'_, str> {
     match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]).into(),
@@ -165,7 +163,7 @@ fn cut(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// A member by its path, whose names may have dots themselves.
+/// Finds a member by its dotted path. Member names may contain dots too.
 fn member<'a>(of: Value<'a>, path: &str) -> Option<Value<'a>> {
     of.members().find_map(|member| {
         let name = unescape(member.name).ok()?;
@@ -176,7 +174,7 @@ fn member<'a>(of: Value<'a>, path: &str) -> Option<Value<'a>> {
     })
 }
 
-/// A time in milliseconds as people say it.
+/// Formats milliseconds in a suitable unit.
 pub(in crate::commands) fn span(ms: f64) -> String {
     let seconds = ms / 1000.0;
     match seconds {

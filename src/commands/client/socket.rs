@@ -1,4 +1,4 @@
-//! The way to a relay by WebSocket: connected, with the token, and introduced.
+//! A blocking WebSocket client for the activity relay.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
@@ -26,16 +26,15 @@ use crate::wire::json::{ObjectWriter, value_at};
 pub(super) const CONSUMER_HELLO: &str =
     r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"aep-relay"},"capabilities":{}}"#;
 
-/// See the module.
+/// A WebSocket that has exchanged `hello` with the relay.
 #[derive(Debug)]
 pub(super) struct RelaySocket {
     socket: WebSocket<MaybeTlsStream<TcpStream>>,
-    /// The same connection, to say how long a read may wait.
+    /// A second handle to the socket, for setting timeouts and blocking mode.
     connection: TcpStream,
 }
 
 impl RelaySocket {
-    /// Connects to that relay, and says hello.
     pub(super) fn connect(
         url: &RelayUrl,
         roots: &[CertificateDer<'_>],
@@ -49,7 +48,7 @@ impl RelaySocket {
             request.headers_mut().insert("authorization", token);
         }
         let stream = match url.socket() {
-            // What the type does, any stream socket bears.
+            // `TcpStream`'s reads, writes and timeouts also work on a Unix stream socket.
             Some(path) => agent::connect(path).map(|stream| OwnedFd::from(stream).into()),
             None => reach(request.uri(), if url.is_secure() { 443 } else { 80 }),
         };
@@ -77,12 +76,11 @@ impl RelaySocket {
         Ok(this)
     }
 
-    /// Sends a message.
     pub(super) fn send(&mut self, text: &str) -> Result<(), LinkFault> {
         self.socket.send(Message::text(text)).map_err(|error| broken(&error))
     }
 
-    /// Subscribes, and waits until that holds.
+    /// Subscribes and waits for the confirmation. `members` holds names with JSON values.
     pub(super) fn subscribe(&mut self, members: &[(&str, &str)]) -> Result<(), LinkFault> {
         let mut frame = ObjectWriter::default();
         frame.string("type", "subscribe");
@@ -94,7 +92,7 @@ impl RelaySocket {
         self.answer("subscribed").map(|_| ())
     }
 
-    /// Waits for the frame of that type, or the refusal that comes instead.
+    /// Waits for a frame of type `kind`, skipping others. Fails on an `error` frame.
     pub(super) fn answer(&mut self, kind: &str) -> Result<Utf8Bytes, LinkFault> {
         loop {
             let heard =
@@ -107,7 +105,7 @@ impl RelaySocket {
         }
     }
 
-    /// The next message, whose silence is borne for so long; none if the relay has closed the connection.
+    /// Returns the next message, or `None` if the relay has closed the connection. `silence` is the read timeout.
     pub(super) fn hear(&mut self, silence: Duration) -> Result<Option<Utf8Bytes>, LinkFault> {
         let bounded = self.connection.set_read_timeout(Some(silence.max(Duration::from_millis(1))));
         bounded.map_err(|error| LinkFault::Away(error.to_string()))?;
@@ -115,7 +113,7 @@ impl RelaySocket {
             match self.socket.read() {
                 Ok(Message::Text(text)) => return Ok(Some(text)),
                 Ok(_) => {}
-                // Whoever was stopped and goes on.
+                // The process was suspended and has resumed.
                 Err(Error::Io(error)) if error.kind() == ErrorKind::Interrupted => {}
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => return Ok(None),
                 Err(error) => return Err(broken(&error)),
@@ -145,7 +143,7 @@ impl RelaySocket {
         }
     }
 
-    /// A message that is there already. That the connection is gone shows when it is waited for more.
+    /// Returns a message without blocking. Errors are left for the next blocking read to report.
     pub(super) fn heard(&mut self) -> Option<Utf8Bytes> {
         self.connection.set_nonblocking(true).ok()?;
         let text = loop {
@@ -160,7 +158,7 @@ impl RelaySocket {
     }
 }
 
-/// The first address of the host that answers.
+/// Connects to the first reachable address of the host. `port` applies if the URI has none.
 fn reach(uri: &Uri, port: u16) -> io::Result<TcpStream> {
     let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(port));
     let mut connected = Err(io::Error::other("the host name does not resolve"));

@@ -1,23 +1,22 @@
-//! An event stream as it arrives → whole messages, each with the blank line behind it.
+//! Splits an SSE stream into messages.
 
 use std::io::{self, ErrorKind, Read};
 
 use memchr::memchr;
 
-/// Bytes of one message, at most; a relay bounds its events far lower.
+/// The largest message that commands accept, far above a relay's default limit.
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
-/// Bytes that are read at once.
 const READ_BYTES: usize = 256 << 10;
 
-/// See the module.
+/// A buffered reader of SSE messages.
 #[derive(Debug)]
 pub(in crate::commands) struct EventFeed<R> {
     body: R,
     bytes: Vec<u8>,
     /// Where the next message begins.
     begin: usize,
-    /// Up to where no end of it was found.
+    /// Where the search for the message's end continues.
     looked: usize,
 }
 
@@ -26,7 +25,7 @@ impl<R: Read> EventFeed<R> {
         Self { body, bytes: Vec::new(), begin: 0, looked: 0 }
     }
 
-    /// The next message that is there whole.
+    /// Returns the next complete message in the buffer, including its final blank line.
     pub(in crate::commands) fn message(&mut self) -> Option<&[u8]> {
         loop {
             let end = self.looked + memchr(b'\n', &self.bytes[self.looked..])? + 1;
@@ -34,7 +33,7 @@ impl<R: Read> EventFeed<R> {
             let blank = match behind {
                 [b'\n', ..] => 1,
                 [b'\r', b'\n', ..] => 2,
-                // The line end may be the beginning of a blank line's.
+                // More input is needed to tell whether a blank line follows.
                 [] | [b'\r'] => return None,
                 _ => {
                     self.looked = end;
@@ -47,7 +46,7 @@ impl<R: Read> EventFeed<R> {
         }
     }
 
-    /// Waits for more; false: there is none.
+    /// Blocks until more input arrives. Returns false at the end of the stream.
     pub(in crate::commands) fn read(&mut self) -> io::Result<bool> {
         self.bytes.drain(..self.begin);
         self.looked -= self.begin;
@@ -70,7 +69,7 @@ impl<R: Read> EventFeed<R> {
 mod tests {
     use super::*;
 
-    /// Gives so many bytes at a time.
+    /// Limits the bytes per read.
     struct Slow<'a>(&'a [u8], usize);
 
     impl Read for Slow<'_> {

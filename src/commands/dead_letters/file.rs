@@ -1,4 +1,4 @@
-//! Dead letters in the file of a directory that no relay has.
+//! Accesses dead letters in the database while no relay is running.
 
 use std::error::Error;
 
@@ -6,7 +6,6 @@ use super::{LetterFilter, LetterKeeper};
 use crate::sessions::admin::lists::{self, LIST_BYTES_MAX};
 use crate::store::{DeadLetterRow, Edit, Found, OpenStore, Question, SessionLetters, StoreQuery};
 
-/// The file, open.
 pub(super) struct StoredLetters(pub(super) OpenStore);
 
 impl StoredLetters {

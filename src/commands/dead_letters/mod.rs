@@ -1,7 +1,7 @@
-//! The commands for dead letters, `aep-relay dlq …` (contract §6).
+//! `aep-relay dlq`: lists, shows, redrives and drops dead letters.
 //!
-//! The relay that has the data directory is asked (`relay.rs`); where none runs, the file in it is (`file.rs`). Both
-//! answer with the same pages, which are shown as they are or as a table (`table.rs`).
+//! If a relay holds the data directory, the command uses its HTTP API (`relay.rs`). Otherwise it opens the database
+//! (`file.rs`). Both return pages in the same JSON format.
 
 mod file;
 mod relay;
@@ -17,7 +17,6 @@ use crate::wire::json::{Value, value_at};
 use file::StoredLetters;
 use relay::RunningRelay;
 
-/// Records of a page, at most.
 const PAGE_RECORDS_MAX: u64 = 1000;
 
 const LETTER_HEAD: [&str; 7] = ["ID", "FAILED AT", "SESSION", "EVENT", "TYPE", "ATTEMPTS", "ERROR"];
@@ -43,19 +42,17 @@ struct LetterFilter<'a> {
     session: Option<&'a str>,
 }
 
-/// Who has the dead letters.
+/// A running relay, or its database.
 trait LetterKeeper {
-    /// So many at most, the first behind that id, as `GET /aep/api/dlq` answers them.
+    /// Returns up to `limit` records with ids above `after`, in the format of `GET /aep/api/dlq`.
     fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>>;
 
-    /// Delivers one again, to its own session or to all matching tracked subscriptions.
+    /// Delivers a dead letter again, to its own session or to all matching tracked subscriptions.
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>>;
 
-    /// Deletes one.
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>>;
 }
 
-/// Does what is asked, and writes what there is to tell.
 pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let mut keeper: Box<dyn LetterKeeper> = match OpenStore::existing(&config.data_dir) {
         Ok(store) => Box::new(StoredLetters(store)),
@@ -127,7 +124,7 @@ fn apply_to_each(
     }
 }
 
-/// Writes up to so many records, page by page.
+/// Prints up to `limit` records, in `table` or else as JSON lines.
 fn list(
     keeper: &dyn LetterKeeper,
     filter: LetterFilter<'_>,
@@ -170,9 +167,8 @@ fn cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
     ]
 }
 
-/// Writes the record of that id.
 fn show(keeper: &dyn LetterKeeper, id: &str, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    // All ids have one length, so it is the first one behind what sorts right before it.
+    // All ids have the same length, so the record is the first after `id` with its last character decremented.
     let mut before = id.to_owned();
     if let Some(last) = before.pop() {
         before.extend((char::MIN..last).next_back());
@@ -194,7 +190,7 @@ fn object(page: &[u8]) -> Result<Value<'_>, Box<dyn Error>> {
 mod tests {
     use super::*;
 
-    /// Has these ids, and pages of two.
+    /// Serves these ids in pages of two.
     struct Letters(&'static [&'static str]);
 
     impl LetterKeeper for Letters {

@@ -1,4 +1,4 @@
-//! Dead letters of a relay that runs, asked for over HTTP.
+//! Accesses dead letters through a running relay's HTTP API.
 
 use std::error::Error;
 
@@ -11,16 +11,15 @@ use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
-/// A relay of this machine.
+/// The relay that holds the data directory's lock.
 pub(super) struct RunningRelay {
     agent: Agent,
     url: RelayUrl,
-    /// The field that bears the token; empty without one.
     authorization: String,
 }
 
 impl RunningRelay {
-    /// The relay on that address, which is asked with the token.
+    /// Creates a client for the `address` in the lock file.
     pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
         let secure = address.strip_prefix("https://");
         let url = RelayUrl::of_listener(secure.unwrap_or(address)).with_tls(secure.is_some());
@@ -41,7 +40,7 @@ impl RunningRelay {
         }
         let refusal = String::from_utf8_lossy(&body);
         let message = value_at(&refusal, 0).and_then(|refusal| refusal.member("error")?.member("message")?.string());
-        // What is refused before its path is looked at has another form.
+        // Errors from the gateway, such as 401, have another format.
         let why = message.unwrap_or_else(|| (&*refusal).into());
         let message = format!("the relay at {url} returned status {status}: {why}");
         Err(if matches!(status.as_u16(), 404 | 409) { LetterRefused(message).into() } else { message.into() })
@@ -66,7 +65,7 @@ impl LetterKeeper for RunningRelay {
     }
 }
 
-/// A text as a query has it, whatever is in it.
+/// Percent-encodes a query value.
 fn encoded(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }

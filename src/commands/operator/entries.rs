@@ -1,4 +1,4 @@
-//! Connections and sessions as the admin listener lists them, a page at a time, and numbers as people read them.
+//! Prints the admin API's lists of connections and sessions.
 
 use std::error::Error;
 use std::io::Write;
@@ -10,10 +10,10 @@ use crate::commands::table::TextTable;
 use crate::ops::config::EntrySelection;
 use crate::wire::json::{Kind, Value, value_at};
 
-/// Entries of one answer, at most.
+/// The most entries per request.
 const PAGE_MAX: u64 = 1000;
 
-/// A list by its name, and its columns: their heads, and the members that stand in them.
+/// A list's name, its column headings, and the JSON member shown in each column.
 pub(super) struct EntryList<const N: usize>(&'static str, [&'static str; N], [&'static str; N]);
 
 pub(super) const CONNECTIONS: EntryList<9> = EntryList(
@@ -35,23 +35,20 @@ pub(super) const SESSIONS: EntryList<6> = EntryList(
 );
 
 impl<const N: usize> EntryList<N> {
-    /// An empty table for people.
     pub(super) fn table(&self) -> TextTable<N> {
         TextTable::new(self.1)
     }
 
-    /// The entries of an answer.
     pub(super) fn entries<'a>(&self, answer: Value<'a>) -> impl Iterator<Item = Value<'a>> + use<'a, N> {
         answer.member(self.0).into_iter().flat_map(|list| list.elements())
     }
 
-    /// An entry's row.
     pub(super) fn cells(&self, entry: Value<'_>) -> [String; N] {
         self.2.map(|member| cell(entry, member))
     }
 }
 
-/// Prints all pages of a list, unless fewer entries are asked for.
+/// Prints a list page by page, up to the selection's limit.
 pub(super) fn list<const N: usize>(
     link: &RelayLink,
     list: &EntryList<N>,
@@ -82,7 +79,7 @@ pub(super) fn list<const N: usize>(
     }
 }
 
-/// A member, with its unit if it is a number; nothing if it is absent.
+/// Formats a member as a table cell, which is empty if the member is absent.
 pub(super) fn cell(of: Value<'_>, name: &str) -> String {
     let Some(value) = of.member(name) else { return String::new() };
     match value.kind {
@@ -91,7 +88,7 @@ pub(super) fn cell(of: Value<'_>, name: &str) -> String {
     }
 }
 
-/// A number in the unit that the name of its member tells.
+/// Formats a number in the unit that `name` implies.
 pub(super) fn amount(name: &str, number: f64) -> String {
     match name {
         name if name.contains("bytes") => size(number),

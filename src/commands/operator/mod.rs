@@ -15,7 +15,7 @@ use super::terminal::printable;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
-/// Does what is asked, and answers the exit status.
+/// Runs an operator command and returns its exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
     let link = RelayLink::new(&command.url, config.admin_token.as_ref(), config.tls.ca.as_deref());
@@ -57,7 +57,7 @@ fn whom(selection: &EntrySelection) -> Vec<u8> {
     body.finish()
 }
 
-/// An answer as people say it: `changed: origins, token`.
+/// Formats a JSON response as text, such as `changed: origins, token`.
 fn words(answer: Value<'_>) -> String {
     let word = |value: Value<'_>| value.string().unwrap_or_else(|| value.text.into()).into_owned();
     let told = answer.members().map(|member| {
@@ -70,7 +70,7 @@ fn words(answer: Value<'_>) -> String {
     printable(&told.collect::<Vec<_>>().join("; ")).into_owned()
 }
 
-/// The listener has a token of its own, and may name settings instead of a code.
+/// Rewords a refusal by the admin listener, which has its own token and may list settings instead of an error code.
 fn in_its_words(error: Box<dyn Error>) -> Box<dyn Error> {
     let Some(LinkFault::Refused(refusal)) = error.downcast_ref() else { return error };
     let told = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {

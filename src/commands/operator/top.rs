@@ -1,4 +1,4 @@
-//! `aep-relay top`: how a relay is, every second: on a terminal one screen, otherwise a line of JSON.
+//! `aep-relay top`: shows a relay's statistics every second, as a screen on a terminal and as JSON lines otherwise.
 
 use std::error::Error;
 use std::io::Write;
@@ -12,7 +12,7 @@ use crate::commands::table::TextTable;
 use crate::commands::terminal::printable;
 use crate::wire::json::{Value, value_at};
 
-/// What is told as a number a second: its word, and its member.
+/// The label and JSON member of each per-second rate.
 const RATES: [(&str, &str); 6] = [
     ("events", "events_in"),
     ("deliveries", "deliveries"),
@@ -22,7 +22,7 @@ const RATES: [(&str, &str); 6] = [
     ("slow disconnects", "cut"),
 ];
 
-/// Cores in a line, and signs of a whole bar.
+/// The cores per line, and the width of a core's bar.
 const CORES_IN_LINE: usize = 4;
 const BAR: usize = 10;
 
@@ -33,7 +33,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
     while seconds.read().map_err(|error| format!("the connection failed: {error}"))? {
         let mut newest = None;
         while let Some(message) = seconds.message() {
-            // The first message is the last minutes.
+            // Skip other messages, such as the initial history.
             let Some(second) = message.strip_prefix(b"event: second\ndata: ") else { continue };
             let second = String::from_utf8_lossy(second.trim_ascii_end()).into_owned();
             if printing == Printing::Json {
@@ -46,7 +46,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
         let Some(second) = newest.as_ref().and_then(|second| value_at(second, 0)) else { continue };
         let screen = format!("{}\n{}", screen(second), behind(link));
         let lines: String = screen.lines().map(|line| format!("{}\u{1b}[K\n", printable(line))).collect();
-        // From the top, without wrapping, and what was below is cleared.
+        // Draw from the top without line wrapping, and clear the rest of the screen.
         let _whole = interrupt::hold();
         write!(out, "\u{1b}[H\u{1b}[?7l{lines}\u{1b}[J\u{1b}[?7h")?;
         out.flush()?;
@@ -54,7 +54,7 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
     Err("the relay has stopped".into())
 }
 
-/// Who is behind, or why that cannot be said.
+/// Returns a table of the connections with the largest queues, or the error.
 fn behind(link: &RelayLink) -> String {
     let answer = link.get("/connections?sort=queue&limit=10").map_err(|fault| fault.to_string());
     let rows = |answer| CONNECTIONS.entries(answer).map(|entry| CONNECTIONS.cells(entry)).collect::<Vec<_>>();
@@ -88,7 +88,7 @@ fn screen(second: Value<'_>) -> String {
     format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{bounds}", cell(second, "phase"), cores.trim_end())
 }
 
-/// A bound of which more than half is used.
+/// Returns the table row of a limit that is more than half used.
 fn bound(row: Value<'_>) -> Option<[String; 4]> {
     let number = |name| row.member(name)?.text.parse::<f64>().ok();
     let (used, max, what) = (number("used")?, number("max")?, cell(row, "what"));

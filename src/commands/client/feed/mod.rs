@@ -1,4 +1,4 @@
-//! What is followed, by event stream or by WebSocket: what a relay says, in its order.
+//! Reads a subscription's messages from SSE or a WebSocket.
 
 pub(super) mod said;
 
@@ -11,25 +11,25 @@ use super::socket::RelaySocket;
 use super::stream::EventFeed;
 use said::Said;
 
-/// See the module.
+/// An open subscription.
 pub(super) enum Feed {
     Stream(EventFeed<BodyReader<'static>>),
     Socket {
         socket: Box<RelaySocket>,
-        /// The message that was waited for.
+        /// A message that `wait` has received and `next` has not returned yet.
         waiting: Option<Utf8Bytes>,
-        /// The one that is looked at.
+        /// The message that `next` returned last.
         current: Utf8Bytes,
     },
 }
 
 impl Feed {
-    /// By that socket, which has subscribed.
+    /// Wraps a socket that has already subscribed.
     pub(super) fn of_socket(socket: RelaySocket) -> Self {
         Self::Socket { socket: Box::new(socket), waiting: None, current: Utf8Bytes::default() }
     }
 
-    /// What is there already: as received, and what it says.
+    /// Returns the next message, raw and parsed, without blocking.
     pub(super) fn next(&mut self) -> Option<(&[u8], Said<'_>)> {
         match self {
             Self::Stream(stream) => stream.message().map(|message| (message, Said::of_stream(message))),
@@ -40,7 +40,7 @@ impl Feed {
         }
     }
 
-    /// Waits for more; false: the relay has ended it.
+    /// Blocks until more input arrives. Returns false if the relay has ended the feed.
     pub(super) fn wait(&mut self) -> Result<bool, LinkFault> {
         match self {
             Self::Stream(stream) => {

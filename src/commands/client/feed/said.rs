@@ -1,4 +1,4 @@
-//! What a relay says to who follows events, the same by event stream and by WebSocket.
+//! Parses a subscription's SSE and WebSocket messages into one type.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -8,25 +8,27 @@ use crate::wire::json::{Value, integer, value_at};
 
 const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its permissions";
 
-/// See the module.
+/// A message from the relay to a subscriber.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::commands::client) enum Said<'a> {
-    /// An event.
     Event(Cow<'a, str>),
-    /// Events of that session are gone before that position.
-    Gap { session: Cow<'a, str>, earliest: EventPlace },
+    /// The session's events before `earliest` were evicted.
+    Gap {
+        session: Cow<'a, str>,
+        earliest: EventPlace,
+    },
     /// Some of the events after the cursor are gone; the text says why.
     CursorGap(&'static str),
-    /// So many events were left out.
+    /// The number of events dropped because the client read too slowly.
     Dropped(u64),
-    /// The end, and why.
+    /// The relay is closing the feed, for this reason.
     Ending(&'static str),
-    /// Nothing that matters here.
+    /// A message that clients ignore, such as a heartbeat.
     Other,
 }
 
 impl<'a> Said<'a> {
-    /// What a message of an event stream says.
+    /// Parses an SSE message.
     pub(in crate::commands::client) fn of_stream(message: &'a [u8]) -> Self {
         let Ok(text) = std::str::from_utf8(message) else { return Self::Other };
         let mut data: Option<Cow<'a, str>> = None;
@@ -89,7 +91,7 @@ impl<'a> Said<'a> {
         }
     }
 
-    /// What a message of a WebSocket says.
+    /// Parses a WebSocket message.
     pub(in crate::commands::client) fn of_socket(text: &'a str) -> Self {
         let Some(message) = value_at(text, 0) else { return Self::Other };
         let kind = message.member("type").and_then(Value::string).unwrap_or_default();

@@ -23,7 +23,7 @@ use super::show::Printing;
 use crate::ops::config::Publication;
 use input::InputEvent;
 
-/// For how long a relay that does not answer is tried.
+/// How long a failing request is retried.
 const PERSISTENCE: Duration = Duration::from_secs(60);
 
 const LINES: &str = "application/x-ndjson";
@@ -98,7 +98,7 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
     Ok(())
 }
 
-/// Publishes, again and again while that may help.
+/// Publishes `events`, retrying connection failures and temporary refusals.
 fn persist(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkFault> {
     let begun = Instant::now();
     let mut backoff = Backoff::default();

@@ -1,7 +1,7 @@
-//! Who takes what a relay says: prints events, tells of gaps, and keeps the positions.
+//! Prints a feed's events, reports gaps and saves the positions.
 //!
-//! Invariants: an event is printed once; what was printed has left before its position is kept, and no signal ends the
-//! process between the two.
+//! Repeats of recent events are skipped. Output is flushed before its positions are saved, and a first signal waits for
+//! both.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::time::Duration;
@@ -21,7 +21,7 @@ type EventSelector<'a> = dyn FnMut(&EventFacts<'_>) -> bool + 'a;
 
 /// How a feed ended.
 pub(super) enum Parting {
-    /// All that was asked for is printed.
+    /// The requested events have been printed.
     Enough,
     /// The relay has sent everything and ended the feed.
     Ended,
@@ -29,7 +29,7 @@ pub(super) enum Parting {
     Broken(String),
 }
 
-/// What the feed that is being read says about cursors.
+/// How the current feed uses cursors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CursorPhase {
     /// It has none.
@@ -49,7 +49,7 @@ pub(super) struct Follower<'a> {
     left: u64,
     sessions: FollowedSessions,
     recent: RecentEvents,
-    /// How long the relay wants to be left alone before anybody comes back.
+    /// The reconnect delay that the relay asked for.
     retry: Option<Duration>,
     cursor: Option<String>,
     phase: CursorPhase,
@@ -128,7 +128,6 @@ impl<'a> Follower<'a> {
         self.retry
     }
 
-    /// Events that are still to be printed.
     pub(super) fn left(&self) -> u64 {
         self.left
     }
@@ -248,7 +247,7 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Tells it behind the events that were there before.
+    /// Prints a notice, after flushing the events that precede it.
     fn tell(&mut self, text: &str) -> io::Result<()> {
         self.out.flush()?;
         notice(text);

@@ -120,7 +120,7 @@ impl FollowedSessions {
         self.places.insert(session.to_owned(), (place, self.seen));
     }
 
-    /// Forgets the half that was written longest ago.
+    /// Forgets the least recently active half of the sessions.
     fn forget_half(&mut self) {
         let mut seen: Vec<u64> = self.places.values().map(|(_, seen)| *seen).collect();
         let middle = seen.len() / 2;
@@ -132,7 +132,7 @@ impl FollowedSessions {
         self.places.len()
     }
 
-    /// How far that session was followed.
+    /// Returns the session's highest position.
     pub(super) fn of(&self, session: &str) -> Option<EventPlace> {
         self.places.get(&*session_key(session)).map(|(place, _)| *place)
     }

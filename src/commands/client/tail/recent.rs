@@ -1,13 +1,12 @@
-//! The events that were seen last, so that none of them is told twice: an emitter that lost its answer sends them
-//! again, and what comes live may have been read back before.
+//! Detects repeated events. An emitter resends events if it misses the response, and a replay can overlap live
+//! delivery.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
-/// So many are remembered.
 const EVENTS_MAX: usize = 1 << 18;
 
-/// See the module. Of an event's id and source a hash is kept, whose key is the process's own.
+/// The last [`EVENTS_MAX`] events, as randomly keyed hashes of source and id.
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
     hasher: RandomState,
@@ -16,7 +15,7 @@ pub(super) struct RecentEvents {
 }
 
 impl RecentEvents {
-    /// Whether it is seen for the first time.
+    /// Records an event, and returns whether it was unknown.
     pub(super) fn is_new(&mut self, source: &str, id: &str) -> bool {
         let hash = self.hasher.hash_one((source, id));
         if !self.seen.insert(hash) {
