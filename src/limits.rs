@@ -9,7 +9,7 @@
 //! - A request body is at most `MESSAGE_BYTES_MAX` long, so that offsets into it fit in 32 bits.
 //! - The largest allowed message fits in the receive buffers (`receiving_bytes_max`).
 //! - The largest allowed message, plus `FRAMING_BYTES`, fits in one connection's write queue (`write_queue_bytes_max`)
-//!   and in a core's delivery buffers (`delivery_bytes_max`), so it can always be delivered (§9).
+//!   and in a core's delivery buffers (`delivery_bytes_max`), so it can always be delivered.
 //! - The limit on one write queue does not exceed the limit on all write queues (`backlog_bytes_max`).
 //! - The replay buffers are large enough (`replay_bytes_min`) to hold any accepted event after evicting older ones.
 
@@ -23,49 +23,48 @@ pub use crate::limits::devices::{
     DEVICE_BODY_BYTES_MAX, DEVICE_NAME_BYTES_MAX, DEVICE_TEXT_BYTES_MAX, DeviceLimits, REGISTRATION_BYTES_MAX,
 };
 
-/// Every settable bound. Counts and sizes are ≥ 1.
+/// The configurable limits. Counts and sizes are at least 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     // ── engine ──
-    /// Open connections of the process; over it a new one gets 503 with `Retry-After`.
+    /// Maximum open connections. Further ones get 503 with `Retry-After`.
     pub connections_max: usize,
-    /// Bytes queued toward one connection. An empty queue takes any one message. Beyond: slow consumer (§9).
+    /// Maximum bytes queued for one connection; beyond it, the client is a slow consumer. An empty queue accepts any
+    /// one message.
     pub write_queue_bytes_max: usize,
-    /// Bytes of all connections' own backlogs together; beyond it the largest is cut first (§9).
+    /// Maximum total bytes in private backlogs. Above it, the connection with the largest is closed.
     pub backlog_bytes_max: usize,
-    /// Bytes of one core's delivery blocks; beyond it the oldest block's readers copy their rest into their backlog.
+    /// Maximum bytes of delivery blocks per core. Above it, the oldest block's unsent bytes move to backlogs.
     pub delivery_bytes_max: usize,
-    /// Bytes of all requests and WebSocket messages being received. Beyond it one of them is read on, and the others
-    /// wait for no longer than `body_time`: 503 with `Retry-After`, or close code 1013. The first
-    /// [`RECEIVE_BYTES_FREE`] of each never wait.
+    /// Maximum total bytes of partly received requests and messages. Above it, only one connection is read. The others
+    /// wait up to `body_time`, then get 503 or close code 1013. The first [`RECEIVE_BYTES_FREE`] of each never wait.
     pub receiving_bytes_max: usize,
-    /// Bytes that all connections' hellos, subscriptions with the positions they were handed, and claims take together.
-    /// Beyond it subscriptions are refused and so are hellos larger than [`CONNECTION_BYTES`], and of who claims more
-    /// only the newest claim stands.
+    /// Maximum total bytes of hellos, subscriptions with their positions, and claims. Above it, subscriptions and
+    /// hellos larger than [`CONNECTION_BYTES`] are refused, and a connection that adds a claim keeps only its newest.
     pub remembered_bytes_max: usize,
-    /// Bytes of a request head; over it 431, a request line alone over it 414.
+    /// Maximum bytes of a request line and headers: 431, or 414 if the line alone is longer.
     pub head_bytes_max: usize,
-    /// From a request's first byte to the end of its head; over it 408.
+    /// Timeout from a request's first byte to the end of its headers: 408.
     pub head_time: Duration,
-    /// From the end of the head to the end of the body, or from a WebSocket message's first byte to its last. Then it
-    /// must go on bringing [`BODY_BYTES_PER_SECOND_MIN`], judged over the last [`BODY_RATE_TIME`]; under it 408, or
-    /// close code 1008.
+    /// Time for receiving a body or a WebSocket message. After it, the sender must sustain
+    /// [`BODY_BYTES_PER_SECOND_MIN`], or it gets 408 or close code 1008.
     pub body_time: Duration,
-    /// A connection without a request, a fresh or a kept-alive one, is closed silently after this.
+    /// Idle timeout of a new or keep-alive HTTP connection, which is closed silently.
     pub keep_alive_time: Duration,
-    /// Silence on an event stream after which a heartbeat comment goes out.
+    /// Idle time after which an event stream gets a heartbeat comment.
     pub heartbeat_interval: Duration,
-    /// From the signal to exit 1 if the drain does not end before; behind the late work, if there is time for that.
+    /// Shutdown timeout, after which the process exits with status 1. It starts after the grace period of
+    /// [`Self::drain_work_time`].
     pub drain_time: Duration,
-    /// Time over which streams and WebSockets are ended one after the other before that; none: all at once.
+    /// Time over which a shutdown first closes streams and WebSockets. Zero closes all at once.
     pub drain_spread: Duration,
-    /// Time within which clients that were ended so, or by an operator, are told to come back.
+    /// Range of the random reconnect delay sent to clients closed by `drain_spread` or by an operator.
     pub retry_spread: Duration,
 
     // ── activity relay ──
-    /// Bytes in one POST body or one WebSocket message: 413, or close code 1009.
+    /// Maximum bytes of a POST body or WebSocket message: 413, or close code 1009.
     pub body_bytes_max: usize,
-    /// Events in one NDJSON batch: 413 `too-many-events`.
+    /// Maximum events per NDJSON batch: 413 `too-many-events`.
     pub batch_events_max: usize,
     /// Whether events must match the full schema. Otherwise the looser rules of the reference relay apply.
     pub strict_validation: bool,
@@ -79,44 +78,44 @@ pub struct Limits {
     pub cluster_publish_bytes_max: usize,
     /// Memory for history read from NATS.
     pub cluster_cold_bytes_max: usize,
-    /// Events kept per session; the lowest position leaves first.
+    /// Events retained per session. The lowest position is evicted first.
     pub buffer_events_max: usize,
-    /// Sessions kept; the least recently written one is evicted.
+    /// Sessions retained. The least recently written is evicted first.
     pub sessions_max: usize,
-    /// Bytes of all replay buffers together; the least recently written sessions are evicted.
+    /// Maximum total bytes of replay buffers. The least recently written sessions are evicted.
     pub replay_bytes_max: usize,
-    /// Resume positions in one subscription: 400 / error `limit-exceeded`.
+    /// Maximum resume positions per subscription: 400 or `limit-exceeded`.
     pub from_positions_max: usize,
-    /// Subscriptions of one WebSocket connection: error `limit-exceeded`.
+    /// Maximum subscriptions per WebSocket: `limit-exceeded`.
     pub subscriptions_per_connection_max: usize,
-    /// Sessions one connection claims; over it the oldest claim lapses.
+    /// Maximum claims per connection. Above it, the oldest lapses.
     pub claims_per_connection_max: usize,
-    /// Scalars in one filter: `limit-exceeded`.
+    /// Maximum values per filter: `limit-exceeded`.
     pub filter_scalars_max: usize,
-    /// From the upgrade to the hello: error `hello-required`, close 1008.
+    /// Timeout from the upgrade to the hello: `hello-required`, close code 1008.
     pub hello_time: Duration,
-    /// Bytes of a hello: error `invalid-hello`, close 1008, as soon as it is known to be over.
+    /// Maximum bytes of a hello: `invalid-hello`, close code 1008, as soon as the excess is known.
     pub hello_bytes_max: usize,
 
     // ── session transport ──
-    /// Whether it runs. What it may hold counts only then.
+    /// Whether the session transport is enabled and counts toward the memory budget.
     pub sessions: bool,
-    /// Open sessions: 503 with `Retry-After`. As many that have ended are remembered.
+    /// Maximum open sessions: 503 with `Retry-After`. As many ended sessions are remembered.
     pub open_sessions_max: usize,
-    /// Bytes of all sessions' logs, pending deliveries and subscriptions together; the largest log is trimmed. With
-    /// nothing left to trim subscriptions are rejected, and tracked events are dead letters at once.
+    /// Maximum total bytes of session logs, pending deliveries and subscriptions. Above it, the largest log is trimmed.
+    /// If none can be, subscriptions are rejected and tracked events become dead letters at once.
     pub session_bytes_max: usize,
-    /// Subscriptions of one session: `subscription.rejected`.
+    /// Maximum subscriptions per session: `subscription.rejected`.
     pub session_subscriptions_max: usize,
     /// Pending deliveries per subscription. A full subscription takes no more events.
     pub session_pending_max: usize,
-    /// From the last stream, POST or opening of a session to its end.
+    /// How long a session stays open without a stream or a POST.
     pub session_grace_time: Duration,
-    /// From the last event of a session to its end with `session_timeout`; zero: never.
+    /// A session ends with `session_timeout` after this long without an event. Zero disables it.
     pub session_idle_time: Duration,
-    /// The grace time of sessions that were open when the process began.
+    /// The grace time of sessions recovered at startup.
     pub session_recovery_time: Duration,
-    /// Silence on a session's streams after which a heartbeat comment goes out, unless its clients ask for another.
+    /// The default heartbeat interval of a session's streams.
     pub session_heartbeat: Duration,
     /// How long a tracked subscription lasts without a client. Zero ends it when its session times out.
     pub subscription_expiry: Duration,
@@ -124,121 +123,113 @@ pub struct Limits {
     pub dormant_subscriptions_max: usize,
 
     // ── device relay ──
-    /// All of them.
+    /// The device relay's limits.
     pub devices: DeviceLimits,
 }
 
-/// Bytes that a publisher (one connection) may publish per second, and at once, while others who publish more have to
-/// wait (`relay/ingest/allowance.rs`); a stage, if that is less.
+/// Bytes per second, and burst, that each connection may publish while heavier publishers are under backpressure; see
+/// [`Limits::allowance_bytes`].
 pub const ALLOWANCE_BYTES: usize = 32 << 10;
-/// Stages of fan-out mail that may wait for a core, see [`Limits::fanout_bytes_max`].
+/// The capacity of a core's fan-out lane, in units of [`Limits::stage_bytes`].
 pub const FANOUT_STAGES: usize = 4;
-/// Bytes queued toward a consumer, or an eighth of a queue if that is less, from which on publishers may have to wait
-/// for it (`engine/connections/pacing.rs`).
+/// Queued bytes above which a consumer can cause backpressure; see [`Limits::heavy_bytes`].
 pub const HEAVY_BYTES: usize = 1 << 20;
-/// How long the last progress of a full socket counts as reading.
+/// How long after its last progress a consumer with a full socket still counts as reading.
 pub const READING_TIME: Duration = Duration::from_secs(2);
-/// How long publishers wait for a consumer that reads and does not catch up: one that trickles must not slow them down
-/// for ever.
+/// How long a lagging consumer that keeps reading can cause backpressure, so that a trickle cannot slow publishers
+/// forever.
 pub const CATCH_UP_TIME: Duration = Duration::from_secs(15);
-/// Bytes a body or message must bring per second once `body_time` is over; under it 408, or close code 1008.
+/// The minimum rate of a body or message after `body_time`: 408, or close code 1008.
 pub const BODY_BYTES_PER_SECOND_MIN: usize = 1024;
-/// The time over which that is judged: what came before it earns no standing still.
+/// The window over which [`BODY_BYTES_PER_SECOND_MIN`] is measured. Earlier bytes earn no credit.
 pub const BODY_RATE_TIME: Duration = Duration::from_secs(10);
-/// Bytes of a head, body or message that are received even when others have used `receiving_bytes_max` up: every
-/// connection may hold that much beyond it.
+/// Bytes that each connection may buffer even when `receiving_bytes_max` is exhausted.
 pub const RECEIVE_BYTES_FREE: usize = 16 << 10;
-/// What the one body or message that is read on beyond `receiving_bytes_max` must bring per second while others wait;
-/// under it another one is read on instead.
+/// The minimum rate of the one connection that may read beyond `receiving_bytes_max` (the *favoured* one). Below it, a
+/// waiting connection takes its place.
 pub const FAVOUR_BYTES_PER_SECOND_MIN: usize = 64 << 10;
-/// How long it may bring less than that.
+/// How long the favoured connection may stay below [`FAVOUR_BYTES_PER_SECOND_MIN`].
 pub const FAVOUR_TIME: Duration = Duration::from_secs(1);
-/// Bodies and messages at a time that hold more than `receiving_bytes_max` has room for: the one that is read on, and
-/// one that was before it. For another one that loses its connection: 503 with `Retry-After`, or close code 1013.
+/// Connections that may hold memory beyond `receiving_bytes_max`: the favoured one and one predecessor. To admit
+/// another, a predecessor gets 503 or close code 1013.
 pub const BORROWERS_MAX: usize = 2;
-/// Header fields of one request; over it 431, naming this number.
+/// Maximum headers per request: 431.
 pub const HEADER_FIELDS_MAX: usize = 100;
-/// Fragments of one WebSocket message; over it close code 1009.
+/// Maximum fragments per WebSocket message: close code 1009.
 pub const FRAGMENTS_MAX: u32 = 65_536;
-/// Silence after which a protocol ping goes to a WebSocket peer.
+/// Idle time after which a WebSocket peer is pinged.
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// A core that did not run for so long, beyond what it meant to sleep, stood still: the silence of WebSocket peers
-/// counts anew.
+/// A core that oversleeps by this much counts as paused, and restarts its WebSocket peers' idle timeouts.
 pub const STANDSTILL_MIN: Duration = Duration::from_secs(2);
-/// How late a timer of a connection may come, milliseconds. Heartbeats and time limits are hundreds of times longer,
-/// and a core that has timers pending wakes at most 125 times a second for them.
+/// The resolution of connection timers. Timeouts are far longer, and timers wake a core at most 125 times a second.
 pub const TIMER_TICK_MS: u64 = 8;
-/// Silence after which a WebSocket peer is dropped; and so is any connection whose peer has acknowledged nothing, or
-/// taken nothing of what waits for it, for so long (`TCP_USER_TIMEOUT`).
+/// The idle timeout of a WebSocket. Also closes any connection whose peer acknowledges or reads nothing for this long
+/// (`TCP_USER_TIMEOUT`).
 pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(90);
-/// How long a peer may take to answer our close before the socket is cut.
+/// Timeout for the peer to confirm a close.
 pub const CLOSE_TIME: Duration = Duration::from_secs(1);
-/// Bytes of a refused upload that are read and thrown away so that the client can read the refusal.
+/// Bytes of a refused upload that are read and discarded, so that the client can read the error.
 pub const DISCARD_BYTES_MAX: usize = 64 << 20;
-/// How long a refused upload is read and thrown away.
+/// How long a refused upload is read and discarded.
 pub const DISCARD_TIME: Duration = Duration::from_secs(5);
-/// Nesting of arrays and objects in any JSON the relay reads.
+/// Maximum nesting of JSON arrays and objects.
 pub const JSON_DEPTH_MAX: usize = 128;
-/// Evicted sessions remembered, so that a resume from one is told of the gap.
+/// Evicted sessions that are remembered, to report a gap on resume.
 pub const TOMBSTONES_MAX: usize = 4096;
-/// They take at most one part in this many of `replay_bytes_max`, names included; beyond it the oldest are forgotten.
+/// Tombstones, names included, use at most `replay_bytes_max` divided by this. The oldest are forgotten first.
 pub const TOMBSTONES_SHARE: usize = 16;
-/// Memory that one connection may take by subscribing, and as much again by claiming, unless a single message may be
-/// larger. Over it `limit-exceeded`; the oldest claim lapses.
+/// Memory per connection for subscriptions (`limit-exceeded`), and as much for claims (the oldest lapses); see
+/// [`Limits::connection_remembered_bytes_max`].
 pub const REMEMBERED_BYTES_MAX: usize = 16 << 20;
-/// A session with a longer name is not among the positions of a `closing` frame: these are kept for every consumer, and
-/// their names shall not outweigh what is delivered.
+/// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
 pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
-/// Bytes of log lines that wait for whoever reads standard error; further lines are left out and counted, and the log
-/// says so. As much again is being written.
+/// Maximum bytes of log lines queued for standard error. Further lines are dropped and counted. As many bytes may be in
+/// the writer's batch.
 pub const LOG_BYTES_MAX: usize = 256 << 10;
-/// Bytes that lines of one level may take a second, in the long run; further ones are left out, counted, and told of.
-/// That is 700 MB a day.
+/// The sustained log rate of each level, about 700 MB a day. Further lines are dropped and counted.
 pub const LOG_BYTES_PER_SECOND: u64 = 8 << 10;
-/// The same at once.
+/// The burst size of each log level.
 pub const LOG_BURST_BYTES: usize = 1 << 20;
-/// How long a process that ends waits for its last log lines to be taken, unless nothing has been taken for as long
-/// already.
+/// Timeout for flushing the log at exit.
 pub const LOG_EXIT_TIME: Duration = Duration::from_millis(500);
-/// Cores of one process: positions of cores fit one mask.
+/// Maximum cores, so that a set of cores fits in a `u64`.
 pub const CORES_MAX: usize = 64;
-/// Bytes of a roster or of an answer to `GET /connections`, or half a write queue if that is less: such an answer fits
-/// beside what else is queued, and is copied within a turn. Beyond it entries of who has most are left out.
+/// Maximum bytes of a roster or a `GET /connections` response, so that it fits in a write queue beside other output and
+/// is copied in one iteration. Above it, the clients with the most entries lose some.
 pub const LISTING_BYTES_MAX: usize = 8 << 20;
-/// A session with a longer name is in no roster and in no answer to `GET /connections`, which say that they are
-/// truncated.
+/// Rosters and `GET /connections` omit sessions with longer names, and are then marked as truncated.
 pub const LISTED_NAME_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a write queue, or half of it if that is less, that `debug` and `info` leave to what may not be dropped
-/// (§9).
+/// Bytes of a write queue, at most half of it, that droppable `debug` and `info` events may not use.
 pub const QUEUE_RESERVE_BYTES: usize = 64 << 10;
 /// Bytes that extra framing may add to one message in a write queue.
 pub const FRAMING_BYTES: usize = 64 << 10;
-/// Largest settable `body_bytes_max`. Spans and runs are 32-bit; a quarter of their range leaves room for framing
-/// and for the messages that share a block.
+/// The largest `body_bytes_max`. Offsets have 32 bits; a quarter of their range leaves space for framing and for other
+/// messages in the same block.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
-/// Events of the largest accepted size that the replay memory must hold per core: one that is being admitted, and as
-/// much again for what stands beside it while segments are compacted and returned.
+/// Maximum-size events that replay memory must hold per core: the one being admitted, and headroom while segments are
+/// compacted and freed.
 pub const REPLAY_EVENTS_PER_CORE_MIN: usize = 4;
-/// Bytes of a bearer token; a longer one is refused at start. Presented tokens are compared at this fixed size.
+/// Maximum length of a configured token. Tokens are padded to this size for comparison.
 pub const TOKEN_BYTES_MAX: usize = 1024;
-/// Stages between publishers and write queues, see [`Limits::stage_bytes`]: before an owner, and before a reader. Each
-/// takes one batch of the largest size whatever it holds.
+/// Queues between publishers and write queues: one before the owner and one before the consumer's core. Each accepts
+/// one maximum-size batch even if that exceeds [`Limits::stage_bytes`].
 pub const STAGES: usize = 2;
-/// What is counted for one open session beside its log.
+/// Budgeted memory per open session, excluding its log.
 pub const SESSION_BYTES: usize = 1 << 10;
-/// Bytes that wait for the store, and as much again that it writes; beyond it nothing new is promised.
+/// Maximum bytes of queued database writes. Above it, the relay accepts nothing new that it would have to store. As
+/// many bytes may be in the current commit.
 pub const STORE_BYTES: usize = 128 << 20;
-/// Largest settable number of connections.
+/// The largest `connections_max`.
 pub const CONNECTIONS_MAX: usize = 1_000_000;
-/// What is counted for one connection's own state (slab entry, subscription, class membership) in the budget.
+/// Budgeted memory per connection: slab entry, subscription and class membership.
 pub const CONNECTION_BYTES: usize = 1 << 10;
 /// What TLS adds to a connection in the budget: its handshake or session state, and one partly received record.
 const TLS_CONNECTION_BYTES: usize = 24 << 10;
 /// The cluster thread's fixed queues and tables, with NATS's default `max_payload` of 1 MiB.
 const CLUSTER_BYTES: usize = 48 << 20;
-/// What is counted for the process whatever it serves: program, log, what the allocator keeps for itself.
+/// Budgeted memory per process: program, log and allocator overhead.
 pub const PROCESS_BYTES: usize = 8 << 20;
-/// The same for each core: stack, read buffer, mailboxes.
+/// Budgeted memory per core: stack, read buffer and mailboxes.
 pub const CORE_BYTES: usize = 1 << 20;
 
 const _: () = assert!(MESSAGE_BYTES_MAX + FRAMING_BYTES < u32::MAX as usize / 2);
@@ -250,14 +241,14 @@ const _: () = assert!(REPLAY_EVENTS_PER_CORE_MIN >= 2);
 /// How much of a connection's write queue a push may fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Room {
-    /// All but [`QUEUE_RESERVE_BYTES`]: for what may be dropped.
+    /// All but [`QUEUE_RESERVE_BYTES`], for droppable events.
     Unreserved,
-    /// All of it.
+    /// The whole queue.
     Whole,
 }
 
 impl Room {
-    /// Bytes that a queue may hold for such a push, if it may hold so many altogether.
+    /// Returns the usable bytes of a queue of `queue_bytes_max`.
     #[must_use]
     pub fn of(self, queue_bytes_max: usize) -> usize {
         match self {
@@ -320,114 +311,110 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Bytes of the largest body or message that any protocol takes.
+    /// Returns the largest body or message that any enabled protocol accepts.
     #[must_use]
     pub const fn largest_message_bytes(&self) -> usize {
         let frame_bytes_max = if self.devices.on { self.devices.frame_bytes_max } else { 0 };
         if frame_bytes_max > self.body_bytes_max { frame_bytes_max } else { self.body_bytes_max }
     }
 
-    /// For how long from the signal on the port stays open while there is work in progress, so that what services hear
-    /// late is answered; none: it closes at once.
+    /// Returns how long the port may stay open after a shutdown signal, for protocols to finish their work. `None`
+    /// closes it at once.
     #[must_use]
     pub fn drain_work_time(&self) -> Option<Duration> {
         self.devices.on.then_some(self.devices.drain_time)
     }
 
-    /// Bytes of events that each stage between publishers and write queues may hold: what has been handed to an owner,
-    /// what an owner admits in one turn, what waits for a core. Small beside a queue, so that publishers who are told
-    /// to wait have not already sent what overflows it.
+    /// Returns the capacity of each stage between publishers and write queues: an owner's ingest lane, and its work per
+    /// iteration. It is much smaller than a write queue, so that events in flight cannot overflow one when backpressure
+    /// starts.
     #[must_use]
     pub fn stage_bytes(&self) -> usize {
         (self.write_queue_bytes_max / 16).clamp(4 << 10, 512 << 10)
     }
 
-    /// Bytes of fan-out mail that may wait for a core.
+    /// Returns the capacity of a core's fan-out lane.
     #[must_use]
     pub fn fanout_bytes_max(&self) -> usize {
         FANOUT_STAGES * self.stage_bytes()
     }
 
-    /// Bytes that the backlogs of one group may have together while a consumer that has one reads: beyond it nothing is
-    /// published in that group, so that no such consumer is cut for want of memory.
+    /// Returns the total backlog at which a pace group's publishers stop while a consumer with a backlog is reading.
+    /// That keeps such a consumer from being disconnected for lack of memory.
     #[must_use]
     pub fn group_backlog_bytes_max(&self) -> usize {
         self.backlog_bytes_max / 4 * 3
     }
 
-    /// Bytes queued toward a consumer from which on it is looked at each turn, see [`HEAVY_BYTES`].
+    /// Returns the queued bytes above which a consumer is checked for backpressure in each iteration.
     #[must_use]
     pub fn heavy_bytes(&self) -> usize {
         HEAVY_BYTES.min(self.write_queue_bytes_max / 8)
     }
 
-    /// Bytes of events that may be admitted per second while a consumer needs time, a stage at once: half a queue in
-    /// [`READING_TIME`].
+    /// Returns the publishing rate while a lagging consumer catches up: half a write queue per [`READING_TIME`].
     #[must_use]
     pub fn slowed_bytes_per_second(&self) -> usize {
         self.write_queue_bytes_max / 2 / READING_TIME.as_secs() as usize
     }
 
-    /// What those who publish little may admit beyond that, before they wait, too. It is paid back out of the same.
+    /// Returns the bytes that light publishers may borrow beyond [`Self::slowed_bytes_per_second`], to be repaid at
+    /// that rate.
     #[must_use]
     pub fn overdraft_bytes(&self) -> usize {
         self.write_queue_bytes_max / 8
     }
 
-    /// What a publisher may publish in a second while others have to wait, see [`ALLOWANCE_BYTES`].
+    /// Returns [`ALLOWANCE_BYTES`], capped at one stage.
     #[must_use]
     pub fn allowance_bytes(&self) -> usize {
         ALLOWANCE_BYTES.min(self.stage_bytes())
     }
 
-    /// Bytes of the entries in one roster or one answer to `GET /connections`, see [`LISTING_BYTES_MAX`].
+    /// Returns [`LISTING_BYTES_MAX`], capped at half a write queue.
     #[must_use]
     pub fn listing_bytes_max(&self) -> usize {
         (self.write_queue_bytes_max / 2).min(LISTING_BYTES_MAX)
     }
 
-    /// Bytes of one page of a replay: a queue takes it whole, and it stays in the core's cache from the buffer to the
-    /// socket.
+    /// Returns the size of a replay page, which fits in a write queue and in the CPU cache.
     #[must_use]
     pub fn page_bytes(&self) -> usize {
         (self.write_queue_bytes_max / 2).min(64 << 10)
     }
 
-    /// The least `replay_bytes_max` for that many cores: below it, a core could be unable to admit an event of the
-    /// largest accepted size even with every other session evicted.
+    /// Returns the minimum `replay_bytes_max`. With less, a core might not fit a maximum-size event even after evicting
+    /// all other sessions.
     #[must_use]
     pub fn replay_bytes_min(cores: usize, body_bytes_max: usize) -> usize {
         cores.saturating_mul(REPLAY_EVENTS_PER_CORE_MIN).saturating_mul(body_bytes_max)
     }
 
-    /// The least `session_bytes_max` for that many cores: each core's part holds an event of the largest accepted size,
-    /// and as much again beside it.
+    /// Returns the minimum `session_bytes_max`: two maximum-size events per core.
     #[must_use]
     pub fn session_bytes_min(&self, cores: usize) -> usize {
         if self.sessions { cores.saturating_mul(self.body_bytes_max).saturating_mul(2) } else { 1 }
     }
 
-    /// What one connection may make the relay remember, see [`REMEMBERED_BYTES_MAX`]. Never below one message, so that
-    /// any accepted one can be a subscription.
+    /// Returns [`REMEMBERED_BYTES_MAX`], raised to one message so that any accepted message can be a subscription.
     #[must_use]
     pub fn connection_remembered_bytes_max(&self) -> usize {
         self.body_bytes_max.max(REMEMBERED_BYTES_MAX)
     }
 
-    /// How many bodies of the largest size the least bounds of that many cores hold together, see
-    /// [`Limits::memory_budget`].
+    /// Returns how many maximum-size bodies [`Limits::memory_budget`] counts when all memory limits are at their
+    /// minimum.
     #[must_use]
     pub const fn bodies_min(cores: usize) -> usize {
         const ONCE: usize = 1 + 1 + 1 + BORROWERS_MAX;
         cores * (REPLAY_EVENTS_PER_CORE_MIN + 1 + STAGES) + ONCE
     }
 
-    /// What all bounds together allow a process of that many cores to hold, item by item.
+    /// Adds up the memory that the limits allow.
     ///
-    /// A write queue has no item of its own: what it holds are slices of delivery blocks, and what is copied out of
-    /// them counts as backlog. Nor has the memory of evicted sessions, which is charged to the replay buffers. What is
-    /// being received is more than its bound by what is lent beyond it, and by what every connection may bring at any
-    /// time.
+    /// Write queues have no item, because their bytes are in delivery blocks or backlogs. Tombstones count as replay
+    /// memory. Receiving can exceed its limit by [`BORROWERS_MAX`] messages, plus [`RECEIVE_BYTES_FREE`] per
+    /// connection.
     #[must_use]
     pub fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let largest = self.largest_message_bytes();
@@ -468,20 +455,20 @@ impl Limits {
     }
 }
 
-/// The bytes a process may hold by its bounds: an itemised sum, for the operator. Displayed on one line.
+/// The most memory that the limits allow, by purpose. Displayed on one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemoryBudget {
     items: Vec<(&'static str, usize)>,
 }
 
 impl MemoryBudget {
-    /// What is bounded, and its bound in bytes.
+    /// Returns each purpose with its bytes.
     #[must_use]
     pub fn items(&self) -> &[(&'static str, usize)] {
         &self.items
     }
 
-    /// The sum in bytes; saturates.
+    /// Returns the saturating sum.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
         self.items.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes))

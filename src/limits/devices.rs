@@ -1,72 +1,72 @@
-//! The bounds of the device relay. All of them can be set, so that tests need not wait for days.
+//! The device relay's limits. Every duration is configurable, so that tests can shorten it.
 
 use std::time::Duration;
 
-/// See the module. Counts and sizes are ≥ 1.
+/// The device relay's configurable limits. Counts and sizes are at least 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceLimits {
-    /// Whether it runs. What it may hold counts only then.
+    /// Whether the device relay is enabled and counts toward the memory budget.
     pub on: bool,
-    /// Bytes of one frame of a device: close code 1009.
+    /// Maximum bytes of a device's frame: close code 1009.
     pub frame_bytes_max: usize,
-    /// Fragments of one frame: close code 1009.
+    /// Maximum fragments per frame: close code 1009.
     pub fragments_max: usize,
-    /// Frames that a connection may send per second; those beyond are dropped. As many may be looked at, and answered.
+    /// Frames per second per connection. Excess frames are dropped. Dropped calls get an error at up to the same rate.
     pub frames_per_second: usize,
-    /// Frames that it may send at once.
+    /// The burst size of `frames_per_second`.
     pub frames_burst: usize,
-    /// From the upgrade to the first frame: `registrationRequired`.
+    /// Timeout from the upgrade to the first frame: `registrationRequired`.
     pub register_time: Duration,
-    /// How long the database may take to answer; then it counts as one that cannot be asked.
+    /// Timeout of a database query, after which the database counts as unavailable.
     pub validation_time: Duration,
-    /// Questions to the database under way; beyond it, it counts as one that cannot be asked.
+    /// Maximum pending database queries. Above it, the database counts as unavailable.
     pub questions_max: usize,
-    /// How often the database is looked at for tokens and keys that others have ended.
+    /// How often the database is polled for revoked tokens and keys.
     pub look_interval: Duration,
-    /// Between two registrations of one device; a sooner one waits.
+    /// Minimum time between a device's registrations. An earlier one is delayed.
     pub register_interval: Duration,
-    /// How often a device's connection is looked at, and pinged.
+    /// How often a device is pinged and its idle timeout is checked.
     pub ping_interval: Duration,
-    /// Silence beyond which it is closed then.
+    /// A device's idle timeout.
     pub silence_time: Duration,
-    /// From the end of a desktop's connection until it counts as offline.
+    /// How long after disconnecting a desktop counts as offline.
     pub grace_time: Duration,
-    /// From the last use of a resume session to its end.
+    /// How long an unused resume token stays valid.
     pub resume_time: Duration,
-    /// How often what has expired is swept away.
+    /// How often expired entries are removed.
     pub sweep_interval: Duration,
-    /// From a call to when nobody remembers that it was made.
+    /// How long an unanswered call is remembered.
     pub call_time: Duration,
-    /// Calls of one phone that are remembered; beyond it the oldest is forgotten.
+    /// Calls remembered per phone. The oldest is forgotten first.
     pub calls_max: usize,
-    /// From the last renewal of a lease to its end.
+    /// How long a lease lasts without renewal.
     pub lease_time: Duration,
-    /// From an update's arrival to its leaving, and the pause behind each started `event_bytes` of one that was sent.
+    /// The delay before an update is sent, and the pause after it per `event_bytes`, rounded up.
     pub flush_interval: Duration,
-    /// Bytes of an update that waits beside others; a larger one waits alone.
+    /// The size above which an update is large. Only one large update is queued per phone.
     pub event_bytes: usize,
-    /// Updates that wait for one phone; beyond it the oldest leaves.
+    /// Maximum small updates queued per phone. The oldest is dropped first.
     pub updates_max: usize,
-    /// Bytes of them; beyond it the oldest leaves.
+    /// Maximum bytes of small updates queued per phone. The oldest is dropped first.
     pub updates_bytes_max: usize,
-    /// Bytes of the updates that wait for all phones together; beyond it none is kept that comes. Half of it is for
-    /// phones for which no more than `event_bytes` wait.
+    /// Maximum total bytes of queued updates. Above it, new ones are dropped. Half is reserved for phones with at most
+    /// `event_bytes` queued.
     pub waiting_bytes_max: usize,
-    /// Devices of one account: 409.
+    /// Maximum devices per account: 409.
     pub devices_max: usize,
-    /// Changes of a device's presence that are kept; the oldest leaves.
+    /// Presence changes stored per device. The oldest is deleted first.
     pub history_max: usize,
     /// How long a drain waits for work in progress.
     pub drain_time: Duration,
 }
 
-/// Bytes of a request's body.
+/// Maximum bytes of a device API request body.
 pub const DEVICE_BODY_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a registration.
+/// Maximum bytes of a registration.
 pub const REGISTRATION_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a device's name.
+/// Maximum bytes of a device's name.
 pub const DEVICE_NAME_BYTES_MAX: usize = 256;
-/// Bytes of a project directory, and of a push token.
+/// Maximum bytes of a project directory or a push token.
 pub const DEVICE_TEXT_BYTES_MAX: usize = 4 << 10;
 
 impl Default for DeviceLimits {
