@@ -1,7 +1,6 @@
-//! What the relay itself has to say in a session (contract §2, §4, §5): events like any other, read by the reader that
-//! reads what is posted.
+//! Builds the events that the relay itself emits (protocol §2, §4, §5). They use the same parser as posted events.
 //!
-//! Invariant: ids ascend on each core, whatever the wall clock does, and no two cores have the same.
+//! Invariant: ids ascend on each core, even if the wall clock goes back, and are unique across cores.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
@@ -18,11 +17,11 @@ use super::mail::SessionRef;
 use super::mode::DeliveryMode;
 use crate::protocol::moment::{date_time, milliseconds};
 
-/// Who the relay's own events are from.
+/// The `source` of the relay's own events.
 pub const SOURCE: &str = "harness:aep-relay";
 /// How far back a durable log can be replayed.
 pub const REPLAY_WINDOW: Duration = Duration::from_secs(86_400);
-/// The same in events.
+/// The most events that a replayable log retains.
 pub const RETENTION_EVENTS_MAX: u64 = 1_000_000;
 
 /// Precedes the cursor in the id of an event that is sent outside the log.
@@ -33,26 +32,26 @@ pub(crate) fn cursor_in(id: &str) -> Option<&str> {
     Some(id.strip_prefix("evt_")?.split_once(CURSOR_MARK)?.1)
 }
 
-/// Makes ids that can be sorted by time.
+/// Generates ids that sort by time.
 #[derive(Debug)]
 pub struct IdMaker {
     core: CoreId,
-    /// Tells this process from others.
+    /// A random number that distinguishes this process.
     process: u32,
     last_ms: u64,
-    /// Ids made in that millisecond.
+    /// The number of ids made since `last_ms` changed.
     made: u32,
 }
 
 impl IdMaker {
-    /// For a core.
+    /// Creates the generator of `core`.
     #[must_use]
     pub fn new(core: CoreId) -> Self {
-        // A few random bits are all that is needed of the hash.
+        // The hasher is only a source of random bits.
         Self { core, process: RandomState::new().hash_one(core.0) as u32, last_ms: 0, made: 0 }
     }
 
-    /// The next one, `{kind}_{time}{count}{core}{process}`.
+    /// Returns a new id, `{kind}_{time}{count}{core}{process}`.
     pub fn next(&mut self, kind: &str, time: SystemTime) -> String {
         let ms = milliseconds(time);
         if ms > self.last_ms {
@@ -63,40 +62,39 @@ impl IdMaker {
     }
 }
 
-/// Makes the relay's own events.
+/// Builds and queues the relay's own events.
 #[derive(Debug)]
 pub struct Announcer {
-    /// For events, subscriptions and dead letters.
     ids: IdMaker,
     reader: EventReader,
-    /// What has been said and has not gone its way yet.
+    /// Events that wait to be routed.
     told: VecDeque<Told>,
 }
 
-/// An event of the relay's own that is to go its way.
+/// An event from the relay that waits to be routed.
 #[derive(Debug)]
 pub struct Told {
     /// The session that it belongs to.
     pub session: SessionRef,
     /// The event.
     pub event: Arc<SessionEvent>,
-    /// Whether that session's log has it.
+    /// Whether it is appended to that session's log.
     pub is_logged: bool,
 }
 
 impl Announcer {
-    /// For a core.
+    /// Creates the announcer of `core`.
     #[must_use]
     pub fn new(core: CoreId) -> Self {
         Self { ids: IdMaker::new(core), reader: EventReader::new(TypeRule::Standard), told: VecDeque::new() }
     }
 
-    /// A new id of that kind.
+    /// Returns a new id with the prefix `kind`.
     pub fn id(&mut self, kind: &str, time: SystemTime) -> String {
         self.ids.next(kind, time)
     }
 
-    /// An event of the session, which answers `cause` if there is one.
+    /// Builds an event of `session`, as a reply to `cause` if one is given.
     pub fn event(
         &mut self,
         kind: &str,
@@ -150,30 +148,30 @@ impl Announcer {
         event.unwrap_or_default()
     }
 
-    /// An event is to go its way, behind what was said before.
+    /// Queues an event for routing.
     pub fn say(&mut self, session: SessionRef, event: Arc<SessionEvent>, is_logged: bool) {
         self.told.push_back(Told { session, event, is_logged });
     }
 
-    /// Takes the first event that is to go its way.
+    /// Takes the oldest queued event.
     pub fn next_told(&mut self) -> Option<Told> {
         self.told.pop_front()
     }
 
-    /// Whether nothing is to be said.
+    /// Returns whether no event is queued.
     #[cfg(test)]
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.told.is_empty()
     }
 
-    /// An event that the relay made, or has read before.
+    /// Parses an event that the relay built or has already accepted.
     pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
         self.reader.read_again(json)
     }
 }
 
-/// `session.ready`, `capabilities.declared`, `capabilities.changed`.
+/// Returns the payload of `session.ready`, `capabilities.declared` and `capabilities.changed`.
 #[must_use]
 pub fn capabilities(session: &str, heartbeat: Duration, body_bytes_max: usize) -> Vec<u8> {
     let modes = DeliveryMode::ALL.map(|mode| format!("\"{}\"", mode.word())).join(",");
@@ -198,7 +196,7 @@ pub fn capabilities(session: &str, heartbeat: Duration, body_bytes_max: usize) -
     payload.finish()
 }
 
-/// `subscription.created`.
+/// Returns the payload of `subscription.created`.
 #[must_use]
 pub fn created(subscription: &str, filter: &[u8], created_at: &str) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 128);
@@ -209,7 +207,7 @@ pub fn created(subscription: &str, filter: &[u8], created_at: &str) -> Vec<u8> {
     payload.finish()
 }
 
-/// `subscription.rejected`.
+/// Returns the payload of `subscription.rejected`.
 #[must_use]
 pub fn rejected(filter: &[u8], fault: &SessionFault) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 256);
@@ -219,7 +217,7 @@ pub fn rejected(filter: &[u8], fault: &SessionFault) -> Vec<u8> {
     payload.finish()
 }
 
-/// `event.rejected`, where the relay is at fault.
+/// Returns the payload of `event.rejected`, for an event that the relay failed to handle.
 #[must_use]
 pub fn refused(event: &str, fault: &SessionFault) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(192);
@@ -228,7 +226,7 @@ pub fn refused(event: &str, fault: &SessionFault) -> Vec<u8> {
     payload.finish()
 }
 
-/// `event.redelivered`.
+/// Returns the payload of `event.redelivered`.
 #[must_use]
 pub fn redelivered(event: &str, subscription: &str, attempt: u32) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(160);
@@ -238,13 +236,14 @@ pub fn redelivered(event: &str, subscription: &str, attempt: u32) -> Vec<u8> {
     payload.finish()
 }
 
-/// `event.replayed`.
+/// Returns the payload of `event.replayed`.
 #[must_use]
 pub fn replayed(from: &str, to: &str, events: u64) -> Vec<u8> {
     replayed_with_gap(from, to, events, None)
 }
 
-/// `event.replayed`. If events were missing, `earliest` is the cursor after which the replay was complete.
+/// Returns the payload of `event.replayed`. If events were missing, the replay was complete after the cursor
+/// `earliest`.
 pub(crate) fn replayed_with_gap(from: &str, to: &str, events: u64, earliest: Option<&str>) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(160);
     payload.string("from_cursor", from);
@@ -257,14 +256,13 @@ pub(crate) fn replayed_with_gap(from: &str, to: &str, events: u64, earliest: Opt
     payload.finish()
 }
 
-/// `subscription.expired`.
 pub(crate) fn expired(subscription: &str) -> Vec<u8> {
     let mut payload = ObjectWriter::default();
     payload.string("subscription_id", subscription);
     payload.finish()
 }
 
-/// `session.error`.
+/// Returns the payload of `session.error`, and of the relay's own `session.closed`.
 #[must_use]
 pub fn session_error(session: &str, fault: &SessionFault) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(256);
@@ -273,18 +271,18 @@ pub fn session_error(session: &str, fault: &SessionFault) -> Vec<u8> {
     payload.finish()
 }
 
-/// What is told of a dead letter.
+/// The contents of an `event.dead_lettered`.
 #[derive(Debug)]
 pub struct DeadLetterNotice<'a> {
     /// The event's id.
     pub event: &'a str,
     /// The subscription's id.
     pub subscription: &'a str,
-    /// Who subscribed.
+    /// The subscriber's `source`.
     pub target: &'a str,
     /// Attempts made.
     pub attempts: u32,
-    /// When the last one began, in milliseconds since 1970.
+    /// The start of the last attempt, in Unix milliseconds.
     pub last_attempt_ms: Option<u64>,
     /// The last error, as JSON.
     pub error: &'a [u8],
@@ -293,7 +291,7 @@ pub struct DeadLetterNotice<'a> {
 }
 
 impl DeadLetterNotice<'_> {
-    /// The payload of `event.dead_lettered`.
+    /// Returns the payload of `event.dead_lettered`.
     #[must_use]
     pub fn payload(&self) -> Vec<u8> {
         self.payload_at(None)

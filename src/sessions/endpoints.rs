@@ -1,7 +1,7 @@
-//! The paths of the session transport, and what requests of them ask for (contract §2, §6).
+//! The session transport's routes and request validation (protocol §2, §6).
 //!
-//! Owns the checks of a request whose path, method and token are in order: parameters, type, coding, size. What is
-//! taken goes to the rest of the transport.
+//! The gateway has checked the path, method and token. This module checks tenant grants, query parameters, and the
+//! body's type, encoding and size.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use super::admin::lists::AdminList;
 use super::error;
 use super::mail::SessionName;
 
-/// Bytes of a session's name, a tenant's and an event's id.
+/// The maximum length of a session, tenant or worker name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
-/// The session of who names none.
+/// The name of the default session.
 pub const LOCAL: &str = "local";
-/// What a heartbeat may be asked for; nothing asks for the longest.
+/// The shortest and longest heartbeat interval. A request for 0 gets the longest.
 const HEARTBEATS_MS: [u64; 2] = [1000, 60_000];
 
-/// What a request is for.
+/// A route of the session transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEndpoint {
     /// `GET /aep/events`
@@ -45,7 +45,6 @@ pub enum SessionEndpoint {
     Unsubscribe,
 }
 
-/// The protocol's table.
 pub(super) const PATHS: &[Path<SessionEndpoint>] = &[
     Path {
         pattern: "/aep/events",
@@ -61,7 +60,6 @@ pub(super) const PATHS: &[Path<SessionEndpoint>] = &[
     list("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionEndpoint::Drop)]),
 ];
 
-/// A path of the administrator's.
 const fn list(
     pattern: &'static str,
     methods: &'static [(&'static str, Auth, SessionEndpoint)],
@@ -69,10 +67,7 @@ const fn list(
     Path { pattern, label: metrics::Endpoint::SessionAdmin, methods }
 }
 
-/// Which session the query names.
-///
-/// # Errors
-/// 400: a name is empty, too long, holds a control character or does not decode.
+/// Returns the session that the query names, or a 400 response if a name is invalid.
 pub(super) fn session_of(target: Target<'_>) -> Result<SessionName, Response> {
     let name = name_in(target, "session_id")?;
     Ok(SessionName { name: name.unwrap_or_else(|| Arc::from(LOCAL)), tenant: name_in(target, "tenant_id")? })
@@ -123,7 +118,6 @@ pub(super) fn session_within(target: Target<'_>, tenant: Option<&str>) -> Result
     Ok(SessionName { tenant: tenant.map(Arc::from).or(named.tenant), ..named })
 }
 
-/// Returns whether a redrive asks for `to=all`.
 pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
     match target.first("to") {
         None => Ok(false),
@@ -136,15 +130,12 @@ pub(super) fn redrives_to_all(target: Target<'_>) -> Result<bool, Response> {
     }
 }
 
-/// Whether a text may name a session, a tenant or an event.
+/// Returns whether `text` is a valid session, tenant or worker name.
 pub(super) fn is_name(text: &str) -> bool {
     !text.is_empty() && text.len() <= NAME_BYTES_MAX && !text.chars().any(char::is_control)
 }
 
-/// The silence after which a stream wants a heartbeat, if its query says so.
-///
-/// # Errors
-/// 400: no whole number.
+/// Returns the query's heartbeat interval, or a 400 response if it is not a whole number.
 pub(super) fn heartbeat_of(target: Target<'_>) -> Result<Option<Duration>, Response> {
     let Some(asked) = target.first("heartbeat_interval_ms") else { return Ok(None) };
     let interval = asked.ok().as_deref().and_then(heartbeat);
@@ -153,7 +144,7 @@ pub(super) fn heartbeat_of(target: Target<'_>) -> Result<Option<Duration>, Respo
         .ok_or_else(|| error::refusal(400, "heartbeat_interval_ms: must be a whole number of milliseconds"))
 }
 
-/// The heartbeat that a whole number of milliseconds stands for, drawn into its bounds.
+/// Parses a heartbeat interval and clamps it to `HEARTBEATS_MS`.
 pub(super) fn heartbeat(milliseconds: &str) -> Option<Duration> {
     let digits = !milliseconds.is_empty() && milliseconds.bytes().all(|byte| byte.is_ascii_digit());
     let [least, most] = HEARTBEATS_MS;
@@ -161,10 +152,7 @@ pub(super) fn heartbeat(milliseconds: &str) -> Option<Duration> {
     Some(Duration::from_millis(if asked == 0 { most } else { asked.clamp(least, most) }))
 }
 
-/// `POST /aep/events`: type, coding and size of the body.
-///
-/// # Errors
-/// 415 and 413.
+/// Checks the content type, encoding and size of a POST body. Fails with 415 or 413.
 pub(super) fn body_of(request: &Request<'_>, bytes_max: usize) -> Result<BodyKind, Response> {
     BodyKind::of(request.head, bytes_max).map_err(|refusal| match refusal {
         BodyRefusal::Unsupported(rule) => error::refusal(415, Cow::Borrowed(rule)),

@@ -1,6 +1,6 @@
-//! The one table of what the session transport refuses: codes, HTTP statuses, the form of an error (contract §1).
+//! The session transport's error codes, HTTP statuses and error bodies (protocol §1).
 //!
-//! Invariant: a message names a member, a limit or a rule, never a credential and never a payload.
+//! Invariant: a message names a member, a limit or a rule, never a credential or a payload.
 
 use std::borrow::Cow;
 
@@ -10,35 +10,35 @@ use crate::protocol::{AccessRefusal, Refused};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
-/// A code on the wire.
+/// The `code` of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
     /// The envelope breaks a rule of §1.
     InvalidEnvelope,
     /// No such event type.
     InvalidEventType,
-    /// Another `aep_version`.
+    /// The `aep_version` is not supported.
     UnsupportedVersion,
-    /// The request, or what an event asks for, cannot be understood.
+    /// The request or an event's payload is malformed.
     ProtocolError,
-    /// The session does not exist, is another tenant's, or has lost its consumer.
+    /// The session does not exist, belongs to another tenant, or has lost its consumer.
     SessionError,
-    /// Nothing came in time: an ack, or anything at all.
+    /// An ack timeout or the session's idle timeout expired.
     SessionTimeout,
-    /// The session is over.
+    /// The session or subscription has ended.
     SessionClosed,
-    /// No token, or another tenant.
+    /// The token or tenant is wrong, or an event carries credentials.
     Unauthorized,
-    /// A subscription cannot be.
+    /// A subscription request is invalid or exceeds a limit.
     SubscriptionRejected,
-    /// The relay is at fault.
+    /// The relay failed, for example to write to its database.
     InternalError,
     /// The client exceeds one of its limits.
     RateLimited,
 }
 
 impl ErrorCode {
-    /// Its word, and whether the same may succeed later.
+    /// Returns the wire name and whether the error is retryable.
     const fn row(self) -> (&'static str, bool) {
         match self {
             Self::InvalidEnvelope => ("invalid_envelope", false),
@@ -56,25 +56,25 @@ impl ErrorCode {
     }
 }
 
-/// Why something is refused.
+/// An error that is reported to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionFault {
     /// The code.
     pub code: ErrorCode,
-    /// What was at fault.
+    /// A description for people.
     pub message: Cow<'static, str>,
-    /// The one member of `details`, its value as JSON.
+    /// The name and JSON value of the only member of `details`.
     pub detail: Option<(&'static str, String)>,
 }
 
 impl SessionFault {
-    /// A fault without details.
+    /// Creates an error without details.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self { code, message: message.into(), detail: None }
     }
 
-    /// `{"code","message","retryable","details"?}`
+    /// Returns `{"code","message","retryable","details"?}`.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
         let (word, retryable) = self.code.row();
@@ -90,7 +90,7 @@ impl SessionFault {
         error.finish()
     }
 
-    /// The refusal of a request: `{"error":{…}}`, with `Retry-After` where it may succeed later.
+    /// Returns the HTTP response `{"error":{…}}`. Status 503 also gets `Retry-After`.
     #[must_use]
     pub fn response(&self, status: u16) -> Response {
         let mut body = ObjectWriter::with_capacity(96 + self.message.len());
@@ -99,7 +99,7 @@ impl SessionFault {
     }
 }
 
-/// A request is refused.
+/// Returns an error response whose code follows from `status`.
 #[must_use]
 pub fn refusal(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
     let code = match status {
@@ -113,7 +113,7 @@ pub fn refusal(status: u16, message: impl Into<Cow<'static, str>>) -> Response {
     SessionFault::new(code, message).response(status)
 }
 
-/// The answer to a request of a known path that the gateway or the engine does not let through.
+/// Returns the response to a request that the gateway or the engine rejected.
 #[must_use]
 pub fn refused(refused: Refused) -> Response {
     match refused {

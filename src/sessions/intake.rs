@@ -1,12 +1,12 @@
-//! POST bodies in: read line by line, handed to the owner of their session part by part, answered when everything they
-//! brought is taken and stored (contract §2).
+//! Parses POST bodies, sends their events to the session's owner in parts, and responds once all are accepted and
+//! stored (protocol §2).
 //!
-//! A body is read whole before anything of it is handed over, since one line that is no JSON refuses all of it. An
-//! event with another fault is rejected alone. Of the faults that a request has, the session's ranks before the
-//! body's: so the owner is asked even if there is nothing to hand over.
+//! A body is parsed completely first, because one line that is not JSON rejects all of it. Other errors reject only one
+//! event. An error about the session takes precedence over a syntax error, so the owner is consulted even if there are
+//! no events.
 //!
-//! Invariants: of one POST one part is under way, so its events keep their order; a POST once begun is taken in to its
-//! end, whether or not its connection is still there; each has one answer.
+//! Invariants: a POST has one part in flight, which keeps its events in order. A POST runs to completion even if its
+//! client disconnects, and gets exactly one response.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,74 +22,66 @@ use super::error::{self, ErrorCode, SessionFault};
 use super::event::{EventReader, LineFault, SessionEvent};
 use super::mail::{PartOutcome, PostPart, PostRefusal, SessionName};
 
-/// Bytes of bodies read per turn.
+/// Body bytes parsed per event loop iteration.
 const READ_BYTES_PER_TURN: usize = 256 << 10;
-/// Bytes of a body read before it is another one's turn.
+/// Bytes parsed from one body before the next body is served.
 const READ_BYTES_PER_JOB: usize = 32 << 10;
-/// A longer line is walked through in slices before it is read.
+/// A line of this length or more is scanned in slices before it is parsed.
 const LARGE_LINE_BYTES: usize = 64 << 10;
-/// A part has at least one event, and no more than so many or so many bytes.
+/// A part has at most this many events and `PART_BYTES` bytes, but may always have one event.
 const PART_EVENTS: usize = 256;
 const PART_BYTES: usize = 64 << 10;
-/// Stores that one POST may wait for before its next part is handed over.
+/// A POST that awaits this many storage confirmations sends no further part.
 const STORES_UNDER_WAY: i64 = 4;
-/// What may still be handed over while others have to wait.
+/// The size limit of a part under backpressure.
 const SMALL_PART_BYTES: usize = 4 << 10;
 
-/// A body being read.
 #[derive(Debug)]
 struct BodyReading {
     conn: ConnId,
     session: SessionName,
     lines: BodyLines,
-    /// The present line, if it is a large one.
+    /// The scan of the current line, if that is large.
     scan: Option<SlicedScan>,
-    /// The index of the next event.
     index: u32,
     events: VecDeque<(u32, Arc<SessionEvent>)>,
     rejected: Vec<(u32, SessionFault)>,
-    /// Whether the first event but `capabilities.requested` is a `session.opened`, once there is such an event.
+    /// Whether the first event other than `capabilities.requested` is `session.opened`. `None` until it is parsed.
     opens: Option<bool>,
-    /// Whether the body begins like a JSON array.
     is_array: bool,
 }
 
-/// What reading a body has come to.
 enum ReadOut {
-    /// It goes on in another turn.
     Unfinished,
-    /// Every line is read.
     Whole,
-    /// It is refused before its session is asked for.
+    /// The body is rejected without consulting the session's owner.
     Refused(Response),
-    /// It is refused if its session exists.
+    /// The body is empty or not JSON. An error about the session takes precedence.
     NoJson(Response),
 }
 
-/// A POST on its way.
+/// A parsed POST that awaits its response.
 #[derive(Debug)]
 struct Posting {
     conn: ConnId,
     session: SessionName,
     opens: bool,
-    /// What has not been handed over.
+    /// The events that have not been sent to the owner.
     events: VecDeque<(u32, Arc<SessionEvent>)>,
-    /// What the body is refused with, if there is such a session.
+    /// The response to a malformed body, unless the owner reports an error.
     refusal: Option<Response>,
-    /// Whether a part has been taken.
+    /// Whether the owner has handled a part.
     is_begun: bool,
-    /// Whether a part is with the owner.
     is_out: bool,
-    /// Whether its next part could be handed over.
     is_ready: bool,
-    /// Events taken, but for those that could not be stored. Below zero if that was told first.
+    /// Accepted events minus those that could not be stored. Negative if the failure was reported first.
     accepted: i64,
     rejected: Vec<(u32, SessionFault)>,
-    /// Stores that have not answered yet. One may answer before its owner has told of it.
+    /// Outstanding storage confirmations. Negative if one arrived before the owner announced it.
     stores: i64,
     /// The events whose receipts must be read once every owner has answered.
     marked: Vec<IndexedEvent>,
-    /// The accepted events that some subscription had no room for, as records of the response.
+    /// The response's records for accepted events that a full subscription could not take.
     overflowed: Vec<Vec<u8>>,
 }
 
@@ -104,34 +96,33 @@ pub(super) struct Overflow {
     pub(super) events: VecDeque<IndexedEvent>,
 }
 
-/// See the module.
+/// The POST requests in progress on one core.
 #[derive(Debug, Default)]
 pub struct PostIntake {
     /// Requests whose body is awaited.
     asked: ByConn<SessionName>,
     reading: VecDeque<BodyReading>,
-    /// By their number.
+    /// By POST number.
     posts: HashMap<u64, Posting>,
-    /// Those with a part that could be handed over.
+    /// The POSTs whose next part may be sent.
     ready: VecDeque<u64>,
     next_post: u64,
-    /// See [`PostIntake::take_unmatched`].
     unmatched: u64,
     overflows: Vec<Overflow>,
 }
 
 impl PostIntake {
-    /// A request whose head is in order; its body follows.
+    /// Registers a valid request whose body has yet to arrive.
     pub fn ask(&mut self, conn: ConnId, session: SessionName) {
         self.asked.insert(conn, session);
     }
 
-    /// No body follows.
+    /// Forgets a request whose body will not arrive.
     pub fn forget(&mut self, conn: ConnId) {
         self.asked.remove(conn);
     }
 
-    /// The body has come.
+    /// Queues a received body for parsing.
     pub fn begin(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
         let Some(session) = self.asked.remove(conn) else { return };
         self.reading.push_back(BodyReading {
@@ -147,7 +138,7 @@ impl PostIntake {
         });
     }
 
-    /// Reads a turn's worth of bodies. Answers what is refused at once.
+    /// Parses bodies up to this iteration's limit. Returns the responses for those that are rejected at once.
     pub fn read(&mut self, reader: &mut EventReader, events_max: usize) -> Vec<(ConnId, Response)> {
         let mut budget = READ_BYTES_PER_TURN;
         let mut refused = Vec::new();
@@ -195,8 +186,8 @@ impl PostIntake {
         self.next_post += 1;
     }
 
-    /// Hands the next part of every POST to `offer`, if its session's owner has room, which `room` tells. Answers
-    /// whether some wait for room.
+    /// Passes the next part of every ready POST to `offer`, if `room` reports capacity at the session's owner. Returns
+    /// whether any POST is still blocked.
     pub fn hand_over(&mut self, room: &dyn Fn(&SessionName) -> Admits, offer: &mut dyn FnMut(PostPart)) -> bool {
         for _ in 0..self.ready.len() {
             let Some(number) = self.ready.pop_front() else { break };
@@ -214,7 +205,7 @@ impl PostIntake {
         !self.ready.is_empty()
     }
 
-    /// The owner has dealt with a part. Answers the whole POST, if that was the last that it waited for.
+    /// Handles the owner's result for a part. Returns the response if the POST is complete.
     pub fn on_posted(&mut self, number: u64, outcome: Result<PartOutcome, PostRefusal>) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number)?;
         match outcome {
@@ -233,7 +224,7 @@ impl PostIntake {
         self.go_on(number)
     }
 
-    /// The next part follows, unless too much of the POST waits for the store already; or everything is done.
+    /// Queues the POST's next part, unless it awaits too many commits. Returns the response if it is complete.
     fn go_on(&mut self, number: u64) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number)?;
         if posting.events.is_empty() {
@@ -245,7 +236,8 @@ impl PostIntake {
         None
     }
 
-    /// An owner has stored what a part made it store, but for these events.
+    /// Handles a storage confirmation, with the indices of unstored events. Returns the response if the POST is
+    /// complete.
     pub fn on_stored(&mut self, number: u64, failed: Vec<u32>) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number)?;
         posting.stores -= 1;
@@ -282,28 +274,29 @@ impl PostIntake {
         None
     }
 
-    /// Takes the events that must go back to the cores of full subscriptions. Each core answers as for a commit.
+    /// Takes the events that must go back to the cores of full subscriptions. Each core replies with `Stored`.
     pub(super) fn take_overflows(&mut self) -> Vec<Overflow> {
         std::mem::take(&mut self.overflows)
     }
 
-    /// Returns how many accepted events asked for tracked delivery in vain since the last call.
+    /// Returns how many accepted events asked for tracked delivery but matched no tracked subscription, since the last
+    /// call.
     pub(crate) fn take_unmatched(&mut self) -> u64 {
         std::mem::take(&mut self.unmatched)
     }
 
-    /// Whether there is something to read.
+    /// Returns whether a body waits to be parsed.
     pub fn has_work(&self) -> bool {
         !self.reading.is_empty()
     }
 
-    /// Whether every body is answered.
+    /// Returns whether every received body has been answered.
     pub fn is_idle(&self) -> bool {
         self.reading.is_empty() && self.posts.is_empty()
     }
 }
 
-/// What an event is rejected with that was taken and could not be stored.
+/// The error message for an event that could not be stored.
 pub const NOT_STORED: &str = "the relay could not write the event to disk; send it again later";
 
 const ALL_FULL: &str =
@@ -367,11 +360,11 @@ impl BodyReading {
 }
 
 impl Posting {
-    /// The next part, if its first event has no more bytes than there is room for.
+    /// Takes the next part, of at most `room` bytes. Returns `None` if the first event does not fit.
     fn part(&mut self, post: u64, room: usize) -> Option<PostPart> {
         let bytes = |event: &(u32, Arc<SessionEvent>)| event.1.weight();
         let first = self.events.front().map_or(0, bytes);
-        // With room for everything there is room for one event of any size.
+        // Without backpressure, one event of any size may be sent.
         if room < PART_BYTES && first > room.saturating_sub(1) {
             return None;
         }

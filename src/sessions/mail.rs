@@ -1,13 +1,13 @@
-//! The messages that the session transports of all cores exchange.
+//! The session transport's inter-core messages.
 //!
-//! A session has one owner core (`protocol/owners.rs`): the single writer of its log, and the one place that knows its
-//! subscriptions, pending deliveries and timers. A client's connection may be on any core.
+//! A session has one owner core (`protocol/owners.rs`), which holds its log, subscriptions, pending deliveries and
+//! timers. A client's connection may be on any core.
 //!
-//! - *core → owner* (ingest lane): parts of a POST, streams that attach, read on and leave.
-//! - *owner → core* (fan-out lane): what streams get, answers, and events for the sessions that other cores own.
+//! - *core → owner* (ingest lane): parts of a POST, and streams that attach, request a page or detach.
+//! - *owner → core* (fan-out lane): text for streams, replies, and events for the sessions that other cores own.
 //!
-//! The fan-out lane is FIFO, and a stream's switch from replay to live rests on that: live text that was sent before
-//! the last page is part of a page, and what is sent later comes behind it.
+//! A stream's switch from replay to live relies on the fan-out lane being FIFO: events sent live before the last page
+//! are in a page, and later ones arrive after it.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -23,21 +23,21 @@ use super::admin::questions::{AdminAsk, AdminPart};
 use super::error::SessionFault;
 use super::event::SessionEvent;
 
-/// A session of one owner: a slot of its slab and that slot's generation.
+/// A handle to a session on its owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionRef {
-    /// Slot.
+    /// The slab slot.
     pub slot: u32,
-    /// Generation.
+    /// The slot's generation.
     pub generation: u32,
 }
 
 slab_key!(SessionRef);
 
-/// Mail on its way, in order.
+/// Messages to be sent, in order, each with its destination.
 pub type Outbound = VecDeque<(CoreId, SessionMail)>;
 
-/// Which session a request is for.
+/// The session that a request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionName {
     /// Its name.
@@ -46,87 +46,87 @@ pub struct SessionName {
     pub tenant: Option<Arc<str>>,
 }
 
-/// What travels between the session transports of different cores.
+/// An inter-core message of the session transport.
 #[derive(Debug)]
 pub enum SessionMail {
     /// Core → owner: events of a POST.
     Post(Box<PostPart>),
     /// Core → owner: a stream wants to attach.
     Attach(Box<Attach>),
-    /// Core → owner: a stream has taken its page and reads on.
+    /// Core → owner: a stream has written its page and requests the next.
     ReadOn {
         /// The stream.
         conn: ConnId,
-        /// What it watches.
+        /// Its session.
         session: SessionRef,
-        /// From where.
+        /// Where the next page starts.
         from: LogPlace,
     },
-    /// Core → owner: all live streams of a session have taken what they were given.
+    /// Core → owner: the core's live streams of a session have emptied their write queues.
     Taken {
         /// The session.
         session: SessionRef,
     },
-    /// Core → owner: a stream has gone.
+    /// Core → owner: a stream has closed.
     Detach {
         /// The stream.
         conn: ConnId,
-        /// What it watched.
+        /// Its session.
         session: SessionRef,
     },
-    /// Core → owner: the administrator asks.
+    /// Core → owner: an admin query.
     Ask(AdminAsk),
-    /// Owner → core: one core's part of an answer to the administrator.
+    /// Owner → core: the reply to an admin query.
     Part(AdminPart),
-    /// Store → owner, or to who asked for the administrator.
+    /// Store → core: the result of a commit or query.
     Store(StoreAnswer),
-    /// Owner → core: what has become of a part of a POST.
+    /// Owner → core: the result of a part of a POST.
     Posted {
-        /// The POST, as its core numbers them.
+        /// The POST's number on its core.
         post: u64,
-        /// Its outcome, or why the whole request is refused.
+        /// The outcome, or why the whole request is rejected.
         outcome: Result<PartOutcome, PostRefusal>,
     },
-    /// Owner → owner: events of other sessions, for whoever subscribes to them here.
+    /// Owner → owner: events that may match the receiver's subscriptions.
     Routed(Box<RoutedEvents>),
-    /// Owner → core: events have been taken in here, and what they made this owner store is durable, or is not.
+    /// Owner → core: an owner has handled events, and any commit for them has finished.
     Stored {
-        /// The POST, as its core numbers them; none for what the relay itself had to say.
+        /// The POST's number on its core, or `None` for the relay's own events.
         post: Option<u64>,
         /// The events that could not be stored, by their index in the body.
         failed: Vec<u32>,
     },
-    /// Owner → core: the stream is attached, and its first page follows; or it is refused.
+    /// Owner → core: the stream is attached and its first page follows, or it is rejected.
     Attached {
         /// The stream.
         conn: ConnId,
-        /// What it watches, or why not.
+        /// Its session, or the error.
         attached: Result<Attached, PostRefusal>,
     },
-    /// Owner → core: the first page of a stream, or what it asked for with [`SessionMail::ReadOn`].
+    /// Owner → core: a stream's first page, or the reply to [`SessionMail::ReadOn`].
     Page {
         /// The stream.
         conn: ConnId,
-        /// What it gets.
+        /// The page.
         page: LogPage,
     },
-    /// Owner → core: what every live stream of a session gets.
+    /// Owner → core: text for every live stream of a session.
     Live {
         /// The session.
         session: SessionRef,
         /// Whole messages.
         text: Arc<Vec<u8>>,
-        /// Whether the core tells when all of these streams have taken it, with [`SessionMail::Taken`].
+        /// Whether the core must reply with [`SessionMail::Taken`] once all these streams have written the text.
         is_paced: bool,
     },
-    /// Owner → core: the session's streams get a heartbeat after so much silence.
+    /// Owner → core: the session's heartbeat interval has changed.
     Heartbeat {
         /// The session.
         session: SessionRef,
-        /// The silence.
+        /// The idle time before a heartbeat.
         interval: Duration,
     },
-    /// Owner → core: the session is over. Its streams end behind what they have been given.
+    /// Owner → core: the session has ended. Its streams close after their queued text.
     Over {
         /// The session.
         session: SessionRef,
@@ -169,78 +169,78 @@ impl Mail for WorkerName {
 pub enum StreamOrder {
     /// Send these messages, a shared delivery, after everything that the stream has been given.
     Send(Vec<u8>),
-    /// End the stream, because its session has timed out.
+    /// End the stream, because its session timed out or its worker opened another stream.
     End,
     /// Whether the socket may stay full for a long time, because its client is working through a backlog.
     TolerateStalls(bool),
 }
 
-/// Some of the events of a POST, all for one session. Of one POST one part is under way.
+/// Consecutive events of one POST. A POST has one part in flight at a time.
 #[derive(Debug)]
 pub struct PostPart {
-    /// The POST, as its core numbers them.
+    /// The POST's number on its core.
     pub post: u64,
-    /// What it is for.
+    /// The target session.
     pub session: SessionName,
-    /// Whether an unknown session is opened by it: its first event asks for that.
+    /// Whether the body starts with `session.opened`, and so may create the session.
     pub opens: bool,
-    /// Whether earlier parts have been taken: the request can no longer be refused as a whole.
+    /// Whether earlier events were handled, so that the request can no longer be rejected as a whole.
     pub is_further: bool,
-    /// Its events, with their indices in the body. None: the owner is only asked whether there is such a session.
+    /// The unprocessed events with their indices in the body. An empty part only checks the session.
     pub events: VecDeque<(u32, Arc<SessionEvent>)>,
-    /// What has become of those that the owner has dealt with in earlier turns.
+    /// The results so far. A part may take several event loop iterations.
     pub outcome: PartOutcome,
-    /// Those that were taken and go to other owners.
+    /// The accepted events, to be routed to other owners.
     pub taken: Vec<(u32, Arc<SessionEvent>)>,
-    /// Those that have to be stored.
+    /// The accepted events that depend on a commit.
     pub stored: Vec<(u32, Arc<SessionEvent>)>,
     /// Whether the POST waits for the store.
     pub waits: bool,
-    /// Ends of subscriptions and sessions that it waits for.
+    /// How many ending subscriptions and sessions the POST waits for.
     pub endings: usize,
 }
 
-/// What has become of a part of a POST.
+/// The result of a part of a POST.
 #[derive(Debug, Default)]
 pub struct PartOutcome {
-    /// Events taken.
+    /// The number of accepted events.
     pub accepted: u32,
-    /// Events rejected, with their indices in the body.
+    /// The rejected events, by index in the body.
     pub rejected: Vec<(u32, SessionFault)>,
-    /// How many [`SessionMail::Stored`] answer for what was taken.
+    /// How many [`SessionMail::Stored`] messages the POST receives for this part.
     pub stores: u32,
 }
 
-/// Why a request is refused by the owner of its session.
+/// Why a session's owner rejects a whole request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PostRefusal {
     /// HTTP status.
     pub status: u16,
-    /// What was at fault.
+    /// The error message.
     pub message: Cow<'static, str>,
 }
 
-/// Who waits for events to be taken in.
+/// The recipient of a [`SessionMail::Stored`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PostRef {
-    /// A core.
+    /// Its core.
     pub core: CoreId,
-    /// One of its POSTs, as it numbers them; none if that core itself has something to say.
+    /// The POST's number on that core, or `None` for the relay's own events.
     pub post: Option<u64>,
 }
 
 /// Events for the subscriptions of another owner's sessions.
 #[derive(Debug)]
 pub struct RoutedEvents {
-    /// Who waits for [`SessionMail::Stored`].
+    /// The recipient of the [`SessionMail::Stored`] reply.
     pub post: PostRef,
     /// The tenant they belong to.
     pub tenant: Option<Arc<str>>,
     /// The events, with their indices in the body.
     pub events: VecDeque<(u32, Arc<SessionEvent>)>,
-    /// Those that have been dealt with in earlier turns and have to be stored.
+    /// The handled events that depend on a commit.
     pub stored: Vec<(u32, Arc<SessionEvent>)>,
-    /// Those that could not be.
+    /// The indices of the events that could not be stored.
     pub failed: Vec<u32>,
 }
 
@@ -249,24 +249,24 @@ pub struct RoutedEvents {
 pub struct Attach {
     /// The stream.
     pub conn: ConnId,
-    /// What it wants to watch.
+    /// The requested session.
     pub session: SessionName,
-    /// The silence after which it wants a heartbeat.
+    /// The requested heartbeat interval.
     pub heartbeat: Option<Duration>,
-    /// The last event it has seen.
+    /// The `Last-Event-ID` header.
     pub last_event_id: Option<Box<[u8]>>,
 }
 
-/// A stream has its place in a session.
+/// The reply to a successful [`Attach`].
 #[derive(Debug)]
 pub struct Attached {
     /// The session.
     pub session: SessionRef,
-    /// The silence after which it gets a heartbeat.
+    /// The heartbeat interval.
     pub heartbeat: Duration,
 }
 
-/// From where a stream reads on: what is pending from one sequence up to the place, then the log from there.
+/// A stream's read position. It gets the pending deliveries in `pending_from..log_from`, then the log from `log_from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogPlace {
     /// The first sequence whose pending deliveries have not been sent again.
@@ -276,19 +276,19 @@ pub struct LogPlace {
 }
 
 impl LogPlace {
-    /// Where a stream begins that gets the log from a sequence on: what is pending before that goes ahead.
+    /// Returns the position of a new stream that gets all earlier pending deliveries, then the log from `log_from`.
     #[must_use]
     pub const fn beginning(log_from: u64) -> Self {
         Self { pending_from: 0, log_from }
     }
 }
 
-/// Whole messages for one stream.
+/// A batch of complete SSE messages for one stream.
 #[derive(Debug, Default)]
 pub struct LogPage {
     /// The messages.
     pub text: Vec<u8>,
-    /// From where it reads on, once its socket has drained; none: it is live.
+    /// Where the next page starts, or `None` if the stream is now live.
     pub next: Option<LogPlace>,
 }
 

@@ -10,6 +10,7 @@
 //!
 //! [`Sessions`] implements [`Protocol`] and runs each component once per event loop iteration. The module is a state
 //! machine that uses no sockets, clocks or files. `docs/sessions-internals.md` follows an event through the components.
+//! Section numbers such as "protocol §2" refer to `docs/protocol-sessions.md`.
 
 pub mod admin;
 pub mod announce;
@@ -56,11 +57,10 @@ use owner::SessionOwner;
 use shared::SessionsShared;
 use streams::Streams;
 
-/// What a turn may look at: events taken in by the owner, streams that are given something.
+/// The work limit per event loop iteration. It counts events that the owner handles and streams that receive text.
 const PACE: Pace = Pace { looks_per_turn: 4096, large_bytes: 1 << 20 };
 
-/// No body is longer, whatever `AEP_MAX_BODY` allows: an event may have to be stored, and SQLite takes no value of 10⁹
-/// bytes.
+/// Caps `AEP_MAX_BODY`, because an event may have to be stored and SQLite limits a value to 10⁹ bytes.
 const BODY_BYTES_MAX: usize = 512 << 20;
 
 /// The session transport of one core.
@@ -72,15 +72,14 @@ pub struct Sessions {
     owner: SessionOwner,
     streams: Streams,
     admin: Admin,
-    /// Mail for the owner that has not been acted on.
     for_owner: Inflow<SessionMail>,
-    /// Mail for streams and bodies that has not been acted on.
+    /// Unprocessed messages for this core's streams, POSTs and admin requests.
     for_clients: Inflow<SessionMail>,
     sent: Outbound,
 }
 
 impl Sessions {
-    /// The session transport of `core`.
+    /// Creates the session transport of `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
@@ -96,7 +95,6 @@ impl Sessions {
         }
     }
 
-    /// Nothing is left of all that was here.
     #[cfg(test)]
     fn check_empty(&self) {
         assert!(self.is_quiescent() && self.shared.sessions() == 0 && self.shared.subscribing.get().is_empty());
@@ -104,7 +102,7 @@ impl Sessions {
         self.owner.check_empty();
     }
 
-    /// Acts on what has come for the owner, as far as this turn may go.
+    /// Handles messages for the owner, up to this iteration's work limit.
     fn run_owner(&mut self, at: Moment) {
         while let Some((from, mail, slice)) = self.for_owner.take() {
             let rest = self.owner.take(at, &mut self.sent, from, mail);
@@ -116,7 +114,7 @@ impl Sessions {
         }
     }
 
-    /// Acts on what has come for this core's clients, as far as this turn may go.
+    /// Handles messages for this core's clients, up to this iteration's work limit.
     fn run_clients(&mut self, out: &mut dyn Outbox) {
         while let Some((from, mail, slice)) = self.for_clients.take() {
             slice.spend(1);
@@ -166,7 +164,7 @@ impl Sessions {
         }
     }
 
-    /// Hands over what has been posted, as far as there is room.
+    /// Queues the next part of each POST for its owner, subject to backpressure. Returns whether a POST is blocked.
     fn hand_over(&mut self, out: &mut dyn Post<SessionMail>) -> bool {
         let (owners, sent) = (&self.shared.owners, &mut self.sent);
         let admits = out.out().admits(SESSIONS.group);
@@ -182,7 +180,7 @@ impl Sessions {
         waits
     }
 
-    /// Sends what the roles of this core have for others, and for each other.
+    /// Sends the queued inter-core messages, each on its lane.
     fn carry(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
             match mail {
@@ -203,7 +201,6 @@ impl Sessions {
         }
     }
 
-    /// `POST /aep/events`
     fn publish(&mut self, conn: ConnId, request: &Request<'_>, tenant: Option<&str>) -> Result<Verdict, Response> {
         let session = endpoints::session_within(request.target, tenant)?;
         let bytes_max = self.shared.limits.body_bytes_max.min(BODY_BYTES_MAX);
@@ -212,7 +209,6 @@ impl Sessions {
         Ok(Verdict::ReadBody { tag: kind.tag(), bytes_max })
     }
 
-    /// `GET /aep/events`
     fn stream(
         &mut self,
         out: &mut dyn Post<SessionMail>,
@@ -234,7 +230,6 @@ impl Sessions {
         Ok(Verdict::Later)
     }
 
-    /// `GET /aep/api/stats`
     fn stats(&self) -> Response {
         let metrics = &self.shared.metrics;
         let mut stats = ObjectWriter::with_capacity(96);
@@ -419,7 +414,7 @@ impl Protocol for Sessions {
             || self.intake.has_work()
             || !self.for_owner.is_empty()
             || !self.for_clients.is_empty();
-        // Who waits for room is woken when there is more than there was.
+        // Run again if backpressure has already ended. Otherwise its end wakes this core.
         let has_room = waits && out.out().admits(SESSIONS.group) == Admits::Everything;
         if reads_on || has_room { Work::Left } else { work }
     }

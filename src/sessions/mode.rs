@@ -1,22 +1,22 @@
-//! How an event is delivered (contract §4).
+//! Delivery modes (protocol §4).
 
-/// From the weakest to the strongest.
+/// A delivery guarantee. The variants ascend from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum DeliveryMode {
-    /// Once, to who is there.
+    /// Sent without acknowledgement or retries.
     #[default]
     BestEffort,
-    /// Until it is acknowledged.
+    /// Retried until it is acknowledged or becomes a dead letter.
     AtLeastOnce,
-    /// The same, and the session's whole log is kept.
+    /// Like `AtLeastOnce`, and the session's whole log is stored.
     Replayable,
 }
 
 impl DeliveryMode {
-    /// All of them.
+    /// All modes.
     pub const ALL: [Self; 3] = [Self::BestEffort, Self::AtLeastOnce, Self::Replayable];
 
-    /// Its word on the wire.
+    /// Returns the wire name.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -26,13 +26,13 @@ impl DeliveryMode {
         }
     }
 
-    /// The mode of that word.
+    /// Parses a wire name.
     #[must_use]
     pub fn of(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mode| mode.word() == word)
     }
 
-    /// Whether deliveries are pending until they are acknowledged.
+    /// Returns whether deliveries are pending until they are acknowledged.
     #[must_use]
     pub fn is_tracked(self) -> bool {
         self > Self::BestEffort

@@ -1,4 +1,4 @@
-//! Restores sessions from the store at startup, and saves their positions at shutdown (contract §5).
+//! Restores sessions from the store at startup, and saves their positions at shutdown (protocol §5).
 //!
 //! Only streams and the logs in memory are lost. After a clean stop, a log continues with its next sequence. After a
 //! crash, it skips every sequence that may have been used.
@@ -30,10 +30,10 @@ use super::pending::retry::RetryPolicy;
 use super::pending::{Nack, Pending, PendingKey, queue};
 use crate::protocol::moment::{Moment, milliseconds};
 
-/// Gives every core its sessions, subscriptions and pending deliveries. `cores` are all of them, in order.
+/// Restores each core's sessions, subscriptions and pending deliveries. `cores` must hold all cores, in order.
 ///
 /// # Errors
-/// The file cannot be read.
+/// The database cannot be read.
 pub fn recover(
     each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), StoreError>,
     found: Recovered,
@@ -135,7 +135,7 @@ pub(super) fn save_positions(desk: &mut Desk) {
     desk.ledger.commit();
 }
 
-/// The clock of a process begins with it.
+/// The monotonic time at process start.
 const START: Now = Now(0);
 
 /// Converts milliseconds since 1970 to the clock of a process that started at `time`.
@@ -196,7 +196,6 @@ fn lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow) {
     }
 }
 
-/// Restores the nack of a pending delivery.
 fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, time: SystemTime) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
@@ -205,7 +204,6 @@ fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, time: SystemTim
     session.deliveries.track(key, pending.rejected_earlier(nack, milliseconds(time).saturating_sub(row.at_ms), START));
 }
 
-/// One of its subscriptions.
 fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
     let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
@@ -227,7 +225,6 @@ fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
     desk.subscribers.enter(&desk.book, SubscriptionRef { session: of, number: row.number });
 }
 
-/// One of its pending deliveries.
 fn delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, time: SystemTime) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };

@@ -1,4 +1,4 @@
-//! What the session transports of all cores share: bounds, and a few atomics.
+//! The settings and atomic counters that the session transports of all cores share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,25 +30,24 @@ impl DedupLimits {
     }
 }
 
-/// See the module. Each core has its own of these; a reload changes bounds in all of them.
+/// The state shared by all cores. A reload gives each core a copy with the new limits and the same counters.
 #[derive(Debug, Clone)]
 pub struct SessionsShared {
-    /// Every bound that can be set.
+    /// The configured limits.
     pub limits: Limits,
-    /// What all cores count.
+    /// The metrics of all cores.
     pub metrics: Metrics,
-    /// Which types of events are taken.
+    /// The accepted event types.
     pub types: TypeRule,
-    /// Who owns a session.
+    /// Maps a session name to its owner core.
     pub owners: Owners,
     /// Open sessions of all cores.
     open: Arc<AtomicUsize>,
     /// Dormant subscriptions of all cores.
     pub(crate) dormant: Arc<AtomicUsize>,
-    /// The cores whose sessions have subscriptions: they are sent what is posted. A core is in before anybody is told
-    /// of its first subscription.
+    /// The cores that have subscriptions, and so receive posted events. A core joins before it confirms its first one.
     pub subscribing: Arc<SharedCoreMask>,
-    /// Dead letters that somebody is dealing with.
+    /// The dead letters that are being redriven or deleted.
     pub letters: LetterClaims,
     pub(crate) dedup: DedupLimits,
     /// Limits the warnings about new dead letters.
@@ -58,7 +57,7 @@ pub struct SessionsShared {
 }
 
 impl SessionsShared {
-    /// What so many cores share.
+    /// Creates the shared state for `cores` cores.
     #[must_use]
     pub fn new(limits: Limits, types: TypeRule, cores: usize, metrics: Metrics) -> Self {
         Self {
@@ -76,35 +75,34 @@ impl SessionsShared {
         }
     }
 
-    /// Returns how many recent deliveries each core remembers.
     pub(crate) fn dedup_capacity(&self) -> usize {
         self.dedup.entries_max.div_ceil(self.owners.cores())
     }
 
-    /// The same with other bounds.
+    /// Returns a copy with new limits.
     #[must_use]
     pub fn reloaded(&self, limits: &Limits) -> Self {
         Self { limits: limits.clone(), ..self.clone() }
     }
 
-    /// Counts one more session, if there may be one.
+    /// Counts a new open session. Returns false if the limit has been reached.
     #[must_use]
     pub fn open_session(&self) -> bool {
         let one_more = |open: usize| (open < self.limits.open_sessions_max).then_some(open + 1);
         self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
 
-    /// Counts a session that was open when the process began.
+    /// Counts a restored session, regardless of the limit.
     pub fn recover_session(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A session is over.
+    /// Stops counting a session as open.
     pub fn end_session(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Open sessions of all cores.
+    /// Returns the number of open sessions on all cores.
     #[must_use]
     pub fn sessions(&self) -> usize {
         self.open.load(Ordering::Relaxed)

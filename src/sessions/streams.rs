@@ -1,11 +1,11 @@
-//! The event streams of one core, whichever core owns the session that they watch (contract §2, §3).
+//! Writes to one core's event streams, whichever cores own their sessions (protocol §2, §3).
 //!
-//! A stream waits to be attached, reads pages at the pace of its socket, and is live behind the last one. It knows
-//! messages and places, and no envelope.
+//! A stream waits to be attached, reads pages at the pace of its socket, and is live after the last page. This module
+//! handles formatted text and never parses events.
 //!
-//! Invariants: live text of a session reaches its live streams only, in the order of the owner's mail; a stream is
-//! given a page only when its socket has taken the one before; who has no room for live text is ended, nothing is left
-//! out; the owner is told of every end, once.
+//! Invariants: live text reaches only live streams, in the owner's order. A stream requests a page only when its write
+//! queue is empty. A stream that cannot queue live text is disconnected, so nothing is skipped. The owner is notified
+//! once of every stream that closes.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -20,17 +20,16 @@ use crate::wire::http1::chunk::StreamFraming;
 
 use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef, StreamOrder};
 
-/// Streams told in one turn that the process ends.
+/// Streams closed per iteration during shutdown.
 const GOODBYES_PER_TURN: usize = 1024;
 
-/// A session, from any core.
+/// Identifies a session across cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Watched {
     owner: CoreId,
     session: SessionRef,
 }
 
-/// A connection that asked for a session's stream.
 #[derive(Debug)]
 struct SessionStream {
     framing: StreamFraming,
@@ -39,45 +38,45 @@ struct SessionStream {
 
 #[derive(Debug, Clone, Copy)]
 enum StreamStage {
-    /// The owner has been asked.
+    /// It waits for the owner to attach it.
     Asking,
-    /// It reads pages: on from there, once its socket has drained. None while a page is on its way.
+    /// It reads pages, and requests this position once its write queue is empty. `None` while a page is in flight.
     Reading(Watched, Option<LogPlace>),
-    /// It gets what is new, from that place in its group.
+    /// It receives live text, and has this index in its group.
     Live(Watched, u32),
 }
 
-/// The live streams of one session, by their framing.
+/// One session's streams on this core. The live ones are grouped by framing.
 #[derive(Debug, Default)]
 struct Audience {
     groups: [RunGroup<ConnId>; 2],
-    /// Streams of this core that watch it, live or not.
+    /// The number of streams, live or not.
     streams: usize,
-    /// Live streams that have not taken what the owner waits for.
+    /// The live streams that must empty their write queues before the owner gets `Taken`.
     untaken: HashSet<ConnId>,
-    /// The session is over: who reads on ends behind its last page.
+    /// The session has ended, so a stream closes after its last page.
     is_over: bool,
 }
 
-/// See the module.
+/// The event streams of one core.
 #[derive(Debug, Default)]
 pub struct Streams {
     streams: ByConn<SessionStream>,
     audiences: HashMap<Watched, Audience>,
-    /// Those with text that has not been pushed yet.
+    /// The sessions with live text that is not in the write queues yet.
     fresh: Vec<Watched>,
-    /// Streams that wait to be attached.
+    /// The number of streams that wait to be attached.
     asking: usize,
 }
 
 impl Streams {
-    /// A connection has asked for a stream; the owner of its session will answer.
+    /// Registers a stream that waits for the owner to attach it.
     pub fn ask(&mut self, conn: ConnId, framing: StreamFraming) {
         self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Asking });
         self.asking += 1;
     }
 
-    /// The owner has attached the stream. Who has left meanwhile is detached again.
+    /// Starts the response of an attached stream, or detaches the stream if its client has disconnected meanwhile.
     pub fn attach(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, conn: ConnId, to: Attached) {
         let Attached { session, heartbeat } = to;
         let watched = Watched { owner, session };
@@ -91,14 +90,14 @@ impl Streams {
         out.open_event_stream(conn, event_stream(SESSIONS.group, b": heartbeat\n\n", heartbeat));
     }
 
-    /// The owner does not attach the stream, which is answered by who knows why.
+    /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
     pub fn refuse(&mut self, conn: ConnId) -> bool {
         let was_asking = self.streams.remove(conn).is_some();
         self.asking -= usize::from(was_asking);
         was_asking
     }
 
-    /// A page has come.
+    /// Writes a page to a stream, which becomes live after the last one.
     pub fn read(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
         let Some(stream) = self.streams.get_mut(conn) else { return };
         let StreamStage::Reading(watched, _) = stream.stage else { return };
@@ -106,7 +105,7 @@ impl Streams {
         if !page.text.is_empty() {
             let mut framed = Vec::with_capacity(page.text.len() + 16);
             framing.encode(&mut framed, &page.text);
-            // One page at a time is all that is queued so.
+            // This may exceed the queue's limit, but only by one page.
             out.push_always(conn, &framed, 0);
         }
         if page.next.is_some() {
@@ -126,7 +125,7 @@ impl Streams {
         }
     }
 
-    /// The socket has taken everything: a page, behind which the next is asked for, or what the owner waits for.
+    /// Handles an emptied write queue: requests the next page, or confirms paced live text.
     pub fn on_drained(&mut self, sent: &mut Outbound, conn: ConnId) {
         match self.streams.get_mut(conn).map(|stream| &mut stream.stage) {
             Some(StreamStage::Reading(watched, next)) => {
@@ -142,7 +141,7 @@ impl Streams {
         }
     }
 
-    /// The owner waits until every live stream of a session has taken what it was given up to now.
+    /// Sends the owner `Taken` once all live streams of a session have emptied their write queues.
     pub fn pace(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, session: SessionRef) {
         let watched = Watched { owner, session };
         self.settle(out, watched);
@@ -158,7 +157,7 @@ impl Streams {
         }
     }
 
-    /// A stream has taken what the owner waits for, or will not.
+    /// Stops waiting for one stream, and sends `Taken` if it was the last.
     fn take(&mut self, sent: &mut Outbound, Watched { owner, session }: Watched, conn: ConnId) {
         let Some(audience) = self.audiences.get_mut(&Watched { owner, session }) else { return };
         if audience.untaken.remove(&conn) && audience.untaken.is_empty() {
@@ -166,7 +165,7 @@ impl Streams {
         }
     }
 
-    /// What is new in a session. Answers for how many streams it was framed.
+    /// Frames live text for a session's live streams. Returns their number.
     pub fn hear(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
         let watched = Watched { owner, session };
         let Some(audience) = self.audiences.get_mut(&watched) else { return 0 };
@@ -187,7 +186,7 @@ impl Streams {
         listeners
     }
 
-    /// The streams of a session get their heartbeat after another silence. Answers how many streams were looked at.
+    /// Changes the heartbeat interval of a session's streams. Returns how many streams it examined.
     pub fn set_heartbeat(&self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, interval: Duration) -> usize {
         let mut looked = 0;
         for (conn, stream) in self.streams.iter() {
@@ -204,7 +203,7 @@ impl Streams {
         looked
     }
 
-    /// The session is over: its live streams end behind what they have been given.
+    /// Closes an ended session's live streams after their queued text.
     pub fn end(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef) {
         let watched = Watched { owner, session };
         self.settle(out, watched);
@@ -258,7 +257,7 @@ impl Streams {
         }
     }
 
-    /// Pushes what has been heard in this turn.
+    /// Moves this iteration's live text to the streams' write queues.
     pub fn settle_all(&mut self, out: &mut dyn Outbox) {
         while let Some(watched) = self.fresh.pop() {
             self.settle(out, watched);
@@ -276,7 +275,7 @@ impl Streams {
         }
     }
 
-    /// The stream ends, or its client left before it began.
+    /// Removes a stream, and notifies the owner if it was attached.
     pub fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
         let Some(SessionStream { framing, stage }) = self.streams.remove(conn) else { return };
         let watched = match stage {
@@ -309,19 +308,19 @@ impl Streams {
         }
     }
 
-    /// Whether some wait to be attached.
+    /// Returns whether any stream waits to be attached.
     #[must_use]
     pub fn is_asking(&self) -> bool {
         self.asking > 0
     }
 
-    /// Whether there are none, nor anything of those that were.
+    /// Returns whether no stream or related state remains.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty() && self.audiences.is_empty() && self.fresh.is_empty() && self.asking == 0
     }
 
-    /// The process ends: so many streams as a turn may tell are told, and forgotten.
+    /// Closes a batch of streams with a `shutting-down` comment.
     pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
         let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(GOODBYES_PER_TURN).collect();
         for conn in some {
@@ -341,7 +340,7 @@ const fn index(framing: StreamFraming) -> usize {
     }
 }
 
-/// Ends a stream that has no room for what is new. Its client comes back to where it was.
+/// Disconnects a stream whose write queue is full. Its client can resume with `Last-Event-ID`.
 pub fn cut(out: &mut dyn Outbox, conn: ConnId) {
     // An event stream has no close code.
     out.cut(conn, b"", WebSocketClose { code: 0, reason: "" }, Ending::SlowConsumer);

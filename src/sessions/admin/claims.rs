@@ -1,14 +1,14 @@
-//! Which dead letters are being tried anew or deleted, on whichever core: each by one request at a time.
+//! Lets only one request at a time, on any core, redrive or delete a dead letter.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// See the module.
+/// The ids of the claimed dead letters, shared by all cores.
 #[derive(Debug, Clone, Default)]
 pub struct LetterClaims(Arc<Mutex<HashSet<String>>>);
 
 impl LetterClaims {
-    /// Claims a dead letter, unless somebody has.
+    /// Claims a dead letter. Returns `None` if it is already claimed.
     #[must_use]
     pub fn claim(&self, id: String) -> Option<LetterClaim> {
         let claim = self.lock().insert(id.clone());
@@ -20,7 +20,7 @@ impl LetterClaims {
     }
 }
 
-/// A dead letter that nobody else may touch while this is held.
+/// Exclusive access to a dead letter, released on drop.
 #[derive(Debug)]
 pub struct LetterClaim {
     claims: LetterClaims,

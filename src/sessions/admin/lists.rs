@@ -1,8 +1,7 @@
-//! Lists for the administrator (contract §6): what is asked, a page made of every core's records, and what a record
-//! says.
+//! Paginated admin lists (protocol §6): query parsing, merging of the cores' records, and response bodies.
 //!
-//! Keys are texts that sort as the records do, the newest last. Where a page ends, its last key is where the next one
-//! begins, so nothing is told twice or left out, whatever comes and goes meanwhile.
+//! Keys are strings that sort oldest first. A page starts after the last key of the previous one, so concurrent changes
+//! cause no repeated or skipped records.
 
 use std::borrow::Cow;
 
@@ -15,15 +14,15 @@ use crate::wire::url::Target;
 
 use super::super::error;
 
-/// Bytes of a page's records; the first one always comes.
+/// The most bytes of records in a page. The first record is included even if it is larger.
 pub const LIST_BYTES_MAX: usize = 1 << 20;
-/// Records of a page: by default, and at most.
+/// The default and the maximum number of records per page.
 const LIMITS: [usize; 2] = [100, 1000];
 
-/// What a list is of.
+/// The kind of record in a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminList {
-    /// Deliveries that nobody has settled.
+    /// Unacknowledged deliveries.
     Pending,
     /// Subscriptions.
     Subscriptions,
@@ -31,50 +30,48 @@ pub enum AdminList {
     DeadLetters,
 }
 
-/// A page that is asked for.
+/// A request for one page of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListAsk {
-    /// What of.
+    /// The list.
     pub of: AdminList,
-    /// Whose; none: everybody's.
+    /// The tenant, or `None` for all.
     pub tenant: Option<String>,
-    /// Behind this key.
+    /// The page starts after this key.
     pub after: Option<String>,
-    /// So many records at most.
+    /// The maximum number of records.
     pub limit: usize,
 }
 
-/// What one core has for a page.
+/// One core's contribution to a page.
 #[derive(Debug, Default)]
 pub struct ListPart {
-    /// Records that there are in all.
+    /// The core's total number of records.
     total: u64,
-    /// The first of those asked for, each with its key, in order.
+    /// The first requested records with their keys, in order.
     records: Vec<(String, Vec<u8>)>,
-    /// Of these records.
     bytes: usize,
-    /// Whether there are more.
     more: bool,
 }
 
-/// A page as it is answered.
+/// A finished page.
 #[derive(Debug)]
 pub struct ListedPage {
-    /// The member that tells how many records there are in all.
+    /// The JSON member that holds the total or, for `subscriptions`, the records.
     pub name: &'static str,
-    /// How many.
+    /// The number of records in the whole list.
     pub total: u64,
     /// The records, as JSON.
     pub records: Vec<Vec<u8>>,
-    /// Where the next page begins, if there is one.
+    /// The `after` key for the next page, if there is one.
     pub next: Option<String>,
 }
 
 impl ListAsk {
-    /// What a request's query asks for.
+    /// Parses a request's query string.
     ///
     /// # Errors
-    /// 400: a limit that is none, or a value that does not decode.
+    /// 400 if `limit` is invalid or a value cannot be decoded.
     pub fn read(of: AdminList, target: Target<'_>) -> Result<Self, Response> {
         let text = |name: &str| {
             target
@@ -95,7 +92,7 @@ impl ListAsk {
         Ok(Self { of, tenant: owned(text("tenant_id")?), after: owned(text("after")?), limit })
     }
 
-    /// Whether a record of that tenant is asked for.
+    /// Returns whether the request includes the records of `tenant`.
     #[must_use]
     pub fn is_of(&self, tenant: Option<&str>) -> bool {
         self.tenant.is_none() || self.tenant.as_deref() == tenant
@@ -103,13 +100,13 @@ impl ListAsk {
 }
 
 impl ListPart {
-    /// A part without records yet, of so many that there are in all.
+    /// Creates an empty part of a list that has `total` records.
     #[must_use]
     pub fn of(total: u64) -> Self {
         Self { total, ..Self::default() }
     }
 
-    /// Adds a record, which comes behind all before it. Answers whether the part takes more.
+    /// Appends a record. Keys must ascend. Returns false, without appending, if the part is full.
     pub fn push(&mut self, ask: &ListAsk, key: String, record: Vec<u8>) -> bool {
         let bytes = self.bytes + record.len();
         if self.records.len() >= ask.limit || (bytes > LIST_BYTES_MAX && !self.records.is_empty()) {
@@ -122,11 +119,11 @@ impl ListPart {
     }
 }
 
-/// One page of what all cores have.
+/// Merges the cores' parts into one page.
 #[must_use]
 pub fn merge(ask: &ListAsk, parts: Vec<ListPart>) -> ListedPage {
     let total = parts.iter().map(|part| part.total).sum();
-    // A core that has more has nothing to say of what lies behind its last record.
+    // The page must end at the last key of a truncated part, because that core's next key is unknown.
     let known_to =
         parts.iter().filter(|part| part.more).filter_map(|part| part.records.last()).map(|(key, _)| key).min();
     let known_to = known_to.cloned();
@@ -146,7 +143,7 @@ pub fn merge(ask: &ListAsk, parts: Vec<ListPart>) -> ListedPage {
 }
 
 impl ListedPage {
-    /// `{"pending":n,"records":[…],"next"?}`. The subscriptions are themselves what the name stands for.
+    /// Returns `{"pending":n,"records":[…],"next"?}`. The member `subscriptions` holds the records instead of a total.
     #[must_use]
     pub fn response(&self) -> Response {
         let records = array(&self.records);
@@ -162,14 +159,14 @@ impl ListedPage {
     }
 }
 
-/// A page of dead letters as they lie in the file, of so many that there are in all.
+/// Builds a page of dead letters from database rows.
 #[must_use]
 pub fn dead_letters(total: u64, rows: &[DeadLetterRow], more: bool) -> ListedPage {
     let next = rows.last().filter(|_| more).map(|row| row.id.clone());
     ListedPage { name: "deadLettered", total, records: rows.iter().map(dead_letter).collect(), next }
 }
 
-/// The record of a dead letter: its id, and all that is told of it.
+/// Serializes a dead letter: its id, session and creation time, followed by the members of its payload.
 fn dead_letter(row: &DeadLetterRow) -> Vec<u8> {
     let mut record = ObjectWriter::with_capacity(row.payload.len() + 160);
     record.string("id", &row.id);
@@ -204,7 +201,7 @@ mod tests {
         let all = || vec![part(&["a", "d"], false), part(&["b", "c"], false)];
         assert_eq!(merged(9, all()), ("a b c d".to_owned(), None));
         assert_eq!(merged(3, all()), ("a b c".to_owned(), Some("c".to_owned())));
-        // The second core has more behind c: whether it comes before d is not known.
+        // The second core's next key after c might precede d.
         let more = vec![part(&["a", "d"], false), part(&["b", "c"], true)];
         assert_eq!(merged(9, more), ("a b c".to_owned(), Some("c".to_owned())));
         assert_eq!(merged(9, vec![part(&["a"], true)]), ("a".to_owned(), Some("a".to_owned())));

@@ -1,10 +1,10 @@
-//! What the administrator asks (contract §6): what is pending, who subscribes, what was given up; and to try that anew.
+//! The admin API (protocol §6): lists pending deliveries, subscriptions and dead letters, and redrives or deletes them.
 //!
-//! Pending deliveries and subscriptions are the owners': every core tells its part, and these are merged by key
-//! (`protocol/gather.rs`). Dead letters are in the file alone, so the store is asked. Counts are the metrics'.
+//! Pending deliveries and subscriptions are gathered from all cores and merged by key (`protocol/gather.rs`). Dead
+//! letters exist only in the database.
 //!
-//! Invariants: a dead letter leaves the file only behind what has taken its place; it is dealt with by one request at a
-//! time (`claims.rs`), until the store has been told of the outcome.
+//! Invariants: a redriven dead letter is deleted only after its new deliveries are written. One request at a time works
+//! on a dead letter (`claims.rs`), until its outcome has been sent to the store.
 
 pub mod claims;
 pub mod lists;
@@ -26,20 +26,20 @@ use claims::{LetterClaim, LetterClaims};
 use lists::{AdminList, LIST_BYTES_MAX, ListAsk, ListPart};
 use questions::{AdminAsk, AdminPart};
 
-/// An answer being made of the parts of all cores.
+/// A response that is being assembled from all cores' replies.
 #[derive(Debug)]
 pub enum Gathered {
     /// A page of a list.
     List(Arc<ListAsk>, Vec<ListPart>),
-    /// A dead letter being tried anew.
+    /// A redrive of a dead letter.
     Redrive {
         /// The dead letter.
         letter: Arc<DeadLetterRow>,
-        /// For this request alone.
+        /// Excludes other requests from the dead letter.
         claim: LetterClaim,
         /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
         is_afresh: bool,
-        /// How many subscriptions have it.
+        /// How many subscriptions received the event.
         taken: usize,
         /// Whether some core could not store it.
         is_refused: bool,
@@ -83,24 +83,24 @@ impl Gathering for Gathered {
     }
 }
 
-/// Why the store was asked for dead letters.
 #[derive(Debug)]
 enum AskedFor {
-    /// To list them, with this total instead of that of all tenants.
+    /// List them. A given total replaces the total of all tenants.
     List(Option<u64>),
-    /// To count a tenant's, before this page of them or else before the tenant's statistics.
+    /// Count a tenant's, then respond with this page or else with the tenant's statistics.
     Count(Option<ListAsk>),
-    /// To count a session's, before this page of them.
+    /// Count a session's, then respond with this page.
     SessionCount(SessionLetters),
-    /// To be tried anew.
-    Redrive { claim: LetterClaim, to_all: bool },
-    /// To be deleted.
+    Redrive {
+        claim: LetterClaim,
+        to_all: bool,
+    },
     Drop(LetterClaim),
-    /// To check its tenant before it is claimed for a redrive (with the `to_all` flag) or for deletion.
+    /// Check its tenant before it is claimed for a redrive (with the `to_all` flag) or for deletion.
     Ownership(Option<bool>),
 }
 
-/// The administrator's requests of one core.
+/// The admin requests in progress on one core.
 #[derive(Debug)]
 pub struct Admin {
     core: CoreId,
@@ -110,18 +110,18 @@ pub struct Admin {
     /// Queries to the store by token, each with the tenant that its request is confined to.
     asked: HashMap<u64, (ConnId, AskedFor, Option<String>)>,
     tokens: u64,
-    /// Dead letters that are to leave the file.
+    /// Dead letter deletions that have not been passed to the ledger yet.
     settled: Vec<Edit>,
     claims: LetterClaims,
-    /// Claims on those that are leaving it in this turn.
+    /// Claims on the dead letters that are deleted in this iteration.
     settling: Vec<LetterClaim>,
 }
 
-/// Tokens from here on are the administrator's.
+/// The lowest store query token of the admin API. Lower tokens belong to the owner.
 pub const FIRST_TOKEN: u64 = 1 << 63;
 
 impl Admin {
-    /// Nobody has asked anything.
+    /// Creates the admin API state of `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: &SessionsShared, store: StoreHandle) -> Self {
         let cores = shared.owners.cores();
@@ -138,12 +138,12 @@ impl Admin {
         }
     }
 
-    /// Somebody asks for a list that the owners have.
+    /// Starts listing pending deliveries or subscriptions.
     pub fn list(&mut self, conn: ConnId, ask: ListAsk) {
         self.gatherings.push(conn, Gathered::List(Arc::new(ask), Vec::new()));
     }
 
-    /// Somebody asks for dead letters.
+    /// Starts listing dead letters.
     pub fn list_dead_letters(&mut self, conn: ConnId, ask: ListAsk) {
         self.page_dead_letters(conn, ask, None);
     }
@@ -168,15 +168,14 @@ impl Admin {
         self.ask(conn, AskedFor::List(total), question, None);
     }
 
-    /// Somebody wants a dead letter to be tried anew.
+    /// Starts redriving a dead letter to its own session.
     ///
     /// # Errors
-    /// 409: another request is dealing with it.
+    /// 409 if another request has claimed the dead letter.
     pub fn redrive(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
         self.redrive_to(conn, id, false, None)
     }
 
-    /// Deletes a subscription, whichever core has it.
     pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
         self.gatherings.push(conn, Gathered::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));
     }
@@ -197,15 +196,15 @@ impl Admin {
         Ok(())
     }
 
-    /// Somebody deletes a dead letter.
+    /// Starts deleting a dead letter.
     ///
     /// # Errors
-    /// 409: another request is dealing with it.
+    /// 409 if another request has claimed the dead letter.
     pub fn drop_dead_letter(&mut self, conn: ConnId, id: &str) -> Result<(), Response> {
         self.drop_within(conn, id, None)
     }
 
-    /// Deletes a dead letter, unless it belongs to another tenant than the given one.
+    /// Deletes a dead letter. If `tenant` is given, the dead letter must belong to it.
     pub(crate) fn drop_within(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) -> Result<(), Response> {
         let why = if tenant.is_some() { AskedFor::Ownership(None) } else { AskedFor::Drop(self.claim(id)?) };
         self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
@@ -230,7 +229,7 @@ impl Admin {
         self.tokens
     }
 
-    /// The store has answered.
+    /// Handles the result of a store query. Returns the response if the request is complete.
     pub fn on_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
         let (conn, asked, tenant) = self.asked.remove(&token)?;
         let (mut rows, more, count) = match found {
@@ -279,7 +278,8 @@ impl Admin {
         }
     }
 
-    /// Behind what the store is told in a turn: begins the next gathering, if none is under way.
+    /// Releases this iteration's claims, and starts the next query of all cores if none is running. Must be called
+    /// after the ledger's commit.
     pub fn go_on(&mut self, sent: &mut Outbound) {
         self.settling.clear();
         if let Some(ask) = self.gatherings.begin(self.cores) {
@@ -292,7 +292,7 @@ impl Admin {
         sent.extend(cores.map(|core| (core, SessionMail::Ask(ask.clone()))));
     }
 
-    /// A core has told its part.
+    /// Handles one core's reply. Returns the response once all cores have replied.
     pub fn on_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
         match self.gatherings.take(part, self.cores)? {
             NextAsk::Ask(ask) => {
@@ -339,29 +339,29 @@ impl Admin {
         self.settling.push(claim);
     }
 
-    /// Takes what the store is to be told: in the same turn, behind what has taken the place of a dead letter.
+    /// Takes the dead letter deletions. They must be committed in this iteration, after any redriven deliveries.
     pub fn settled(&mut self) -> impl Iterator<Item = Edit> + '_ {
         self.settled.drain(..)
     }
 
-    /// Dead letters that are held.
+    /// Returns the number of stored dead letters.
     #[must_use]
     pub fn dead_letters(&self) -> u64 {
         self.store.dead_letters()
     }
 
-    /// A client has left.
+    /// Abandons the cross-core query of a client that has disconnected.
     pub fn forget(&mut self, conn: ConnId) {
         self.gatherings.forget(conn);
     }
 
-    /// Whether nobody waits for an answer.
+    /// Returns whether no request is in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.asked.is_empty() && self.gatherings.is_empty()
     }
 
-    /// Whether there is something to begin.
+    /// Returns whether a cross-core query is ready to start.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.gatherings.has_work()

@@ -1,33 +1,33 @@
-//! What cores ask each other for the administrator, and what they answer.
+//! Inter-core queries and replies of the admin API.
 
 use std::sync::Arc;
 
 use super::lists::{ListAsk, ListPart};
 use crate::store::DeadLetterRow;
 
-/// What every core is asked.
+/// An admin query that is sent to every core.
 #[derive(Debug, Clone)]
 pub enum AdminAsk {
-    /// Some of its records.
+    /// List the core's records.
     List(Arc<ListAsk>),
-    /// To deliver a dead letter again.
+    /// Deliver a dead letter again.
     Redrive {
         /// The dead letter.
         letter: Arc<DeadLetterRow>,
         /// Whether it goes to every matching tracked subscription of its tenant, instead of its own session.
         is_afresh: bool,
     },
-    /// To delete the subscription with this id, if it belongs to this tenant or none is given.
+    /// Delete the subscription with this id, if it belongs to this tenant or none is given.
     Unsubscribe(Arc<str>, Option<Arc<str>>),
 }
 
-/// What a core answers.
+/// One core's reply to an [`AdminAsk`].
 #[derive(Debug)]
 pub enum AdminPart {
-    /// To [`AdminAsk::List`].
+    /// The core's records.
     List(ListPart),
-    /// To [`AdminAsk::Redrive`]: how many subscriptions have it; none if nothing can be stored.
+    /// How many subscriptions received the event, or `None` if it cannot be stored.
     Redriven(Option<usize>),
-    /// To [`AdminAsk::Unsubscribe`]: whether this core had the subscription; none if its end cannot be stored.
+    /// Whether this core had the subscription, or `None` if the deletion cannot be stored.
     Unsubscribed(Option<bool>),
 }

@@ -1,16 +1,12 @@
-//! Bytes → [`SessionEvent`]: the envelope of the session transport (contract §1), and its bytes as they are delivered
-//! (§3).
+//! Parses a [`SessionEvent`] (protocol §1) and serializes it for delivery (§3).
 //!
-//! An event is read once, by the core that it is posted to, and written for every session that gets it. So its text
-//! lies in one allocation: the event as posted, and behind it what does not stand there as it is needed, the strings
-//! that had escapes and what a posted `delivery` holds of others. All else are places in that text.
+//! An event is parsed by the core that receives it, and serialized for every session that gets it. One allocation holds
+//! the event as posted, followed by its unescaped strings and the publisher's own `delivery` members. The other fields
+//! are byte ranges in that text.
 //!
-//! Does not know: tenants, sessions, and what a payload says.
-//!
-//! Invariants: the event is one JSON object on one line, nothing around it; every place lies inside the text; an absent
-//! member is the place at 0, where the object opens and no value can be. What stands behind an event is no longer than
-//! the event, so 32 bits reach every place of the largest
-//! ([`MESSAGE_BYTES_MAX`](crate::limits::MESSAGE_BYTES_MAX)).
+//! Invariants: the event is one JSON object on one line. Every range lies inside the text. An absent member has a range
+//! that starts at 0, where no value can be. The appended text is no longer than the event, so 32-bit offsets suffice
+//! for [`MESSAGE_BYTES_MAX`](crate::limits::MESSAGE_BYTES_MAX).
 
 mod parse;
 pub(crate) mod receipt;
@@ -31,7 +27,7 @@ use receipt::TrackingReceipt;
 pub(crate) use splice::AttemptStamp;
 use splice::Splice;
 
-/// A piece of an event's text, bytes.
+/// A byte range in an event's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Place {
     start: u32,
@@ -50,7 +46,7 @@ impl Place {
     }
 }
 
-/// The members that are strings.
+/// The envelope's string members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EventMember {
@@ -86,23 +82,22 @@ pub enum EventMember {
     ExpiresAt,
 }
 
-/// How many [`EventMember`]s there are.
 const MEMBERS: usize = 15;
 
 const _: () = assert!(EventMember::ExpiresAt as usize + 1 == MEMBERS);
 
-/// One event, posted or the relay's own, that has passed every rule of §1 but the tenant's.
+/// An event with a valid envelope. Its tenant has not been checked.
 #[derive(Debug, Default)]
 pub struct SessionEvent {
     text: Box<str>,
-    /// Bytes of the event itself, at the beginning of the text.
+    /// The length of the event itself, at the start of `text`.
     json_bytes: u32,
     members: [Place; MEMBERS],
     payload: Place,
     splice: Splice,
-    /// Milliseconds since 1970.
+    /// In Unix milliseconds.
     expires_at: Option<i64>,
-    /// Rare, and larger than a pointer.
+    /// Boxed because it is rare.
     retry: Option<Box<RetryPolicy>>,
     /// The publisher asked for tracked delivery, and no core has found a tracked subscription for it yet.
     lacks_subscriber: AtomicBool,
@@ -112,38 +107,38 @@ pub struct SessionEvent {
 }
 
 impl SessionEvent {
-    /// As posted; without white space between its tokens if it came with line breaks.
+    /// Returns the event as posted, or compacted if it had line breaks.
     #[must_use]
     pub fn json(&self) -> &str {
         Place { start: 0, end: self.json_bytes }.of(&self.text)
     }
 
-    /// A member, unescaped; nothing if it is absent or null.
+    /// Returns an unescaped member, or `None` if it is absent or null.
     #[must_use]
     pub fn member(&self, member: EventMember) -> Option<&str> {
         let place = self.members[member as usize];
         (place.start > 0).then(|| place.of(&self.text))
     }
 
-    /// `id`, 1 to 256 bytes without control characters.
+    /// Returns `id`: 1 to 256 bytes without control characters.
     #[must_use]
     pub fn id(&self) -> &str {
         self.member(EventMember::Id).unwrap_or_default()
     }
 
-    /// `type`, without control characters.
+    /// Returns `type`, which has no control characters.
     #[must_use]
     pub fn kind(&self) -> &str {
         self.member(EventMember::Type).unwrap_or_default()
     }
 
-    /// `source`, not empty.
+    /// Returns `source`, which is not empty.
     #[must_use]
     pub fn source(&self) -> &str {
         self.member(EventMember::Source).unwrap_or_default()
     }
 
-    /// `payload`, any JSON.
+    /// Returns `payload`, which may be any JSON value.
     #[must_use]
     pub fn payload(&self) -> Value<'_> {
         let text = self.payload.of(&self.text);
@@ -151,13 +146,13 @@ impl SessionEvent {
         Value { kind, text, start: self.payload.start as usize }
     }
 
-    /// `expires_at`, milliseconds since 1970.
+    /// Returns `expires_at` in Unix milliseconds.
     #[must_use]
     pub fn expires_at(&self) -> Option<i64> {
         self.expires_at
     }
 
-    /// `delivery.retry`.
+    /// Returns `delivery.retry`.
     #[must_use]
     pub fn retry(&self) -> Option<RetryPolicy> {
         self.retry.as_deref().copied()
@@ -168,7 +163,6 @@ impl SessionEvent {
         self.lacks_subscriber.load(Ordering::Relaxed)
     }
 
-    /// Records that a tracked subscription matched.
     pub(crate) fn note_subscriber(&self) {
         self.lacks_subscriber.store(false, Ordering::Relaxed);
     }
@@ -210,7 +204,7 @@ impl SessionEvent {
         self.splice.write(out, &self.text, self.json_bytes, stamp, attempt);
     }
 
-    /// Bytes of memory it keeps.
+    /// Returns the event's memory use in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         size_of::<Self>() + self.text.len() + self.retry.as_deref().map_or(0, size_of_val)

@@ -1,7 +1,6 @@
-//! The rules of an envelope (contract §1), over one pass of the strict scanner.
+//! Validates an envelope (protocol §1) with one pass of the strict JSON scanner.
 //!
-//! Order of judgement: the JSON itself, the envelope, a credential in it, its version, its type. The first fault is the
-//! answer.
+//! The checks run in this order, and the first error is reported: JSON syntax, envelope, credentials, version, type.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -15,24 +14,24 @@ use crate::sessions::pending::retry::RetryPolicy;
 use crate::wire::json::{self, JsonFault, JsonFaultKind, Kind, MemberSpan, SlicedScan, Value};
 use crate::wire::rfc3339;
 
-/// Bytes of an `id` and of a `tenant_id`.
+/// The maximum length of `id` and `tenant_id`, in bytes.
 const ID_BYTES_MAX: usize = 256;
-/// Characters of a peer's word that a fault repeats.
+/// The most characters of client input that an error message quotes.
 const SHOWN_MAX: usize = 64;
-/// Members whose places the reader keeps room for; one huge event must not pin memory for ever.
+/// The capacity that the member list keeps between events, so that one huge event does not pin memory.
 const KEPT_MEMBERS_MAX: usize = 1024;
 
-/// Why a line is no event.
+/// Why a line is not a valid event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LineFault {
-    /// No JSON: nothing of the body is taken.
+    /// The line is not JSON, so the whole body is rejected.
     Json(JsonFault),
     /// This event alone is rejected.
     Event(SessionFault),
 }
 
 impl From<JsonFault> for LineFault {
-    /// What is nested too deep may be JSON, and is an event's own fault.
+    /// Converts a scanner error. Excessive nesting may still be valid JSON, so it rejects only that event.
     fn from(fault: JsonFault) -> Self {
         match fault.kind {
             JsonFaultKind::TooDeep => Self::Event(invalid(fault.to_string())),
@@ -47,25 +46,24 @@ impl From<SessionFault> for LineFault {
     }
 }
 
-/// Reads events, one at a time.
+/// The event parser.
 #[derive(Debug)]
 pub struct EventReader {
     types: TypeRule,
-    /// Those of the event being read.
     members: Vec<MemberSpan>,
 }
 
 impl EventReader {
-    /// A reader that takes events of these types.
+    /// Creates a parser that accepts the event types that `types` allows.
     #[must_use]
     pub const fn new(types: TypeRule) -> Self {
         Self { types, members: Vec::new() }
     }
 
-    /// The event that a line is.
+    /// Parses one line.
     ///
     /// # Errors
-    /// No JSON, or the first rule of §1 that is broken.
+    /// The line is not JSON, or breaks a rule of §1.
     pub fn read(&mut self, line: &[u8]) -> Result<SessionEvent, LineFault> {
         self.members.clear();
         self.members.shrink_to(KEPT_MEMBERS_MAX);
@@ -77,10 +75,10 @@ impl EventReader {
         }
     }
 
-    /// The same, of a line that `scan` has walked through.
+    /// Parses a line that `scan` has already scanned in slices.
     ///
     /// # Errors
-    /// As [`EventReader::read`].
+    /// As for [`EventReader::read`].
     pub fn finish(&mut self, line: &[u8], scan: &SlicedScan) -> Result<SessionEvent, LineFault> {
         let (document, members) = scan.finish(line)?;
         match on_one_line(document.root) {
@@ -90,10 +88,9 @@ impl EventReader {
     }
 }
 
-/// What the relay wrote itself, or has read before.
 impl EventReader {
-    /// An event that has been one already. Nothing is checked, so it may be nested deeper than what is posted: a dead
-    /// letter holds a whole event.
+    /// Parses an event that the relay built or has already accepted. The JSON is not validated again, so the nesting
+    /// limit does not apply: a dead letter contains a whole event.
     pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
         let root = json::value_at(std::str::from_utf8(json).ok()?, 0)?;
         self.members.clear();
@@ -110,7 +107,7 @@ impl EventReader {
     }
 }
 
-/// The value without what may not stand in a line, or ahead of it, unless it is without that already.
+/// Returns the value without line breaks and leading whitespace, or `None` if it has neither.
 fn on_one_line(root: Value<'_>) -> Option<Cow<'_, [u8]>> {
     let text = root.text.as_bytes();
     if json::has_line_break(text) {
@@ -125,7 +122,6 @@ fn invalid(message: impl Into<Cow<'static, str>>) -> SessionFault {
     SessionFault::new(ErrorCode::InvalidEnvelope, message)
 }
 
-/// What the envelope defines.
 #[derive(Debug, Clone, Copy)]
 enum KnownMember {
     Text(EventMember),
@@ -159,7 +155,7 @@ impl KnownMember {
         })
     }
 
-    /// Its place among all of them.
+    /// Returns its bit in the set of members seen.
     const fn index(self) -> usize {
         match self {
             Self::Text(member) => member as usize,
@@ -172,7 +168,7 @@ impl KnownMember {
 
 const _: () = assert!(KnownMember::Authorization.index() < u32::BITS as usize);
 
-/// What an event must have, in the order in which it is missed.
+/// The required string members, in the order in which they are checked.
 const REQUIRED: [(EventMember, &str); 5] = [
     (EventMember::Version, "aep_version"),
     (EventMember::Id, "id"),
@@ -181,7 +177,7 @@ const REQUIRED: [(EventMember, &str); 5] = [
     (EventMember::CreatedAt, "created_at"),
 ];
 
-/// The event that this object is; its members are those of `members`.
+/// Validates the object `root`, whose members are `members`, and builds the event.
 fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<SessionEvent, SessionFault> {
     if root.kind != Kind::Object {
         return Err(invalid("an event must be a JSON object"));
@@ -210,14 +206,13 @@ fn event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Result<Ses
     })
 }
 
-/// An event whose members are being read.
 struct Envelope<'a> {
     json: &'a str,
-    /// Strings that had escapes, unescaped; in the event's text they stand behind `json`.
+    /// Unescaped strings and the publisher's `delivery` members. They follow `json` in the event's text.
     more: String,
     texts: [Place; MEMBERS],
     payload: Place,
-    /// Which member is `delivery`.
+    /// The index of the member `delivery`.
     delivery: Option<usize>,
     has_credential: bool,
     /// Whether `delivery.mode` names a tracked mode.
@@ -240,14 +235,14 @@ impl<'a> Envelope<'a> {
         }
     }
 
-    /// Finds the known members, each of its kind, and none twice.
+    /// Locates the known members. Rejects repeated names, and string members of another type.
     fn find(&mut self, members: &[MemberSpan]) -> Result<(), SessionFault> {
         let repeated = |name: &str| Err(invalid(format!("repeated member: {}", shown(name))));
         let mut seen = 0_u32;
         let mut others = HashSet::new();
         for (index, member) in members.iter().enumerate() {
             let written = Place { start: member.name_start, end: member.name_end }.of(self.json);
-            // Half a surrogate pair is no text: such a name is told apart by how it is written.
+            // A name with a lone surrogate cannot be unescaped, so it is compared as written.
             let name = if member.name_escaped { json::unescape(written).or(Err(written)) } else { Ok(written.into()) };
             let Some(known) = name.as_deref().ok().and_then(KnownMember::named) else {
                 if !others.insert(name) {
@@ -270,7 +265,7 @@ impl<'a> Envelope<'a> {
         Ok(())
     }
 
-    /// The text of a string member, which may be null.
+    /// Returns the range of a string member's unescaped text. Null counts as absent.
     fn string(&mut self, member: &MemberSpan, name: &str) -> Result<Place, SessionFault> {
         match member.kind {
             Kind::Null => return Ok(Place::default()),
@@ -287,7 +282,7 @@ impl<'a> Envelope<'a> {
         Ok(Place { start, end: self.end() })
     }
 
-    /// A string, empty if it is absent.
+    /// Returns a string member, or `""` if it is absent.
     fn text(&self, member: EventMember) -> &str {
         let Place { start, end } = self.texts[member as usize];
         match start.checked_sub(self.json.len() as u32) {
@@ -296,7 +291,7 @@ impl<'a> Envelope<'a> {
         }
     }
 
-    /// What is required is there, and what names something or is a time has its form.
+    /// Checks that the required members are present, and that names and `created_at` are well-formed.
     fn check_strings(&self) -> Result<(), SessionFault> {
         let missing = REQUIRED.iter().find(|(member, _)| self.text(*member).is_empty()).map(|(_, name)| *name);
         if let Some(name) = missing.or((self.payload.start == 0).then_some("payload")) {
@@ -329,7 +324,7 @@ impl<'a> Envelope<'a> {
         time.map(Some).ok_or_else(|| invalid("expires_at must be an RFC 3339 time"))
     }
 
-    /// What `delivery` asks for, and how the relay's own takes its place.
+    /// Parses `delivery`. Returns where the relay's members go, and the retry policy.
     fn delivery(&mut self, members: &[MemberSpan]) -> Result<(Splice, Option<Box<RetryPolicy>>), SessionFault> {
         let splice = Splice::find(self.json.len() as u32 - 1, members, self.delivery);
         let posted = match self.delivery.and_then(|index| members.get(index)) {
@@ -363,12 +358,11 @@ impl<'a> Envelope<'a> {
         Ok((splice.keeping(Place { start, end: self.end() }), retry.map(Box::new)))
     }
 
-    /// Where the event's text ends so far.
     fn end(&self) -> u32 {
         (self.json.len() + self.more.len()) as u32
     }
 
-    /// A well-formed envelope may still be none that is taken.
+    /// Rejects a well-formed envelope that has credentials, an unsupported version or an unknown type.
     fn admit(&self, types: TypeRule) -> Result<(), SessionFault> {
         if self.has_credential {
             return Err(SessionFault::new(
@@ -396,7 +390,7 @@ fn read_mode(mode: Value<'_>) -> Result<DeliveryMode, SessionFault> {
     }
 }
 
-/// A peer's word as a fault repeats it: printable and short.
+/// Escapes and shortens client input for an error message.
 fn shown(word: &str) -> String {
     word.escape_debug().take(SHOWN_MAX).collect()
 }

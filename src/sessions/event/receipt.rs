@@ -1,4 +1,4 @@
-//! What the tracked subscriptions did with one posted event (contract §2).
+//! What the tracked subscriptions did with one posted event (protocol §2).
 //!
 //! Every core that routes the event writes here, and the core that serves the POST reads the result after all of them
 //! have answered. Those answers order the accesses, so the flags need no ordering of their own.
@@ -11,7 +11,6 @@ use crate::engine::service::CoreId;
 /// The most full subscriptions that one event records. Any further one gets its dead letter at once.
 const FULL_MAX: usize = 64;
 
-/// A subscription that had no room for an event.
 #[derive(Debug, Clone)]
 pub(crate) struct FullSubscription {
     /// The core that owns its session.
@@ -30,7 +29,6 @@ pub(crate) struct TrackingReceipt {
 }
 
 impl TrackingReceipt {
-    /// Records that a tracked subscription has the event.
     pub(crate) fn note_taken(&self) {
         self.is_taken.store(true, Ordering::Relaxed);
     }

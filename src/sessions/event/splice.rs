@@ -1,43 +1,40 @@
-//! `delivery` as the relay writes it (contract §3): `mode`, `sequence` and `cursor` put into the bytes of an event.
+//! Inserts the relay's `delivery` members, such as `mode`, `sequence` and `cursor`, into an event (protocol §3).
 //!
-//! Where they go is found once, when the event is read; each delivery then copies a few pieces.
+//! The position is found once, during parsing. Each delivery then only copies a few slices.
 
 use super::Place;
 use crate::sessions::mode::DeliveryMode;
 use crate::wire::json::{self, Kind, MemberSpan};
 
-/// What a delivery adds to an event.
+/// The members that a delivery adds to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeliveryStamp<'a> {
     /// `delivery.mode`
     pub mode: DeliveryMode,
-    /// `delivery.sequence` and `delivery.cursor`; nothing for what is sent beside the session's log.
+    /// `delivery.sequence` and `delivery.cursor`, or `None` for an event that is not in the session's log.
     pub place: Option<(u64, &'a str)>,
 }
 
-/// What an attempt of a tracked delivery adds to an event.
+/// The members that an attempt of a tracked delivery adds to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AttemptStamp {
-    /// `delivery.attempt`
     pub(crate) number: u32,
-    /// `delivery.ack_timeout_ms`
     pub(crate) ack_timeout_ms: u64,
 }
 
-/// Places in an event's text, in this order.
+/// The ranges of an event's text that a delivery changes, in ascending order.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Splice {
-    /// A `delivery` that is null, with a comma beside it: left out.
+    /// A null `delivery` and an adjacent comma, which are omitted.
     dropped: Place,
-    /// The posted `delivery`, to be replaced; without one the empty place behind the last member.
+    /// The value of the posted `delivery`, or else the empty range after the last member.
     replaced: Place,
-    /// Its members that are not the relay's, each behind a comma.
+    /// The publisher's own `delivery` members, each preceded by a comma.
     kept: Place,
 }
 
 impl Splice {
-    /// Of an event of which so many bytes stand ahead of its closing brace, and whose member `delivery`, if it has one,
-    /// is the one at `index`.
+    /// Locates the ranges. `end` is the offset of the closing brace, and `index` is that of `delivery` in `members`.
     pub(super) fn find(end: u32, members: &[MemberSpan], index: Option<usize>) -> Self {
         let behind = Self { replaced: Place { start: end, end }, ..Self::default() };
         let Some((index, delivery)) = index.and_then(|index| Some((index, members.get(index)?))) else {
@@ -54,12 +51,12 @@ impl Splice {
         Self { dropped, ..behind }
     }
 
-    /// With what is to stand behind the relay's members.
+    /// Sets the text that follows the relay's members.
     pub(super) const fn keeping(self, kept: Place) -> Self {
         Self { kept, ..self }
     }
 
-    /// Appends the event, `json_bytes` at the beginning of `text`, with the relay's members.
+    /// Appends the event, which is the first `json_bytes` of `text`, with the relay's members.
     pub(super) fn write(
         &self,
         out: &mut Vec<u8>,

@@ -1,4 +1,4 @@
-//! Envelopes, each rule with what it takes and what it refuses; and what becomes of `delivery`, against `serde_json`.
+//! Tests of envelope validation, and of the `delivery` member against `serde_json`.
 
 use std::path::PathBuf;
 
@@ -16,7 +16,6 @@ fn event(line: &str) -> SessionEvent {
     read(line).unwrap_or_else(|fault| panic!("{fault:?}: {line}"))
 }
 
-/// Code and message for which the event alone is rejected.
 fn fault(line: &str) -> (ErrorCode, String) {
     match read(line) {
         Err(LineFault::Event(fault)) => (fault.code, fault.message.into_owned()),
@@ -33,7 +32,7 @@ const REQUIRED: [(&str, &str); 6] = [
     ("payload", "{}"),
 ];
 
-/// An event with one more, or one replaced, member.
+/// Returns a valid event with one member added or replaced.
 fn event_with(name: &str, value: &str) -> String {
     let kept = REQUIRED.into_iter().filter(|(present, _)| *present != name);
     object(&kept.chain([(name, value)]).collect::<Vec<_>>())
@@ -157,7 +156,7 @@ fn members_are_told_apart_by_their_unescaped_names() {
     ] {
         assert_eq!(fault(&with(more)), (ErrorCode::InvalidEnvelope, format!("repeated member: {name}")), "{more}");
     }
-    // Half a surrogate pair, and the characters that it is written with.
+    // A lone surrogate differs from the literal text of its escape.
     event(&with(r#""\ud800":1,"\\ud800":2"#));
     event(&with(r#""data":{"id":1,"id":2}"#));
 }
@@ -265,7 +264,7 @@ fn what_an_event_weighs_is_what_it_keeps() {
     assert_eq!(escaped.weight(), plain.weight() + 5 + 2);
 }
 
-/// A file of the public data of the protocol.
+/// Reads one of the protocol's public fixtures, if `AEP_TEST_SESSIONS` is set.
 fn data(name: &str) -> Option<String> {
     let Some(directory) = std::env::var_os("AEP_TEST_SESSIONS").filter(|value| !value.is_empty()) else {
         crate::skip::skip("the session transport fixtures", "set AEP_TEST_SESSIONS; see docs/contributing.md");
@@ -293,7 +292,7 @@ fn the_public_fixtures_are_events() {
     }
 }
 
-/// JSON values, `depth` containers in each other at most.
+/// Generates JSON values nested at most `depth` levels.
 fn value(depth: u32) -> impl Strategy<Value = String> {
     let scalar = prop_oneof![
         Just("null".to_owned()),

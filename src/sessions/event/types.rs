@@ -1,17 +1,17 @@
-//! Which types of events there are (contract §1).
+//! The accepted event types (protocol §1).
 
-/// What a `type` may be (`AEP_SESSION_TYPES`).
+/// Which values of `type` are accepted (`AEP_SESSION_TYPES`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TypeRule {
     /// One of the standard types.
     #[default]
     Standard,
-    /// Any of the form `^[a-z][a-z0-9]*(\.[a-z][a-z0-9_]*)+$`, which the standard ones have.
+    /// Any type that matches `^[a-z][a-z0-9]*(\.[a-z][a-z0-9_]*)+$`, as all standard types do.
     Open,
 }
 
 impl TypeRule {
-    /// Whether events of this type are taken.
+    /// Returns whether events of this type are accepted.
     #[must_use]
     pub fn admits(self, kind: &str) -> bool {
         match self {

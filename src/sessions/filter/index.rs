@@ -1,23 +1,22 @@
-//! From an event to the few subscriptions that can match it, whatever number there is of others.
+//! Finds the subscriptions that may match an event, without visiting the others.
 //!
-//! Each filter is entered under the most selective member that it names: under every value of it, or, of `types`, under
-//! what stands before the first `*`. The cost of an event is a lookup per member in use, plus its candidates.
+//! Each filter is indexed under every value of its most selective member. A `types` pattern is indexed under the text
+//! before its first `*`. An event costs one lookup per member, plus its candidates. The caller must still evaluate each
+//! candidate's filter.
 //!
-//! It does not evaluate filters: a candidate may still not match.
-//!
-//! Invariant: memory follows what is entered (`base/buckets.rs`).
+//! Invariant: memory use is proportional to the current entries (`base/buckets.rs`).
 
 use std::sync::Arc;
 
 use super::{FilterMember, SessionFilter, Subject};
 use crate::base::buckets::{Bucket, Buckets, Change, PrefixBuckets};
 
-/// Subscriptions by what their filters ask for. `K` is a subscription's key.
+/// An index of subscriptions by filter. `K` identifies a subscription.
 #[derive(Debug)]
 pub struct FilterIndex<K> {
     /// By [`FilterMember`].
     exact: [Buckets<Arc<str>, K>; FilterMember::ALL.len()],
-    /// By the beginning of a type, with its dot.
+    /// By type prefix, including its dot.
     prefixes: PrefixBuckets<K>,
     everything: Bucket<K>,
 }
@@ -33,23 +32,23 @@ impl<K> Default for FilterIndex<K> {
 }
 
 impl<K: Copy + Ord> FilterIndex<K> {
-    /// Whether nothing is entered.
+    /// Returns whether the index is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.everything.is_empty() && self.prefixes.is_empty() && self.exact.iter().all(Buckets::is_empty)
     }
 
-    /// Enters a subscription.
+    /// Adds a subscription.
     pub fn insert(&mut self, filter: &SessionFilter, key: K) {
         self.change(filter, key, Change::Insert);
     }
 
-    /// Takes out a subscription that was entered with the same filter.
+    /// Removes a subscription that was added with the same filter.
     pub fn remove(&mut self, filter: &SessionFilter, key: K) {
         self.change(filter, key, Change::Remove);
     }
 
-    /// Adds the keys of all that may match. `found` ascends then, each key in it once.
+    /// Adds the keys of all subscriptions that may match, then sorts and deduplicates `found`.
     pub fn candidates(&self, subject: &Subject<'_>, found: &mut Vec<K>) {
         let mut add = |key| found.push(key);
         for (member, buckets) in FilterMember::ALL.into_iter().zip(&self.exact) {

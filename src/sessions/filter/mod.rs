@@ -1,13 +1,11 @@
-//! What a subscription asks for, read once and matched without allocating (contract §4).
+//! Subscription filters, parsed once and matched without allocating (protocol §4).
 //!
-//! Decisions the contract leaves open:
-//! - Of repeated members the first counts, as in every payload.
-//! - Repeated values count toward the limit: the bound is on what was sent.
+//! Where the protocol is silent:
+//! - The first of repeated members counts, as in every payload.
+//! - Repeated values count toward the limit.
 //! - A pattern with an empty segment (`task.`, `a..b`) is malformed.
 //!
-//! It does not know who subscribed, nor how those are found that may match (`index.rs`).
-//!
-//! Invariant: rules ascend strictly, so those of one member stand together, the most selective member first.
+//! Invariant: rules ascend strictly, so those of one member are adjacent, and the most selective member is first.
 
 pub mod index;
 
@@ -18,10 +16,10 @@ use std::sync::Arc;
 
 use crate::wire::json::{Kind, Value, unescape};
 
-/// Values that one filter may have.
+/// The most values in one filter. A filter with more is rejected.
 const VALUES_MAX: usize = 256;
 
-/// What filters look at of an event. Nothing where the event has no such member.
+/// The members of an event that filters test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subject<'a> {
     /// Its `type`.
@@ -40,7 +38,7 @@ pub struct Subject<'a> {
     pub task_id: Option<&'a str>,
 }
 
-/// The members of a filter, by how few events share a value: the most selective first.
+/// The members of a filter, most selective first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FilterMember {
     TaskId,
@@ -68,12 +66,11 @@ impl FilterMember {
         }
     }
 
-    /// Whether a filter may consist of it alone.
+    /// Returns whether a filter may consist of this member alone.
     fn suffices(self) -> bool {
         self >= Self::Topic
     }
 
-    /// What the event has there.
     fn of<'a>(self, subject: &Subject<'a>) -> Option<&'a str> {
         match self {
             Self::TaskId => subject.task_id,
@@ -87,17 +84,17 @@ impl FilterMember {
     }
 }
 
-/// A conjunction of rules: of each member that is named, one of its values.
+/// A filter. An event matches if, for every member in the filter, it has one of the listed values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionFilter {
     rules: Box<[(FilterMember, Arc<str>)]>,
 }
 
 impl SessionFilter {
-    /// Reads the payload of `subscription.requested`; members that are no part of the filter are passed over.
+    /// Parses the payload of `subscription.requested`, ignoring members that are not part of the filter.
     ///
     /// # Errors
-    /// The rule that is broken, for people.
+    /// A message that names the broken rule.
     pub fn read(payload: Value<'_>) -> Result<Self, Cow<'static, str>> {
         let mut found = [None; FilterMember::ALL.len()];
         for member in payload.members() {
@@ -121,7 +118,7 @@ impl SessionFilter {
         Ok(Self { rules: rules.into() })
     }
 
-    /// Whether every member that it names has one of the values asked for.
+    /// Returns whether the event matches.
     #[must_use]
     pub fn matches(&self, subject: &Subject<'_>) -> bool {
         self.members().all(|(member, any)| {
@@ -132,14 +129,14 @@ impl SessionFilter {
         })
     }
 
-    /// Each member that it names, with its values; the most selective first.
+    /// Iterates over the filter's members with their values, most selective first.
     fn members(&self) -> impl Iterator<Item = (FilterMember, &[(FilterMember, Arc<str>)])> {
         let same = |one: &(FilterMember, _), other: &(FilterMember, _)| one.0 == other.0;
         self.rules.chunk_by(same).filter_map(|any| Some((any.first()?.0, any)))
     }
 }
 
-/// Adds the values of a member: a string, or an array of them.
+/// Adds a member's values, given as a string or an array of strings.
 fn read_values(
     member: FilterMember,
     value: Value<'_>,

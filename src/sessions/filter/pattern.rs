@@ -1,12 +1,11 @@
 //! Patterns of event types, by dotted segments: `*` is one segment, a trailing `.*` one or more, a lone `*` everything
-//! (contract §4).
+//! (protocol §4).
 
-/// Whether it is a pattern: no segment is empty, and `*` is a segment of its own.
+/// Checks that no segment is empty and that `*` occurs only as a whole segment.
 pub(super) fn is_valid(pattern: &str) -> bool {
     pattern.split('.').all(|segment| segment == "*" || !(segment.is_empty() || segment.contains('*')))
 }
 
-/// Whether a type is among those that the pattern asks for.
 pub(super) fn covers(pattern: &str, kind: &str) -> bool {
     if pattern == "*" {
         return true;

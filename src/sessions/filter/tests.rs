@@ -1,4 +1,4 @@
-//! Tests of reading filters, and of filters and their index against each other.
+//! Tests of filter parsing and matching, and of the index against a linear search.
 
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
@@ -108,7 +108,7 @@ fn a_subscription_that_leaves_takes_nobody_along() {
     assert!(index.is_empty());
 }
 
-/// Payloads of few values, so that they often match and often share a value.
+/// Generates filters from few values, so that they often match and overlap.
 fn payloads() -> impl Strategy<Value = Json> {
     let patterns = prop::collection::vec("([ab*]\\.){0,3}[ab*]", 1..4);
     let values = || prop::option::weighted(0.3, prop::collection::vec("[ab]", 1..3));

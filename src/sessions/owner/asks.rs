@@ -1,4 +1,4 @@
-//! What posted events ask of the relay: acks and nacks, subscriptions, capabilities, the end (contract §2, §4, §5).
+//! Parses the control events that clients post, such as acks, nacks and subscription requests (protocol §2, §4, §5).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,42 +11,39 @@ use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::pending::Nack;
 use crate::sessions::pending::lease::AnswerTarget;
 
-/// Bytes of a consumer's error code and message that are kept.
+/// A nack's error code and message are truncated to these lengths, in bytes.
 const CODE_BYTES_MAX: usize = 64;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// What a posted event asks for.
+/// What a posted event asks the relay to do.
 #[derive(Debug)]
 pub enum EventAsk<'a> {
-    /// Nothing but to be delivered.
+    /// An ordinary event, which is only delivered.
     Nothing,
-    /// It is for the relay, and says no more than that its session is in use.
+    /// `session.heartbeat`, which only keeps the session alive.
     Heartbeat,
     /// `session.heartbeat` with `"draining":true`: the worker with this name takes no more tasks.
     Drain(Cow<'a, str>),
     /// A progress event: it is delivered, and renews the lease on the task that it names.
     Renew,
-    /// `event.acknowledged`: this event is settled.
+    /// `event.acknowledged`, with the id of the acknowledged event.
     Acknowledge(Cow<'a, str>),
-    /// `event.rejected`, and events that count as one: the attempt of this event has failed.
+    /// `event.rejected` or an event that counts as a nack, with the id of the failed event.
     Reject(Cow<'a, str>, Nack),
-    /// `subscription.requested`
     Subscribe,
-    /// `subscription.cancelled`: this subscription, if it names one.
+    /// `subscription.cancelled`, with the subscription's id if given.
     Cancel(Option<Cow<'a, str>>),
-    /// `capabilities.requested`
     Capabilities,
-    /// `session.opened`, with the heartbeat it asks for.
+    /// `session.opened`, with the requested heartbeat interval.
     Open(Option<Duration>),
-    /// `session.closed`
     Close,
 }
 
 impl<'a> EventAsk<'a> {
-    /// What an event asks for.
+    /// Classifies an event.
     ///
     /// # Errors
-    /// It does not say what it is about: the event is rejected.
+    /// An ack or nack names no event, or a heartbeat interval is invalid.
     pub fn of(event: &'a SessionEvent) -> Result<Self, SessionFault> {
         let payload = event.payload();
         Ok(match event.kind() {
@@ -75,7 +72,6 @@ impl<'a> EventAsk<'a> {
         })
     }
 
-    /// Whether the event is one for the log of its own session, too.
     #[must_use]
     pub fn is_logged(&self, event: &SessionEvent) -> bool {
         match self {
@@ -86,7 +82,7 @@ impl<'a> EventAsk<'a> {
     }
 }
 
-/// The event that an ack or nack is about.
+/// Returns the id of the event that an ack or nack refers to.
 fn about<'a>(event: &'a SessionEvent, name: &str) -> Result<Cow<'a, str>, SessionFault> {
     let named = event.payload().present(name).and_then(Value::string);
     named.or_else(|| event.member(EventMember::CausationId).map(Cow::Borrowed)).ok_or_else(|| {
@@ -105,7 +101,7 @@ pub(super) fn target<'a>(answer: &SessionEvent, event_id: &'a str) -> AnswerTarg
     AnswerTarget { event_id, sequence: number("sequence"), attempt: attempt.and_then(|number| number.try_into().ok()) }
 }
 
-/// What a consumer says of a failed attempt, within bounds: it is kept for as long as the delivery is.
+/// Parses a nack's error. Its strings are truncated, because it is kept with the delivery.
 fn nack(error: Option<Value<'_>>) -> Nack {
     let text = |name, most: usize| {
         let text = error.and_then(|error| error.present(name)).and_then(Value::string);

@@ -1,4 +1,4 @@
-//! Tracked deliveries as time goes by: the next attempt, or the dead letter (contract §5).
+//! Retries tracked deliveries, and turns those that finally fail into dead letters (protocol §5).
 
 pub(super) mod budget;
 pub(super) mod dispatch;
@@ -22,13 +22,13 @@ use crate::sessions::event::DeliveryStamp;
 use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey, queue};
 
-/// How long dead letters wait that cannot be written.
+/// The delay before dead letters are tried again while the store rejects writes.
 pub const HELD_TIME: Duration = Duration::from_millis(100);
 
 /// Timers that need no event are cheap: this many count as one delivery.
 const TIMERS_PER_DELIVERY: usize = 64;
 
-/// Deals with the deliveries of a session that are due, as many as are left for this turn.
+/// Handles a session's due deliveries, within the work limit `left`.
 pub fn make_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
     let mut timers = 0;
     while *left > 0
@@ -75,7 +75,7 @@ fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
     true
 }
 
-/// Deals with the delivery that is due first, whose event is at hand.
+/// Retries or dead-letters the first due delivery, whose event is `logged`.
 fn make(desk: &mut Desk, at: Moment, of: SessionRef, logged: &LoggedEvent) {
     let Some(session) = desk.book.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
@@ -92,7 +92,6 @@ fn make(desk: &mut Desk, at: Moment, of: SessionRef, logged: &LoggedEvent) {
     }
 }
 
-/// Why a delivery was given up, as JSON.
 fn fault(why: GivenUp, pending: &Pending) -> Vec<u8> {
     match (why, pending.nack()) {
         (GivenUp::Expired, _) => expired().to_json(),

@@ -1,5 +1,4 @@
-//! What the files of this folder work with, side by side: the sessions, who subscribes, what the store is to write,
-//! and what the relay has to say. Each part keeps its own invariants, and none knows another.
+//! The state that the owner's modules share. It has public fields so that its parts can be borrowed separately.
 
 use std::sync::Arc;
 
@@ -13,29 +12,29 @@ use super::matching::Subscribers;
 use crate::sessions::announce::Announcer;
 use crate::sessions::shared::SessionsShared;
 
-/// See the module.
+/// The owner's state: sessions, subscription index, uncommitted changes and the relay's own queued events.
 #[derive(Debug)]
 pub struct Desk {
-    /// Which core this is.
+    /// This core.
     pub core: CoreId,
-    /// What all cores share.
+    /// The settings and counters of all cores.
     pub shared: Arc<SessionsShared>,
-    /// What is counted here.
+    /// This core's metrics.
     pub metrics: Arc<CoreMetrics>,
-    /// The sessions.
+    /// The session table.
     pub book: SessionBook,
-    /// Who subscribes.
+    /// The subscription index.
     pub subscribers: Subscribers,
-    /// What the store is to write.
+    /// The uncommitted database changes.
     pub ledger: Ledger,
-    /// What the relay has to say.
+    /// Builds and queues the relay's own events.
     pub announcer: Announcer,
-    /// What has been done for the present mail, in deliveries of small events.
+    /// The work done for the current message, measured in deliveries of small events.
     pub spent: usize,
 }
 
 impl Desk {
-    /// The desk of a core without sessions.
+    /// Creates the state of a core without sessions.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {

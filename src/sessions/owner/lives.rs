@@ -1,9 +1,9 @@
-//! How sessions begin and end (contract §2), and what they can do meanwhile.
+//! The session lifecycle: opening, capabilities and ending (protocol §2).
 //!
-//! What ends may have a hundred thousand pending deliveries, each of which is a dead letter to be written: some in each
-//! turn. Meanwhile nothing new comes to it.
+//! An ending session or subscription may have a hundred thousand pending deliveries, so they become dead letters over
+//! several iterations. It receives no new events meanwhile.
 //!
-//! Invariant: the first event of a session is `session.ready`, and the last that its streams hear is what ended it.
+//! Invariant: a session's first event is `session.ready`, and the last one on its streams is the event that ended it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::sessions::mail::{Outbound, PostRef, PostRefusal, SessionMail, Session
 /// Opens a new session, or reopens the dormant one of that name and tenant.
 ///
 /// # Errors
-/// There are too many; or the session without a tenant is asked for one.
+/// Too many sessions are open, the name is ambiguous without a tenant, or the default session is given a tenant.
 pub fn open(
     desk: &mut Desk,
     at: Moment,
@@ -70,7 +70,6 @@ pub fn open(
     Ok(opened)
 }
 
-/// Logs `session.ready`.
 pub(crate) fn announce_ready(desk: &mut Desk, at: Moment, of: SessionRef) {
     let Some(payload) = desk.book.get(of).map(|session| capabilities(desk, session)) else { return };
     routing::tell(desk, at, of, "session.ready", None, &payload);
@@ -85,13 +84,13 @@ pub(super) fn save(desk: &mut Desk, of: SessionRef) {
     rows::session_with_state(session).into_iter().for_each(|edit| desk.ledger.keep(edit));
 }
 
-/// What a session can do.
+/// Returns the payload that describes a session's capabilities.
 #[must_use]
 pub fn capabilities(desk: &Desk, session: &OpenSession) -> Vec<u8> {
     announce::capabilities(&session.name, session.heartbeat, desk.shared.limits.body_bytes_max)
 }
 
-/// The streams of a session get their heartbeat after another silence, if it is another.
+/// Changes a session's heartbeat interval and emits `capabilities.changed`, unless the interval is the same.
 pub fn set_heartbeat(desk: &mut Desk, at: Moment, sent: &mut Outbound, of: SessionRef, interval: Duration) {
     let Some(session) = desk.book.get_mut(of).filter(|session| session.heartbeat != interval) else { return };
     session.heartbeat = interval;
@@ -104,7 +103,7 @@ pub fn set_heartbeat(desk: &mut Desk, at: Moment, sent: &mut Outbound, of: Sessi
     }
 }
 
-/// The event that ends a session, if its clients have left it or nothing happens in it.
+/// Returns a session's final event if its grace period or idle timeout has expired.
 #[must_use]
 pub fn last_if_left(desk: &mut Desk, at: Moment, of: SessionRef) -> Option<SessionEvent> {
     let session = desk.book.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
@@ -124,24 +123,24 @@ pub fn last_if_left(desk: &mut Desk, at: Moment, of: SessionRef) -> Option<Sessi
     Some(desk.announcer.event(kind, &session.name, None, &payload, at.time))
 }
 
-/// Subscriptions that have ended, and perhaps their session.
+/// The work of ending some subscriptions, and possibly their session.
 #[derive(Debug)]
 pub struct SessionEnding {
     session: SessionRef,
-    /// The numbers of those with pending deliveries; the last is being dealt with.
+    /// The numbers of the remaining subscriptions. The last one is processed first.
     subscriptions: Vec<u32>,
-    /// Why their deliveries are given up, as JSON.
+    /// The JSON error for their dead letters.
     fault: Vec<u8>,
-    /// What ended the session, if it has ended, too.
+    /// The session's final event, if the session ends too.
     last: Option<Arc<SessionEvent>>,
-    /// The POST that asked for it, with its event. It is answered when all of it is stored.
+    /// The POST and the event that requested the end. The response waits until all changes are stored.
     asked: Option<(PostRef, u32, Arc<SessionEvent>)>,
     /// The core of the administrator's request that waits for it.
     admin: Option<CoreId>,
 }
 
 impl SessionEnding {
-    /// A session ends, with this as its last event.
+    /// Starts ending a session. `last` is its final event.
     #[must_use]
     pub fn of_session(desk: &mut Desk, at: Moment, of: SessionRef, end: SessionEnd, last: Arc<SessionEvent>) -> Self {
         let open = desk.book.get(of).filter(|session| !session.is_local() && session.dormancy.is_none());
@@ -151,7 +150,7 @@ impl SessionEnding {
             desk.ledger.keep(Edit::SaveEndedSession(row));
         }
         desk.book.end(of, end, at.now);
-        // Those that have ended before it, too: it is over when nothing of it is left.
+        // This includes subscriptions that are already ending, because the session must outlast them.
         let numbers = desk.book.get(of).into_iter().flat_map(|session| session.subscriptions.keys().copied()).collect();
         let fault = match end {
             SessionEnd::Closed => SessionFault::new(ErrorCode::SessionClosed, "session closed"),
@@ -160,7 +159,7 @@ impl SessionEnding {
         Self { last: Some(last), ..Self::of_subscriptions(desk, of, numbers, &fault) }
     }
 
-    /// Subscriptions end: nothing new comes to them, and what is pending will be given up.
+    /// Starts ending subscriptions. They stop matching at once.
     #[must_use]
     pub fn of_subscriptions(desk: &mut Desk, of: SessionRef, numbers: Vec<u32>, fault: &SessionFault) -> Self {
         for &number in &numbers {
@@ -184,12 +183,12 @@ impl SessionEnding {
         Self { admin: Some(core), ..self }
     }
 
-    /// Who posted `event` waits for this.
+    /// Makes the POST that contained `event` wait for this.
     pub fn answer_to(&mut self, post: PostRef, index: u32, event: Arc<SessionEvent>) {
         self.asked = Some((post, index, event));
     }
 
-    /// Gives up some of what is pending. Answers whether all of it is.
+    /// Turns pending deliveries into dead letters, within the work limit `left`. Returns whether all are done.
     pub fn go_on(&mut self, desk: &mut Desk, at: Moment, left: &mut usize) -> bool {
         let of = self.session;
         while let Some(&number) = self.subscriptions.last() {
@@ -223,14 +222,14 @@ impl SessionEnding {
         true
     }
 
-    /// Whether it waits for the store.
+    /// Returns whether progress depends on a database read or commit.
     #[must_use]
     pub fn is_waiting(&self, desk: &Desk) -> bool {
         desk.book.get(self.session).is_some_and(|session| session.fetched.is_coming)
             || self.subscriptions.last().is_some_and(|number| desk.ledger.is_settling(self.session, *number))
     }
 
-    /// Who waits for it to be stored, once everything is given up.
+    /// Takes the ledger entry of the request that waits for this. Call it once [`Self::go_on`] has finished.
     #[must_use]
     pub fn asked(&mut self) -> Option<LedgerEntry> {
         let Some((post, index, event)) = self.asked.take() else {
@@ -239,7 +238,7 @@ impl SessionEnding {
         Some(LedgerEntry::Post { post, session: None, stored: vec![(index, event)], failed: Vec::new() })
     }
 
-    /// What ended the session, with the session, once everything is given up.
+    /// Takes the session and its final event. Call it once [`Self::go_on`] has finished.
     #[must_use]
     pub fn last(&mut self) -> Option<(SessionRef, Arc<SessionEvent>)> {
         self.last.take().map(|last| (self.session, last))
@@ -255,7 +254,7 @@ pub(super) fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
     desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: number });
 }
 
-/// The last event of a session has gone its way: its streams end, and so does what the file has of it.
+/// Ends a session's streams and deletes it from the database, after its final event has been routed.
 pub fn close(desk: &mut Desk, sent: &mut Outbound, of: SessionRef) {
     for (stream, _) in desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default() {
         flow::order(&mut desk.book, of, stream, StreamOrder::TolerateStalls(false));
@@ -272,7 +271,7 @@ pub fn close(desk: &mut Desk, sent: &mut Outbound, of: SessionRef) {
     }
 }
 
-/// Whether nobody needs a session any more.
+/// Returns whether a session is over and has no streams, so that it can be removed.
 #[must_use]
 pub fn is_done_with(session: &OpenSession) -> bool {
     session.stage == SessionStage::Over && session.viewers.is_empty()

@@ -1,7 +1,7 @@
-//! Who subscribes to what: from an event to the subscriptions here that match it (contract §4).
+//! Finds this core's subscriptions that match an event (protocol §4).
 //!
-//! Invariant: a core is among those that are sent events for as long as a session of it has a subscription, from before
-//! anybody is told of the first.
+//! Invariant: this core is in `SessionsShared::subscribing` while it has a subscription, from before the first one is
+//! confirmed.
 
 use std::sync::Arc;
 
@@ -16,36 +16,36 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::shared::SessionsShared;
 
-/// A subscription of a session of this owner.
+/// A handle to a subscription on this core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SubscriptionRef {
     /// The session.
     pub session: SessionRef,
-    /// Its number there.
+    /// Its number within the session.
     pub number: u32,
 }
 
-/// Whose event it is.
+/// Where an event comes from.
 #[derive(Debug, Clone)]
 pub struct Origin {
-    /// Its session, if that is one of this owner.
+    /// Its session, if this core owns that.
     pub session: Option<SessionRef>,
     /// Its tenant.
     pub tenant: Option<Arc<str>>,
-    /// Whether its session's own log has it.
+    /// Whether it is appended to its own session's log.
     pub is_logged: bool,
 }
 
-/// A subscription that an event matches, and how the event is delivered to it.
+/// A subscription that matches an event.
 #[derive(Debug, Clone, Copy)]
 pub struct Matched {
     /// The subscription.
     pub by: SubscriptionRef,
-    /// How.
+    /// The delivery mode for this event.
     pub mode: DeliveryMode,
 }
 
-/// See the module.
+/// The index of one core's subscriptions.
 #[derive(Debug)]
 pub struct Subscribers {
     core: CoreId,
@@ -53,18 +53,18 @@ pub struct Subscribers {
     index: FilterIndex<SubscriptionRef>,
     /// The same subscriptions by id. Ids sort by age.
     by_id: TenantIndex<Arc<str>, SubscriptionRef>,
-    /// What the index has found, kept for its memory.
+    /// A reused buffer for index lookups.
     candidates: Vec<SubscriptionRef>,
 }
 
 impl Subscribers {
-    /// Nobody subscribes on this core.
+    /// Creates an empty index.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
         Self { core, shared, index: FilterIndex::default(), by_id: TenantIndex::default(), candidates: Vec::new() }
     }
 
-    /// From now on what the subscription matches is delivered to its session, whichever core it is posted to.
+    /// Adds a subscription, which from now on matches events posted on any core.
     pub fn enter(&mut self, book: &SessionBook, of: SubscriptionRef) {
         let Some(session) = book.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
@@ -73,7 +73,7 @@ impl Subscribers {
         self.shared.subscribing.set(self.core, true);
     }
 
-    /// Nothing more is delivered for the subscription.
+    /// Removes a subscription, so that it matches no more events.
     pub fn leave(&mut self, book: &SessionBook, of: SubscriptionRef) {
         let Some(session) = book.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
@@ -88,7 +88,7 @@ impl Subscribers {
         &self.by_id
     }
 
-    /// The subscriptions that an event matches, by session.
+    /// Returns the subscriptions that match an event, sorted by session.
     pub fn matching(&mut self, book: &SessionBook, event: &SessionEvent, origin: &Origin) -> Vec<Matched> {
         if self.index.is_empty() {
             return Vec::new();
@@ -107,14 +107,13 @@ impl Subscribers {
         self.candidates.iter().filter_map(matches).collect()
     }
 
-    /// Nobody is left.
     #[cfg(test)]
     pub(super) fn check_empty(&self) {
         assert!(self.index.is_empty(), "{self:?}");
     }
 }
 
-/// What filters look at.
+/// Returns the members of an event that filters test.
 #[must_use]
 pub fn subject(event: &SessionEvent) -> Subject<'_> {
     Subject {

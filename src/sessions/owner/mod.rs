@@ -1,23 +1,21 @@
-//! The owner role: the single writer of the sessions whose names lead to this core (contract §2 to §5).
+//! The owner: the single writer of the sessions whose names hash to this core (protocol §2 to §5).
 //!
-//! | file | has |
+//! | File | Contents |
 //! |---|---|
-//! | `desk.rs` | what all files here work with, side by side |
-//! | `book/` | the sessions, by name, time and size; what there is to one |
-//! | `posts.rs`, `asks.rs` | what clients post, and what of it is for the relay |
-//! | `routing.rs`, `matching.rs` | from an event to the logs and streams that get it |
-//! | `subscriptions.rs`, `settling.rs` | subscriptions; acks and nacks |
-//! | `pages.rs`, `replays.rs`, `past.rs` | streams that read, subscriptions that begin at a cursor, and what they read |
-//! | `attempts.rs`, `lives.rs` | what becomes of deliveries and sessions as time goes by |
-//! | `attempts/dispatch.rs` | sends the deliveries of work queues |
-//! | `attempts/workers.rs` | workers that attach, drain and leave |
+//! | `desk.rs` | the state that all files here share |
+//! | `book/` | the session table, logs and attached streams |
+//! | `posts.rs`, `control.rs` | posted events, and the control events among them |
+//! | `routing.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
-//! | `timeouts.rs` | session timeouts, dormancy and subscription expiry |
-//! | `reports.rs` | what the administrator is told |
-//! | `ledger/` | what the store writes, and who waits for it |
+//! | `subscriptions.rs`, `acks.rs` | subscriptions; acks and nacks |
+//! | `pages.rs`, `replays.rs`, `history.rs` | streams that catch up, replays from a cursor, and reading the log |
+//! | `attempts.rs`, `attempts/` | retries, dead letters, work queues and workers |
+//! | `lives.rs`, `timeouts.rs` | opening and ending sessions; timeouts, dormancy and expiry |
+//! | `admin_queries.rs` | replies to admin queries |
+//! | `ledger/` | uncommitted database changes and the requests that wait for them |
 //!
-//! Invariants: everything happens in memory at once, in the order of the mail; what a client is promised waits for the
-//! store; a core that is told of something here is told behind all that happened before.
+//! Invariants: changes apply in memory at once, in message order. A client's confirmation waits for the commit.
+//! Messages to another core keep the order of their causes.
 
 mod asks;
 mod attempts;
@@ -61,41 +59,41 @@ use routing::fanout::BatchFanout;
 
 pub use ledger::rows::SEQUENCES_RESERVED;
 
-/// What is taken in over several turns leaves for live streams in one piece, which costs each of them one call, as long
-/// as it takes no more than this part of the sessions' memory.
+/// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
+/// flushed early once it exceeds the core's session memory divided by this number.
 const FRESH_PART: usize = 8;
-/// Events that replays look at in one turn.
+/// Events that replays examine per iteration.
 const REPLAYED_PER_TURN: usize = 1024;
 
-/// See the module.
+/// The component that holds one core's sessions and handles all messages for them.
 #[derive(Debug)]
 pub struct SessionOwner {
     desk: Desk,
-    /// Sessions and subscriptions whose pending deliveries are being given up.
+    /// Ended sessions and subscriptions whose pending deliveries are becoming dead letters.
     endings: VecDeque<SessionEnding>,
     /// Streams whose next page waits for the store, by session.
     stalled: HashMap<SessionRef, Vec<LogReader>>,
     /// The `worker_id` of each stream whose request to attach is still queued.
     worker_names: HashMap<(CoreId, ConnId), Arc<str>>,
-    /// Subscriptions that get what their logs already had.
+    /// The running replays from a cursor.
     replays: Vec<LogReplay>,
-    /// The batch that the mail at the head of the queue is delivering.
+    /// The batch that the message at the head of the queue is delivering.
     fanout: Option<BatchFanout>,
     timers: TimerBudget,
-    /// The session and tenant of the part of a POST that continues in the next turn.
+    /// The session and tenant of the current POST part, which may take several iterations.
     posting: Option<(SessionRef, Option<Arc<str>>)>,
-    /// When what ends is gone on with, while dead letters cannot be written.
+    /// When `endings` is tried again, while dead letters cannot be written.
     held_until: Option<Deadline>,
-    /// Other owners that have not told yet that they have what the relay itself had to say here.
+    /// The number of `Stored` replies that other owners owe for the relay's own events.
     unheard: usize,
-    /// The last mail was not acted on to its end.
+    /// Whether the last message is only partly handled.
     is_within: bool,
-    /// The process ends: nothing is done for want of time any more.
+    /// Whether the process is shutting down, so that timers and replays no longer run.
     is_draining: bool,
 }
 
 impl SessionOwner {
-    /// The owner of a core.
+    /// Creates the owner of `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>, store: StoreHandle) -> Self {
         Self {
@@ -114,12 +112,12 @@ impl SessionOwner {
         }
     }
 
-    /// What a restart fills with what it finds (`sessions/recovery.rs`), and where the administrator's changes go.
+    /// Returns the owner's state, for recovery, reloads and admin changes.
     pub fn desk(&mut self) -> &mut Desk {
         &mut self.desk
     }
 
-    /// Acts on mail for an owner. What is too much for one turn is returned, to come first in the next one.
+    /// Handles a message. Returns any unfinished rest, which must be handled first in the next iteration.
     pub fn take(&mut self, at: Moment, sent: &mut Outbound, from: CoreId, mail: SessionMail) -> Option<SessionMail> {
         self.desk.spent = 0;
         self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.desk, at));
@@ -150,7 +148,7 @@ impl SessionOwner {
         rest
     }
 
-    /// What the last mail has cost, in deliveries of small events.
+    /// Returns the cost of the last message, measured in deliveries of small events.
     #[must_use]
     pub const fn spent(&self) -> usize {
         self.desk.spent
@@ -161,15 +159,15 @@ impl SessionOwner {
         self.worker_names.insert((core, conn), name);
     }
 
-    /// Another owner has taken in what the relay itself had to say here.
+    /// Records that another owner has handled one of the relay's own events.
     pub fn on_heard(&mut self) {
         self.unheard -= 1;
     }
 
-    /// Does what is due, and hands over what this turn has brought.
+    /// Ends an iteration: runs due timers and replays, flushes live text, and commits the ledger.
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut left = self.timers.grant(!sent.is_empty());
-        // Dead letters that cannot be written are not made: they would pile up in memory.
+        // Dead letters that cannot be written would pile up in memory, so none are made.
         let is_held = !self.endings.is_empty() && !self.desk.ledger.admits() && !self.is_draining;
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
         if !is_held {
@@ -193,12 +191,12 @@ impl SessionOwner {
         work
     }
 
-    /// What the relay has to say goes its way.
+    /// Routes the relay's own queued events.
     fn tell(&mut self, at: Moment, sent: &mut Outbound) {
         self.unheard += routing::spread_told(&mut self.desk, at, sent);
     }
 
-    /// A stream wants to attach: opens the session if there is none, and gives the stream its place.
+    /// Attaches a stream, opening the session if necessary, and sends its first page.
     fn attach(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: Attach) {
         let Attach { conn, session: name, heartbeat, last_event_id } = wanted;
         let worker = self.worker_names.remove(&(core, conn));
@@ -232,13 +230,13 @@ impl SessionOwner {
         self.read_on(at, sent, reader);
     }
 
-    /// A stream gets its next page, or will when the file has been read.
+    /// Sends a stream its next page, or parks the stream until a database read completes.
     fn read_on(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
         let (session, (core, conn)) = (reader.session(), reader.conn());
         if !self.desk.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
             return;
         }
-        // What live streams have got so far lies before the place of this one.
+        // Earlier live text must precede this page, or the stream would receive it twice.
         self.desk.book.flush(sent);
         let Some(page) = reader.make_page(&mut self.desk, at) else {
             return self.stalled.entry(session).or_default().push(reader);
@@ -252,12 +250,12 @@ impl SessionOwner {
             open.missed = Vec::new();
             self.desk.book.review(session);
         }
-        // So that streams which do not take theirs are found out before many more have been made.
+        // Charging for the page lets stalled streams be detected before many more pages are built.
         self.desk.spent += routing::cost_of(page.text.len());
         sent.push_back((core, SessionMail::Page { conn, page }));
     }
 
-    /// A stream has gone.
+    /// Removes a closed stream and releases its leases.
     fn detach(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
         if !self.desk.book.get(of).is_some_and(|session| session.viewers.has(core, conn)) {
             return;
@@ -266,7 +264,7 @@ impl SessionOwner {
         workers::leave(&mut self.desk, at, of, (core, conn), why);
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
-            // The next stream begins before all of them.
+            // The next stream starts with all pending deliveries anyway.
             session.missed = Vec::new();
             self.stalled.remove(&of);
         }
@@ -277,7 +275,7 @@ impl SessionOwner {
         }
     }
 
-    /// Goes on with what has ended, as far as this turn may go.
+    /// Continues the ending sessions and subscriptions, within the work limit `left`.
     fn go_on_ending(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
         for _ in 0..self.endings.len() {
             let Some(mut ending) = self.endings.pop_front() else { break };
@@ -285,7 +283,7 @@ impl SessionOwner {
                 self.endings.push_back(ending);
                 continue;
             }
-            // The last thing that anybody hears of a session.
+            // The session's final event.
             if let Some((session, last)) = ending.last() {
                 self.desk.announcer.say(session, last, true);
                 self.tell(at, sent);
@@ -297,7 +295,7 @@ impl SessionOwner {
         }
     }
 
-    /// Deals with what is due, as far as this turn may go.
+    /// Runs the due timers of sessions, within the work limit `left`.
     fn pass_time(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
         while left > 0
             && let Some(session) = self.desk.book.due(at.now)
@@ -314,7 +312,7 @@ impl SessionOwner {
         }
     }
 
-    /// Goes on with every replay that has somebody to go on for.
+    /// Advances the replays that are not blocked.
     fn replay(&mut self, at: Moment) -> Work {
         let mut left = REPLAYED_PER_TURN;
         self.replays.retain_mut(|replay| {
@@ -352,7 +350,7 @@ impl SessionOwner {
         }
     }
 
-    /// The file has been read for a session: whoever waited for that goes on.
+    /// Resumes the streams that waited for a database read.
     fn resume(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef) {
         for reader in self.stalled.remove(&session).unwrap_or_default() {
             self.read_on(at, sent, reader);
@@ -360,7 +358,7 @@ impl SessionOwner {
         self.desk.book.review(session);
     }
 
-    /// What has waited for a commit is stored.
+    /// Completes a ledger entry whose commit succeeded.
     fn confirm(&mut self, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
         match entry {
             LedgerEntry::Tracked(..)
@@ -383,13 +381,12 @@ impl SessionOwner {
         }
     }
 
-    /// Whether nobody waits for anything here.
+    /// Returns whether no commit, reply or ending is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.unheard == 0 && self.endings.is_empty() && self.desk.ledger.is_idle()
     }
 
-    /// Nothing is left of all that was here.
     #[cfg(test)]
     pub(in crate::sessions) fn check_empty(&self) {
         assert!(self.is_idle() && self.endings.is_empty() && self.replays.is_empty(), "{self:?}");
@@ -399,19 +396,19 @@ impl SessionOwner {
         self.desk.subscribers.check_empty();
     }
 
-    /// The process ends. Sessions do not: their clients come back to the next one.
+    /// Stops timers for shutdown. Sessions stay open, so that clients can resume them after the restart.
     pub fn drain(&mut self) {
         self.is_draining = true;
     }
 
-    /// When something is due next.
+    /// Returns the time of the next timer.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
         if self.is_draining { None } else { self.desk.book.next_at().into_iter().chain(self.held_until).min() }
     }
 }
 
-/// What has waited for a commit could not be stored: it has not been.
+/// Rolls back a ledger entry whose commit failed.
 fn undo(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
         LedgerEntry::Tracked(session, key) => {

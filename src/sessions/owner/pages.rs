@@ -1,10 +1,11 @@
-//! How a stream comes to be live (contract §2 "where a stream begins", §5): page by page it gets what is pending before
-//! its place in the log, then the log from there. Each page begins with the retries that have become due meanwhile.
+//! Builds the pages that a stream reads until it is live (protocol §2, §5).
 //!
-//! What is sent out of the log's order has no id, so that a client's place never moves back.
+//! A stream first gets the pending deliveries before its position, then the log from there. Each page starts with the
+//! retries that became due meanwhile. An event sent out of log order has no id, so that the client's position never
+//! moves back.
 //!
-//! Invariants: live text is sent before a page is made, so the last page ends where live text begins; a page that needs
-//! events from the file waits for them, and nobody else does.
+//! Invariants: live text is flushed before a page is built, so the last page ends where live text starts. A page that
+//! waits for the database blocks no other session.
 
 use std::sync::Arc;
 
@@ -28,31 +29,31 @@ use crate::sessions::pending::{PendingKey, queue};
 /// Events examined for one page. Skipped events add no bytes, so the page size alone does not limit the work.
 const EVENTS_PER_PAGE: usize = 1024;
 
-/// A stream that reads a session's log.
+/// Builds one stream's next page.
 #[derive(Debug)]
 pub struct LogReader {
     session: SessionRef,
     core: CoreId,
     conn: ConnId,
     place: LogPlace,
-    /// The last event that it has seen, behind which it wants to begin.
+    /// The `Last-Event-ID` whose position has yet to be found.
     seeks: Option<Box<[u8]>>,
-    /// What its next page has.
+    /// The page so far.
     text: Vec<u8>,
 }
 
-/// How far a page has come.
+/// The result of one step in building a page.
 enum PageProgress {
-    /// Something was written, or passed over.
+    /// An event was written or skipped.
     On,
-    /// The next event comes from the file.
+    /// The next event is being read from the database.
     Coming,
-    /// There is nothing more.
+    /// The stream has caught up.
     Over,
 }
 
 impl LogReader {
-    /// A stream that has been attached, and is told first what there is to say.
+    /// Creates the reader for a stream that has just attached.
     #[must_use]
     pub fn begin(
         desk: &mut Desk,
@@ -69,25 +70,23 @@ impl LogReader {
         reader
     }
 
-    /// A stream that has taken a page.
+    /// Creates the reader for a stream that continues at `place`.
     #[must_use]
     pub const fn go_on(session: SessionRef, (core, conn): (CoreId, ConnId), place: LogPlace) -> Self {
         Self { session, core, conn, place, seeks: None, text: Vec::new() }
     }
 
-    /// Whose it is.
     #[must_use]
     pub const fn conn(&self) -> (CoreId, ConnId) {
         (self.core, self.conn)
     }
 
-    /// What it reads.
     #[must_use]
     pub const fn session(&self) -> SessionRef {
         self.session
     }
 
-    /// Makes its next page. None while an event comes from the file: then it is to be tried again.
+    /// Builds the next page. Returns `None` during a database read, after which it must be called again.
     pub fn make_page(&mut self, desk: &mut Desk, at: Moment) -> Option<LogPage> {
         if matches!(self.write_missed(desk, at), PageProgress::Coming) {
             return None;
@@ -108,7 +107,8 @@ impl LogReader {
         Some(LogPage { text: std::mem::take(&mut self.text), next })
     }
 
-    /// Where a stream begins that has seen nothing.
+    /// Positions a stream that has no `Last-Event-ID`. A session's first stream starts at the oldest event, others at
+    /// the end.
     fn find_place(&mut self, desk: &mut Desk, at: Moment) {
         let Some(open) = desk.book.get(self.session) else { return };
         let (first, next) = (open.oldest(), open.log.next());
@@ -122,7 +122,7 @@ impl LogReader {
             return;
         }
         if let Some(Posted::Here(newest)) = (next > first).then(|| past::read(desk, at, self.session, next - 1)) {
-            // A browser shows nothing of it, and resumes there.
+            // An id without data sets a browser's resume position but fires no event.
             let id = EventId { text: newest.event.id(), numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
         }
@@ -130,7 +130,7 @@ impl LogReader {
         self.write_ready(desk, at);
     }
 
-    /// What lies before the oldest event in the log is gone.
+    /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
     fn tell_exhausted(&mut self, desk: &mut Desk, at: Moment) {
         let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
         let oldest = match past::read(desk, at, self.session, first) {
@@ -140,7 +140,7 @@ impl LogReader {
         sse::encode_comment(&mut self.text, StreamFraming::UntilClose, oldest.as_bytes());
     }
 
-    /// A copy of `session.ready`, for this stream alone.
+    /// Writes a copy of `session.ready` for this stream only.
     fn write_ready(&mut self, desk: &mut Desk, at: Moment) {
         let Some(open) = desk.book.get(self.session) else { return };
         let (name, heartbeat) = (Arc::clone(&open.name), open.heartbeat);
@@ -232,7 +232,7 @@ impl LogReader {
         PageProgress::Over
     }
 
-    /// An event whose deliveries are pending, and that the stream does not get from the log.
+    /// Writes a pending event that precedes the stream's position in the log.
     fn write_pending(&mut self, desk: &mut Desk, at: Moment, sequence: u64) -> PageProgress {
         let LoggedEvent { event, mode, .. } = match past::read(desk, at, self.session, sequence) {
             Posted::Here(logged) => *logged,
@@ -254,7 +254,7 @@ impl LogReader {
         PageProgress::On
     }
 
-    /// An event of the log, in its order.
+    /// Writes the next event of the log.
     fn write_logged(&mut self, desk: &mut Desk, at: Moment, sequence: u64) -> PageProgress {
         let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
         if sequence < first {

@@ -1,9 +1,9 @@
-//! Events that have been: read again from memory, or from the file where a log keeps more than memory does.
+//! Reads a session's logged events from memory, or else from the database.
 //!
-//! Whoever wants one from the file is told that it is coming, and tries again when the store has answered. What was
-//! read is kept until the session wants something else, so neighbours are at hand.
+//! A caller that needs the database gets `Loading`, and tries again when the store has replied. The result is cached
+//! until the session's next query, so adjacent events need no further one.
 //!
-//! Invariant: of one session one question is under way.
+//! Invariant: a session has at most one query in flight.
 
 use std::time::Duration;
 
@@ -20,45 +20,40 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::PendingKey;
 
-/// Bytes of events read from the file at a time.
+/// Bytes of events read per query.
 const FETCHED_BYTES: usize = 64 << 10;
-/// Between two attempts to read what could not be read.
+/// The delay before a failed query is retried.
 const READ_AGAIN_TIME: Duration = Duration::from_secs(1);
 
 /// An event of a session's log.
 #[derive(Debug)]
 pub struct LoggedEvent {
-    /// As it was posted.
     pub event: SessionEvent,
-    /// How it is delivered.
     pub mode: DeliveryMode,
-    /// Whether it has expired.
     pub is_expired: bool,
 }
 
-/// Where an event of a session's log is.
+/// The result of reading a logged event.
 #[derive(Debug)]
 pub enum Posted {
-    /// At hand.
     Here(Box<LoggedEvent>),
-    /// It is being read from the file.
+    /// It is being read from the database.
     Coming,
-    /// It is no more.
+    /// It is no longer retained.
     Gone,
 }
 
-/// Where an event lies that a client has seen.
+/// The result of searching a session's log for an event id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// At this sequence.
     At(u64),
-    /// It is not in the log, or no longer.
     Nowhere,
-    /// It is being looked for in the file.
+    /// The database is being searched.
     Coming,
 }
 
-/// An event of a session's log.
+/// Reads the event with this sequence.
 pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Posted {
     let mut text = Vec::new();
     let note = desk.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
@@ -74,13 +69,13 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Poste
         },
     };
     let Some(event) = desk.announcer.read_again(&text) else { return Posted::Gone };
-    // The file has the time of day alone.
+    // The database stores no monotonic deadline, so it is computed again from the event.
     let expires_at: Option<Deadline> = expires.unwrap_or_else(|| expires_at(&event, at));
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
     Posted::Here(Box::new(LoggedEvent { event, mode, is_expired }))
 }
 
-/// An event that is in the file, if it is anywhere.
+/// Returns an event from the cached query result, or starts a query.
 fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, Coming> {
     // A future sequence must not be cached as missing.
     let Some(session) = desk.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
@@ -97,7 +92,7 @@ fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventR
     Err(Coming)
 }
 
-/// The next sequence behind one that was read at which there may be an event. A restart leaves a gap of billions.
+/// Returns the next sequence that may hold an event, after `sequence` has been read. A crash leaves a gap of billions.
 #[must_use]
 pub fn behind(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
     let next = sequence + 1;
@@ -110,7 +105,7 @@ pub fn behind(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
     stored.unwrap_or(sequences.end).clamp(next, session.log.first())
 }
 
-/// The place of the oldest event in a session's log with this id.
+/// Finds the oldest event with this id in a session's log.
 pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> Seen {
     let alike: Vec<u64> = desk.book.with_id(of, id).collect();
     let is_it = |posted| matches!(posted, Posted::Here(logged) if logged.event.id() == id);
@@ -119,7 +114,7 @@ pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> Seen {
     if session.oldest() == session.log.first() {
         return in_memory.map_or(Seen::Nowhere, Seen::At);
     }
-    // What lies in the file is older.
+    // A match in the database is older, and so takes precedence.
     match &session.fetched.sought {
         _ if session.fetched.is_coming => Seen::Coming,
         Some((sought, found)) if sought == id => found.or(in_memory).map_or(Seen::Nowhere, Seen::At),
@@ -132,7 +127,7 @@ pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> Seen {
     }
 }
 
-/// The store has answered. Returns the session that it was asked for, if that can go on.
+/// Caches a query's result. Returns its session, unless the query failed or the session is gone.
 pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -> Option<SessionRef> {
     let (of, asked) = desk.ledger.answered(token)?;
     let session = desk.book.get_mut(of)?;
@@ -142,11 +137,11 @@ pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -
             session.fetched = Fetched { sought, ..Fetched::default() };
         }
         Some(Found::Events { rows, more }) => {
-            // Where there are more, nothing is known of what lies behind the last.
+            // A truncated result says nothing about the sequences after its last row.
             let end = rows.last().filter(|_| more).map_or(asked.end, |last| last.sequence + 1);
             session.fetched = Fetched { sequences: asked.start..end, rows, ..Fetched::default() };
         }
-        // What cannot be read now may be read later: it is not known to be gone.
+        // A failed read does not show that the events are gone.
         Some(Found::DeadLetters { .. } | Found::Count(_)) | None => {
             session.fetched.again_at = Some(at.now.after(READ_AGAIN_TIME));
             desk.book.review(of);
@@ -156,7 +151,7 @@ pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -
     Some(of)
 }
 
-/// It is time to ask again for what could not be read. Answers whether it is.
+/// Clears a failed query once its retry is due, so that the next read repeats it. Returns whether it did.
 pub fn ask_again(desk: &mut Desk, at: Moment, of: SessionRef) -> bool {
     let Some(session) = desk.book.get_mut(of) else { return false };
     let is_time = session.fetched.again_at.is_some_and(|deadline| deadline.is_due(at.now));
@@ -166,7 +161,7 @@ pub fn ask_again(desk: &mut Desk, at: Moment, of: SessionRef) -> bool {
     is_time
 }
 
-/// An event is no more, nor are its pending deliveries.
+/// Removes the pending deliveries of an event that is no longer retained.
 pub fn forget(desk: &mut Desk, of: SessionRef, sequence: u64) {
     let Some(session) = desk.book.get_mut(of) else { return };
     for key in session.deliveries.page(PendingKey { sequence, subscription: 0 }, sequence, usize::MAX) {
@@ -175,5 +170,5 @@ pub fn forget(desk: &mut Desk, of: SessionRef, sequence: u64) {
     }
 }
 
-/// The store has been asked.
+/// A query is in flight.
 struct Coming;

@@ -1,6 +1,6 @@
-//! What clients post into sessions, event by event (contract §2, §3).
+//! Handles posted events on their session's owner, and routed events on the other owners (protocol §2, §3).
 //!
-//! Invariant: an event is either taken whole, with all that it asks for, or rejected and without any effect.
+//! Invariant: an event is either accepted with all its effects, or rejected without any.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,14 +29,14 @@ use crate::sessions::mail::{
     Outbound, PostPart, PostRef, PostRefusal, RoutedEvents, SessionMail, SessionName, SessionRef,
 };
 
-/// Deliveries of small events that one part may cause in one turn.
+/// The work limit for one part per iteration, in deliveries of small events.
 const DELIVERIES_PER_PART: usize = 2048;
 
 /// The message of the 410 for a session that a client closed.
 pub(super) const CLOSED_BY_CLIENT: &str = "session_id: a client closed this session; use another name";
 
 impl SessionOwner {
-    /// A part of a POST. Its core is told what has become of it, and how many owners will tell that it is stored.
+    /// Handles a part of a POST and replies with its outcome. Returns the part if it needs another iteration.
     pub(super) fn post(
         &mut self,
         at: Moment,
@@ -68,7 +68,7 @@ impl SessionOwner {
         None
     }
 
-    /// Takes as many events of a part as one turn may.
+    /// Handles a part's events, up to this iteration's work limit.
     fn take_part(&mut self, at: Moment, sent: &mut Outbound, post: PostRef, of: SessionRef, part: &mut PostPart) {
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if !part.events.is_empty() {
@@ -97,11 +97,11 @@ impl SessionOwner {
                         begun.answer_to(post, index, Arc::clone(&event));
                         part.endings += 1;
                     }
-                    // Whether a subscription is stored, its client is told by an event.
+                    // A subscription request's failure is reported by an event, not in the response.
                     if waits && event.kind() != "subscription.requested" {
                         part.stored.push((index, Arc::clone(&event)));
                     }
-                    // What closes a session goes its way at its end.
+                    // `session.closed` is routed when the session has finished ending.
                     if event.kind() != "session.closed" {
                         part.taken.push((index, event));
                     }
@@ -112,7 +112,7 @@ impl SessionOwner {
         self.desk.book.review(of);
     }
 
-    /// All events of a part are dealt with: they go to the other owners, and their POST waits for the store.
+    /// Routes a finished part's events to the other owners, and counts the `Stored` replies that the POST must await.
     fn finish(&mut self, sent: &mut Outbound, post: PostRef, part: &mut PostPart) {
         let Some((of, tenant)) = self.posting.take() else { return };
         let mut stores = part.endings + routing::route(&self.desk, sent, post, &tenant, &part.taken);
@@ -157,7 +157,7 @@ impl SessionOwner {
         Ok(())
     }
 
-    /// Does what an event asks for that was delivered.
+    /// Carries out the request in an event that has been delivered.
     fn do_as_asked(
         &mut self,
         at: Moment,
@@ -196,7 +196,7 @@ impl SessionOwner {
         }
     }
 
-    /// Events that were posted into sessions of another owner.
+    /// Delivers events that were posted to another owner's session. Returns them if they need another iteration.
     pub(super) fn take_routed(
         &mut self,
         at: Moment,
@@ -253,23 +253,23 @@ fn start_batch(
     Some(count)
 }
 
-/// Who waits for events is told that they are stored, but for those that are not.
+/// Sends the `Stored` reply, with the indices of the events that could not be stored.
 pub fn answer_post(sent: &mut Outbound, PostRef { core, post }: PostRef, failed: Vec<u32>) {
     sent.push_back((core, SessionMail::Stored { post, failed }));
 }
 
-/// The session's streams are told that an event could not be stored.
+/// Emits `event.rejected` in a session, for an event that could not be stored.
 pub fn refuse(desk: &mut Desk, at: Moment, of: SessionRef, event: &SessionEvent) {
     let payload = announce::refused(event.id(), &not_stored());
     routing::tell(desk, at, of, "event.rejected", Some(event), &payload);
 }
 
-/// The session that a part is for; none where nothing is to be done in it.
+/// Finds or opens a part's session. Returns `None` if the part needs no session or its session has ended.
 fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRef>, PostRefusal> {
     let refusal = |status, message: &'static str| Err(PostRefusal { status, message: message.into() });
     match desk.book.find(&part.session, at.now) {
         SessionStanding::Open(session) => Ok(Some(session)),
-        // It has ended since the first part: the rest is rejected event by event.
+        // The session ended after the first part, so the remaining events are rejected one by one.
         _ if part.is_further => Ok(None),
         SessionStanding::Foreign => refusal(404, "session_id: no such session"),
         SessionStanding::Ended(SessionEnd::Closed) => refusal(410, CLOSED_BY_CLIENT),
@@ -288,7 +288,7 @@ fn find(desk: &mut Desk, at: Moment, part: &PostPart) -> Result<Option<SessionRe
     }
 }
 
-/// The session that a part opens, if its first event asks for one, and its heartbeat.
+/// Returns the name and heartbeat interval of the session that a part may open.
 fn opening(part: &PostPart) -> Option<(SessionName, Option<Duration>)> {
     let is_local = &*part.session.name == LOCAL;
     let opened = part.events.iter().find(|(_, event)| event.kind() == "session.opened").filter(|_| part.opens);

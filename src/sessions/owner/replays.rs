@@ -1,10 +1,10 @@
-//! Replays from a cursor (contract §4 `from_cursor`): a new subscription gets what its session's log already had.
+//! Replays a session's log to a subscription that sets `from_cursor` (protocol §4).
 //!
-//! A replay goes to the live streams beside the log, a page at a time: the next follows when all of them have taken the
-//! one before, and while no more than half of the deliveries that a session may have are pending. Without a live stream
-//! it waits. A restart ends it, without `event.replayed`: whoever misses that asks again from its last cursor.
+//! A replay is sent to the live streams outside the log's order, one page at a time. It waits until all of them have
+//! written the previous page, while no stream is live, and while half of the allowed deliveries are pending. A restart
+//! ends it without `event.replayed`, and the client must then ask again from its last cursor.
 //!
-//! Invariant: a replay ends where the subscription itself began to match, so nothing comes twice or not at all.
+//! Invariant: a replay ends where the subscription began to match, so no event is repeated or skipped.
 
 use std::sync::Arc;
 
@@ -28,43 +28,42 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::{Pending, PendingKey};
 
-/// One replay.
 #[derive(Debug)]
 pub struct LogReplay {
     session: SessionRef,
     /// The number of the subscription.
     subscription: u32,
-    /// What asked for it.
+    /// The subscription request.
     cause: Arc<SessionEvent>,
-    /// The sequence behind which it began.
+    /// The sequence that `from_cursor` names.
     after: u64,
-    /// The next sequence, and the first that is no part of it.
+    /// The remaining sequences are `next..end`.
     next: u64,
     end: u64,
-    /// Events replayed, and the last of their sequences.
+    /// The number of events replayed. `last` is the sequence of the latest.
     replayed: u64,
     last: u64,
-    /// Cores whose streams have not taken the last page.
+    /// The cores whose streams have not written the last page.
     untaken: CoreMask,
-    /// Whether the client knows of its subscription.
+    /// Whether the subscription has been confirmed to the client.
     is_confirmed: bool,
     /// The highest sequence that was no longer retained.
     gap: Option<u64>,
 }
 
-/// What a replay has come to.
+/// The result of one replay step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayProgress {
-    /// It goes on at once.
+    /// It can continue at once.
     On,
-    /// For a stream, an ack or the file.
+    /// It waits for a stream, an ack or the database.
     Waits,
     /// It has ended.
     Over,
 }
 
 impl LogReplay {
-    /// The replay of a log from behind a sequence up to another.
+    /// Creates a replay of the sequences between `after` and `end`, both exclusive.
     #[must_use]
     pub fn new(session: SessionRef, subscription: u32, cause: Arc<SessionEvent>, after: u64, end: u64) -> Self {
         let (next, untaken) = (after + 1, CoreMask::NONE);
@@ -83,24 +82,23 @@ impl LogReplay {
         }
     }
 
-    /// Returns the session and the number of the subscription.
     pub const fn target(&self) -> (SessionRef, u32) {
         (self.session, self.subscription)
     }
 
-    /// All streams of a core have taken what they were given of a session.
+    /// Records that the session's streams on `core` have emptied their write queues.
     pub fn on_taken(&mut self, session: SessionRef, core: CoreId) {
         if self.session == session {
             self.untaken.remove(core);
         }
     }
 
-    /// A subscription is stored: its replay may begin.
+    /// Lets the replay start if this is its subscription, which is now stored.
     pub fn confirm(&mut self, session: SessionRef, subscription: u32) {
         self.is_confirmed |= (self.session, self.subscription) == (session, subscription);
     }
 
-    /// Goes on by one event of the log.
+    /// Replays at most one event.
     pub fn go_on(&mut self, desk: &mut Desk, at: Moment) -> ReplayProgress {
         let Some(session) = desk.book.get(self.session) else { return ReplayProgress::Over };
         let is_wanted = session.subscriptions.get(&self.subscription).is_some_and(|known| !known.is_over);
@@ -115,7 +113,7 @@ impl LogReplay {
         if !self.is_confirmed || !self.untaken.is_empty() || !has_room {
             return ReplayProgress::Waits;
         }
-        // Below the start of the log, the file may still have events that are pending.
+        // Below the start of the log, the database may still have events that are pending.
         let (sequence, oldest) = (self.next, session.oldest());
         if sequence >= self.end {
             self.finish(desk, at);

@@ -1,4 +1,4 @@
-//! What an owner tells the administrator, and the dead letters that it tries anew (contract §6).
+//! Answers admin queries on one owner: lists, redrives and subscription deletions (protocol §6).
 
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, date_time, milliseconds};
@@ -19,7 +19,8 @@ use crate::store::{DeadLetterRow, Edit};
 /// Deliveries looked up at a time.
 const PENDING_AT_A_TIME: usize = 256;
 
-/// A core asks for this one's part of an answer. Returns the subscription to end, if it deletes one.
+/// Replies to an admin query from the core `from`. If it deletes a subscription, returns the ending, which replies
+/// later.
 pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, ask: &AdminAsk) -> Option<SessionEnding> {
     let part = match ask {
         AdminAsk::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
@@ -68,7 +69,7 @@ fn list_subscriptions(desk: &Desk, ask: &ListAsk) -> ListPart {
     part
 }
 
-/// Tries a dead letter anew. Answers how many subscriptions have it; nothing if it cannot be stored.
+/// Redrives a dead letter. Returns how many subscriptions received it, or `None` if it cannot be stored.
 fn redrive(desk: &mut Desk, at: Moment, letter: &DeadLetterRow, is_afresh: bool) -> Option<usize> {
     let payload = std::str::from_utf8(&letter.payload).ok();
     let payload = payload.and_then(|payload| json::value_at(payload, 0));
@@ -83,19 +84,19 @@ fn redrive(desk: &mut Desk, at: Moment, letter: &DeadLetterRow, is_afresh: bool)
     taken
 }
 
-/// What a dead letter was tried anew with could not be stored. It is one again, under another id: the one that it had
-/// is being deleted.
+/// Stores a dead letter again after its redrive was rolled back. It gets a new id, because the old one is being
+/// deleted.
 pub fn put_back(desk: &mut Desk, at: Moment, letter: DeadLetterRow) {
     let id = desk.announcer.id("dl", at.time);
     desk.ledger.keep(Edit::SaveDeadLetter(DeadLetterRow { id, ..letter }));
 }
 
-/// Sessions sort by age.
+/// Returns a session's list key, which sorts by age.
 fn key_of(session: &OpenSession) -> String {
     format!("{:016x}{:016x}", session.created_at_ms, session.incarnation)
 }
 
-/// Lists a session's pending deliveries behind the asked key. Answers whether there is room for more.
+/// Lists a session's pending deliveries after the requested key. Returns false if the part is full.
 fn list_pending(at: Moment, ask: &ListAsk, session_key: &str, session: &OpenSession, part: &mut ListPart) -> bool {
     let mut after = PendingKey { sequence: 0, subscription: 0 };
     if let Some(asked) = &ask.after {

@@ -1,12 +1,11 @@
-//! From an event to the logs of all sessions here that get it, and to their live streams (contract §3, §5).
+//! Routes an event to the logs and live streams of this core's sessions (protocol §3, §5).
 //!
-//! What is posted into a session goes into its log, and into those of all sessions of its tenant that subscribe to it:
-//! one entry each, however many subscriptions match. Who tracks it has a pending delivery for each of them.
+//! An event is appended to its own session's log, and to that of every subscribing session of its tenant. A log gets
+//! one entry however many subscriptions match, but each tracked subscription gets its own pending delivery.
 //!
-//! What the relay itself has to say comes of what happens here, and goes the same way: the announcer has it until the
-//! present event is done with.
+//! The relay's own events take the same path. They are queued until the current event has been handled.
 //!
-//! Invariant: a posted event that has to be stored somewhere and cannot be is not delivered to anybody here.
+//! Invariant: if a posted event must be stored and the store rejects writes, no session on this core receives it.
 
 pub(super) mod admission;
 pub(super) mod fanout;
@@ -33,17 +32,17 @@ use crate::sessions::mail::{Outbound, PostRef, RoutedEvents, SessionMail, Sessio
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 use crate::wire::json::value_at;
 
-/// Bytes of an event that cost as much as a delivery of a small one.
+/// This many bytes of an event cost as much as one delivery of a small event.
 const BYTES_PER_DELIVERY: usize = 4 << 10;
 
-/// An event has to be stored, and cannot be.
+/// An event must be stored, but the store rejects writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotStored;
 
-/// Delivers a posted event to every session here that gets it.
+/// Delivers a posted event to its own session and to this core's matching subscriptions.
 ///
 /// # Errors
-/// It would have to be stored, and cannot be: nobody has got it.
+/// The event must be stored and cannot be. No session has received it.
 pub fn deliver(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
     let mut matched = desk.subscribers.matching(&desk.book, event, origin);
     let own = origin.session.filter(|_| origin.is_logged).and_then(|own| desk.book.get(own));
@@ -113,7 +112,7 @@ fn spread(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origin, ma
     }
 }
 
-/// Puts an event into a session's log and before its live streams, and tracks it for who asks for that.
+/// Appends an event to a session's log, tracks it for the matched subscriptions, and sends it to the live streams.
 fn append(
     desk: &mut Desk,
     at: Moment,
@@ -208,7 +207,7 @@ fn track(
     attempt.map(|(_, stamp)| stamp)
 }
 
-/// Gives up a delivery that is no longer pending: who watches dead letters hears of it, and the file keeps it.
+/// Stores a dead letter and emits `event.dead_lettered`. The caller has removed the pending delivery.
 pub fn dead_letter(
     desk: &mut Desk,
     at: Moment,
@@ -240,7 +239,7 @@ pub fn dead_letter(
             error.unwrap_or_default()
         );
     }
-    // A notice about a dead notice could die in turn, without end.
+    // Announcing the dead letter of an `event.dead_lettered` could loop forever.
     let kind = value_at(posted, 0).and_then(|event| event.member("type")?.string());
     if kind.as_deref() != Some("event.dead_lettered") {
         let event = desk.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
@@ -265,14 +264,14 @@ pub fn dead_letter(
     rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
 }
 
-/// The relay has something to say in a session, in answer to `cause` if there is one.
+/// Queues an event from the relay for a session, as a reply to `cause` if one is given.
 pub fn tell(desk: &mut Desk, at: Moment, to: SessionRef, kind: &str, cause: Option<&SessionEvent>, payload: &[u8]) {
     let Some(session) = desk.book.get(to) else { return };
     let event = desk.announcer.event(kind, &session.name, cause, payload, at.time);
     desk.announcer.say(to, Arc::new(event), true);
 }
 
-/// Sends the relay's own events their way. Answers how many other cores will tell that they have them.
+/// Routes the relay's own queued events. Returns how many `Stored` replies other cores will send.
 pub fn spread_told(desk: &mut Desk, at: Moment, sent: &mut Outbound) -> usize {
     let mut asked = 0;
     while let Some(Told { session, event, is_logged }) = desk.announcer.next_told() {
@@ -285,7 +284,7 @@ pub fn spread_told(desk: &mut Desk, at: Moment, sent: &mut Outbound) -> usize {
     asked
 }
 
-/// Sends events to every other core whose sessions may subscribe to them. Answers to how many.
+/// Sends events to every other core that has subscriptions. Returns the number of those cores.
 pub fn route(
     desk: &Desk,
     sent: &mut Outbound,
@@ -304,25 +303,25 @@ pub fn route(
     asked
 }
 
-/// What an event that has expired is dead-lettered with.
+/// Returns the error in the dead letter of an expired event.
 #[must_use]
 pub fn expired() -> SessionFault {
     SessionFault::new(ErrorCode::SessionError, "expired")
 }
 
-/// When an event expires, by the clock that does not jump.
+/// Converts an event's `expires_at` to the monotonic clock.
 pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
     let left = event.expires_at()?.saturating_sub_unsigned(milliseconds(at.time));
     Some(at.now.after(Duration::from_millis(u64::try_from(left).unwrap_or(0))))
 }
 
-/// What it costs to copy so many bytes, in deliveries of small events.
+/// Returns the cost of copying `bytes`, measured in deliveries of small events.
 #[must_use]
 pub const fn cost_of(bytes: usize) -> usize {
     1 + bytes / BYTES_PER_DELIVERY
 }
 
-/// What a delivery of an event costs, in deliveries of small ones.
+/// Returns the cost of delivering an event, measured in deliveries of small events.
 #[must_use]
 pub fn cost(event: &SessionEvent) -> usize {
     cost_of(event.json().len())

@@ -1,4 +1,4 @@
-//! Acks, nacks and progress events, and what becomes of them if they cannot be stored (contract §5).
+//! Handles acks, nacks and progress events, and rolls them back if their commit fails (protocol §5).
 
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::store::{Edit, ExtraEdit, RejectionRow};
@@ -12,7 +12,7 @@ use crate::sessions::mail::{SessionRef, StreamOrder};
 use crate::sessions::pending::lease::AnswerTarget;
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 
-/// Entries of the ledger that are looked through in the time of one delivery.
+/// Scanning this many ledger entries costs as much as one delivery.
 const LOOKS_PER_DELIVERY: usize = 64;
 
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
@@ -20,7 +20,7 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
     let Some(session) = desk.book.get_mut(of) else { return };
     let (event, settled) = (target.event_id, session.deliveries.settle(target));
     if settled.is_empty() {
-        // The ack before this one may fail, and this one not.
+        // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
         desk.spent += desk.ledger.waiting() / LOOKS_PER_DELIVERY;
         for key in desk.ledger.settling(of, event) {
             rows::settled(session, key).for_each(|edit| desk.ledger.post(edit, None));
@@ -95,8 +95,7 @@ pub(super) fn reject(desk: &mut Desk, at: Moment, of: SessionRef, target: Answer
     }
 }
 
-/// A delivery is not pending, whatever came between: it could not be stored, or that it was settled is. Answers
-/// whether it was.
+/// Removes a delivery whose creation was rolled back or whose repeated ack was stored. Returns whether it was pending.
 pub fn untrack(desk: &mut Desk, of: SessionRef, key: PendingKey) -> bool {
     let session = desk.book.get_mut(of);
     let was_pending = session.is_some_and(|session| session.deliveries.remove(key).is_some());
@@ -106,7 +105,7 @@ pub fn untrack(desk: &mut Desk, of: SessionRef, key: PendingKey) -> bool {
     was_pending
 }
 
-/// That an attempt was refused could not be stored: it is still under way, unless something has followed.
+/// Rolls back a nack, unless another attempt has begun since.
 pub fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
     let now = desk.book.get(of).and_then(|session| session.deliveries.get(key));
     if now.is_some_and(|now| now.attempts() == before.attempts()) {
@@ -114,7 +113,7 @@ pub fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, b
     }
 }
 
-/// That a delivery was settled could not be stored: it has not happened.
+/// Restores a delivery's previous state, if its subscription still exists.
 pub fn restore(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
     let session = desk.book.get_mut(of);
     if let Some(session) = session.filter(|session| session.subscriptions.contains_key(&key.subscription)) {

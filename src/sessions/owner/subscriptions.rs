@@ -1,7 +1,7 @@
-//! How subscriptions come to be (contract §4), and how they end.
+//! Creates and updates subscriptions (protocol §4).
 //!
-//! A subscription matches from the moment it is asked for, since its client may rely on it as soon as the request is
-//! answered. If it turns out that it cannot be stored, it has not been.
+//! A subscription matches as soon as it is requested, because its client may rely on it once the POST is answered. It
+//! is revoked if its commit fails.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -26,7 +26,7 @@ use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::queue::{self, DeliveryOptions, QueueOptions};
 use crate::wire::json::{Value, value_at};
 
-/// Bytes of a filter as it is posted: it is kept as it is, and told to whoever asks.
+/// The maximum size of a request's payload, which is kept verbatim and shown by the admin API.
 const FILTER_BYTES_MAX: usize = 64 << 10;
 /// The default `max_in_flight` of a shared subscription. Without one, the first worker would take the whole backlog.
 const SHARED_IN_FLIGHT: usize = 1000;
@@ -35,8 +35,7 @@ const IN_FLIGHT_RANGE: RangeInclusive<usize> = 1..=1_000_000;
 /// The range of `ack_timeout_ms`.
 const ACK_TIMEOUT_RANGE: RangeInclusive<usize> = 10..=86_400_000;
 
-/// `subscription.requested`: the subscription matches from now on, and its client is told when it is stored. Answers
-/// the replay that it wants to begin with.
+/// Handles `subscription.requested`. The confirmation follows the commit. Returns the requested replay, if any.
 pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<SessionEvent>) -> Option<LogReplay> {
     let bytes = SessionSubscription::bytes_of(event.payload().text, event.source());
     let is_admitted = desk.ledger.admits() && desk.book.make_room_for(bytes);
@@ -94,7 +93,7 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
     wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, next))
 }
 
-/// A subscription is stored: its client is told.
+/// Emits `subscription.created` for a stored subscription.
 pub fn confirm(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
     let session = desk.book.get(of);
     let Some(created) = session.and_then(|session| session.subscriptions.get(&number)) else { return };
@@ -103,7 +102,7 @@ pub fn confirm(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: 
     routing::tell(desk, at, of, "subscription.created", Some(cause), &payload);
 }
 
-/// Answers a repeated request, now that the fate of the first one is known.
+/// Answers a repeated request, now that the first one's commit has finished.
 pub fn confirm_again(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
     if desk.book.get(of).is_some_and(|session| session.subscriptions.contains_key(&number)) {
         confirm(desk, at, of, number, cause);
@@ -112,13 +111,13 @@ pub fn confirm_again(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, c
     }
 }
 
-/// A subscription could not be stored: there is none.
+/// Removes a subscription whose commit failed, and emits `subscription.rejected`.
 pub fn revoke(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
     desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
     if let Some(session) = desk.book.get_mut(of) {
         let revoked = session.subscriptions.remove(&number);
         session.subscription_bytes -= revoked.map_or(0, |revoked| revoked.bytes());
-        // What came meanwhile may be in the file already.
+        // Deliveries that arrived meanwhile may belong to a later, successful commit.
         for (key, _) in session.deliveries.end_subscription(number, usize::MAX) {
             rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
         }
@@ -134,18 +133,17 @@ fn refuse(desk: &mut Desk, at: Moment, of: SessionRef, cause: &SessionEvent, fau
     routing::tell(desk, at, of, "subscription.rejected", Some(cause), &payload);
 }
 
-/// The subscription of a session with that id, if it has not ended.
+/// Returns the number of the subscription with this id, unless it has ended.
 #[must_use]
 pub fn named(session: &OpenSession, id: &str) -> Option<u32> {
     let mut alive = session.subscriptions.iter().filter(|(_, subscription)| !subscription.is_over);
     alive.find(|(_, subscription)| *subscription.id == *id).map(|(number, _)| *number)
 }
 
-/// What a `subscription.requested` asks for.
 struct WantedSubscription {
     filter: SessionFilter,
     mode: DeliveryMode,
-    /// The sequence behind which its replay begins, if it wants one.
+    /// The sequence that `from_cursor` names.
     after: Option<u64>,
     options: DeliveryOptions,
     /// The number of the session's subscription with the same filter and mode.
@@ -154,7 +152,7 @@ struct WantedSubscription {
     is_unchanged: bool,
 }
 
-/// Reads a `subscription.requested`.
+/// Parses a `subscription.requested`. A session may have at most `most` subscriptions.
 fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<WantedSubscription, SessionFault> {
     let payload = event.payload();
     if payload.text.len() > FILTER_BYTES_MAX {
@@ -181,7 +179,6 @@ fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<Want
     Ok(WantedSubscription { filter, mode, after, options, existing, is_unchanged })
 }
 
-/// Returns the options of a stored subscription.
 pub(crate) fn stored_options(posted: &str, mode: DeliveryMode) -> DeliveryOptions {
     value_at(posted, 0).and_then(|payload| read_options(payload, mode, true).ok()).unwrap_or_default()
 }

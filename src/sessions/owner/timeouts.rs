@@ -1,4 +1,4 @@
-//! Session timeouts and subscription expiry (contract §2, §4).
+//! Session timeouts and subscription expiry (protocol §2, §4).
 //!
 //! A session that times out ends, unless it has tracked subscriptions. Then it becomes dormant: its streams and
 //! best-effort subscriptions end, but it keeps collecting events until a client reopens it or it expires.

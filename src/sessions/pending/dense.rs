@@ -44,7 +44,6 @@ impl<K: Copy + Ord, V> DenseMap<K, V> {
         Some(&mut chunk[index].1)
     }
 
-    /// Iterates over the entries whose key is at least `key`.
     pub(super) fn starting_at(&self, key: K) -> impl Iterator<Item = &(K, V)> {
         let start = self.chunks.range(..=key).next_back().map_or(key, |(start, _)| *start);
         self.chunks

@@ -1,4 +1,4 @@
-//! The lease that a worker holds on a delivery: how it starts, is renewed and is answered (contract §5).
+//! The lease that a worker holds on a delivery: how it starts, is renewed and is answered (protocol §5).
 //!
 //! A lease starts when an attempt is sent and lasts for the ack timeout. An ack or nack ends it, and a progress event
 //! renews it.
@@ -13,7 +13,6 @@ use crate::base::time::Now;
 /// The properties of an event that its lease depends on.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseTerms<'a> {
-    /// The event as it was posted.
     pub(crate) json: &'a str,
     pub(crate) task_id: Option<&'a str>,
     /// The event's own ack timeout, which takes precedence over that of the subscription.
@@ -44,7 +43,6 @@ impl Pending {
         self
     }
 
-    /// Returns how many workers failed while they held this delivery.
     pub(crate) const fn worker_failures(&self) -> u8 {
         self.crashes
     }
@@ -54,7 +52,6 @@ impl Pending {
         self.task
     }
 
-    /// Returns how long the current attempt may take, in milliseconds.
     pub(crate) fn ack_timeout_ms(&self) -> u64 {
         self.policy().ack_timeout_ms
     }

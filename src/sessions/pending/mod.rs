@@ -1,9 +1,9 @@
-//! The tracked deliveries of one session that nobody has settled yet (contract §5), and what time makes of them.
+//! One session's unacknowledged deliveries and their retry timers (protocol §5).
 //!
-//! It is told the time and does nothing itself: who calls it sends, stores and writes dead letters.
+//! This module has no clock and does no I/O. The caller sends the attempts and stores the changes.
 //!
-//! Invariants: an entry stands in `subscriptions` under its key, in `ids` under its event's id, and in `times` if time
-//! will change it. All of it follows from the entry, so one that is gone leaves nothing behind.
+//! Invariants: an entry is in `subscriptions` under its key, in `ids` under its event id, and in `times` if it has a
+//! timer. All index keys derive from the entry, so its removal leaves nothing behind.
 
 mod dense;
 pub(crate) mod lease;
@@ -22,42 +22,41 @@ use progress::AckProgress;
 use queue::{WorkQueues, WorkerId};
 use retry::RetryPolicy;
 
-/// What has no end, or has not begun.
+/// The deadline of a timer that is not running.
 const NEVER: Deadline = Deadline(u64::MAX);
 
 /// The most pending deliveries that may share one event id. An ack examines all of them.
 const ALIKE_MAX: usize = 1024;
 
-/// One delivery: of an event, by its sequence in the session's log, to one of the session's subscriptions, by its
-/// number there. The order is that of delivery.
+/// Identifies a delivery within its session. Keys sort in delivery order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PendingKey {
-    /// From 1.
+    /// The event's sequence in the session's log, from 1.
     pub sequence: u64,
-    /// Any.
+    /// The subscription's number.
     pub subscription: u32,
 }
 
-/// What a consumer said when it refused an attempt.
+/// A consumer's rejection of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nack {
-    /// Its error, as JSON, of a length that the caller has bounded.
+    /// The JSON error. The caller limits its length.
     pub error: Box<str>,
-    /// Whether a further attempt is worth it.
+    /// Whether another attempt is allowed.
     pub retryable: bool,
 }
 
-/// The state of one delivery. It waits for a stream, or an attempt is under way, or its back-off runs.
+/// The state of one delivery: waiting for a stream, in flight, or in backoff.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pending {
     event_id: Box<str>,
-    /// None for the default policy without a nack.
+    /// `None` for the default policy without a nack.
     terms: Option<Arc<RetryTerms>>,
     expires_at: Deadline,
     previous: u64,
     attempts: u8,
     last_attempt_ms: u64,
-    /// When the last attempt fails, or has failed; [`NEVER`] while the next one waits for a stream.
+    /// When the last attempt times out or failed. [`NEVER`] while the next one waits for a stream.
     fails_at: Deadline,
     /// The position of its last attempt among all that the session has sent; 0 before the first.
     order: u64,
@@ -90,7 +89,6 @@ enum QueueLease {
 #[derive(Debug, PartialEq)]
 struct RetryTerms {
     policy: RetryPolicy,
-    /// What made the last attempt fail, if it was not time.
     nack: Option<Nack>,
 }
 
@@ -100,12 +98,12 @@ impl RetryTerms {
     }
 }
 
-/// What is to be sent.
+/// An attempt that must be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
-    /// From 1.
+    /// The attempt number, from 1.
     pub number: u32,
-    /// The event has been sent before, so `event.redelivered` goes ahead of it.
+    /// Whether the event was sent before, so that `event.redelivered` must precede it.
     pub again: bool,
 }
 
@@ -117,23 +115,23 @@ impl Attempt {
     }
 }
 
-/// Why a delivery has failed for good.
+/// Why a delivery became a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GivenUp {
     /// The event has expired.
     Expired,
     /// The last attempt was not answered in time.
     NoAck,
-    /// The last attempt was refused, see [`Pending::nack`].
+    /// The last attempt was rejected; see [`Pending::nack`].
     Nacked,
 }
 
-/// What time has brought about.
+/// The action for a delivery whose timer is due.
 #[derive(Debug, PartialEq)]
 pub enum DueDelivery {
-    /// The next attempt is to begin, if a stream is live. Without one there is nothing to do: it waits for the next.
+    /// Begin the next attempt if a stream is live. Otherwise the delivery waits for the next stream.
     Attempt(PendingKey),
-    /// This one has been taken out and is a dead letter.
+    /// The delivery has been removed, and must become a dead letter.
     DeadLetter(PendingKey, Pending, GivenUp),
 }
 
@@ -143,7 +141,7 @@ pub struct Deliveries {
     /// By subscription and sequence; none of the inner maps is empty.
     subscriptions: BTreeMap<u32, DenseMap<u64, Pending>>,
     times: DenseMap<(Deadline, PendingKey), ()>,
-    /// The hash of the event's id, the subscription, the sequence. What shares a hash is told apart by the id itself.
+    /// Event id hash, subscription and sequence. Lookups also compare the id itself.
     ids: DenseMap<(u32, u32, u64), ()>,
     /// Like `ids`, for the `task_id` of the deliveries that were sent.
     tasks: DenseMap<(u32, u32, u64), ()>,
@@ -158,7 +156,7 @@ pub struct Deliveries {
 }
 
 impl Pending {
-    /// A delivery not yet attempted. `previous` is the sequence delivered to the same subscription before it, or 0.
+    /// Creates an unsent delivery. `previous` is the sequence last delivered to the same subscription, or 0.
     #[must_use]
     pub fn new(event_id: &str, policy: RetryPolicy, expires_at: Option<Deadline>, previous: u64) -> Self {
         Self {
@@ -179,7 +177,7 @@ impl Pending {
         }
     }
 
-    /// The delivery as a restart finds it: the last of its attempts, if there was one, is given its whole time again.
+    /// Restores the attempt count after a restart. The last attempt gets its full ack timeout again.
     #[must_use]
     pub fn resumed(mut self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
         (self.attempts, self.last_attempt_ms) = (u8::try_from(attempts).unwrap_or(u8::MAX), last_attempt_ms);
@@ -189,14 +187,13 @@ impl Pending {
         self
     }
 
-    /// The delivery as one that is not to be attempted: it is due as a dead letter at once, for this reason.
+    /// Fails the delivery now. If `why` is not retryable, it is due as a dead letter at once.
     #[must_use]
     pub fn given_up(mut self, why: Nack, now: Now) -> Self {
         self.fail(why, now);
         self
     }
 
-    /// Makes the current attempt fail now.
     fn fail(&mut self, why: Nack, now: Now) {
         (self.fails_at, self.is_interrupted) = (Deadline(now.0), false);
         self.terms = RetryTerms::new(self.policy(), Some(why));
@@ -219,44 +216,43 @@ impl Pending {
         self.worker
     }
 
-    /// The event's id.
+    /// Returns the event's id.
     #[must_use]
     pub fn event_id(&self) -> &str {
         &self.event_id
     }
 
-    /// The sequence delivered to the same subscription before this one, 0 if none was.
+    /// Returns the sequence delivered to the same subscription before this one, or 0.
     #[must_use]
     pub const fn previous(&self) -> u64 {
         self.previous
     }
 
-    /// Whether it is given up at some time, whatever comes of its attempts.
+    /// Returns whether the delivery has an expiry time.
     #[must_use]
     pub fn expires(&self) -> bool {
         self.expires_at != NEVER
     }
 
-    /// How many attempts have been made.
+    /// Returns the number of attempts made.
     #[must_use]
     pub const fn attempts(&self) -> u32 {
         self.attempts as u32
     }
 
-    /// When the last attempt began, in milliseconds of the wall clock.
+    /// Returns the start of the last attempt, in Unix milliseconds.
     #[must_use]
     pub fn last_attempt_ms(&self) -> Option<u64> {
         (self.attempts > 0).then_some(self.last_attempt_ms)
     }
 
-    /// What the consumer said to the last attempt, if it refused it.
+    /// Returns the nack of the last attempt, if there was one.
     #[must_use]
     pub fn nack(&self) -> Option<&Nack> {
         self.terms.as_ref()?.nack.as_ref()
     }
 
-    /// When the next attempt, or after the last the dead letter, is due if no ack comes. None while an attempt waits
-    /// for a stream.
+    /// Returns when the next attempt or the dead letter is due without an ack, or `None` while it waits for a stream.
     #[must_use]
     pub fn next_retry_at(&self) -> Option<Deadline> {
         Some(self.next_at()).filter(|&at| at != NEVER)
@@ -266,7 +262,7 @@ impl Pending {
         self.terms.as_ref().map(|terms| terms.policy).unwrap_or_default()
     }
 
-    /// Whether no attempt follows the one made.
+    /// Returns whether no further attempt is allowed.
     fn is_last(&self) -> bool {
         let is_exhausted = !self.is_interrupted && self.attempts() >= self.policy().max_attempts;
         is_exhausted || self.nack().is_some_and(|nack| !nack.retryable)
@@ -277,7 +273,7 @@ impl Pending {
     }
 
     fn next_at(&self) -> Deadline {
-        // A delay added to NEVER leaves it what it is.
+        // The addition saturates, so `NEVER` stays `NEVER`.
         if self.is_last() {
             self.fails_at
         } else {
@@ -285,12 +281,12 @@ impl Pending {
         }
     }
 
-    /// Whether nothing more is to be sent.
+    /// Returns whether the delivery has expired or its last attempt has failed.
     pub(crate) fn is_over(&self, now: Now) -> bool {
         self.expires_at.is_due(now) || (self.is_last() && self.fails_at.is_due(now))
     }
 
-    /// When time changes something for it.
+    /// Returns the delivery's next timer.
     fn changes_at(&self) -> Deadline {
         let next = if self.lease == QueueLease::Held { self.fails_at } else { self.next_at() };
         next.min(self.expires_at)
@@ -298,7 +294,7 @@ impl Pending {
 }
 
 impl Deliveries {
-    /// Takes a new delivery in. Its first attempt is up to the caller, or to the next stream.
+    /// Adds or replaces a delivery, without beginning an attempt.
     pub fn track(&mut self, key: PendingKey, mut entry: Pending) {
         self.remove(key);
         if entry.terms == self.last_terms {
@@ -330,8 +326,8 @@ impl Deliveries {
         &mut self.queues
     }
 
-    /// Puts a delivery back as it was before it was settled or refused. One that waited for a stream may have missed
-    /// it meanwhile, so its attempt is due after a back-off.
+    /// Rolls back an ack or nack. A delivery that waited for a stream may have missed one, so it is due after a
+    /// backoff.
     pub fn restore(&mut self, key: PendingKey, mut entry: Pending, now: Now) {
         // A work queue finds its waiting deliveries by itself.
         if entry.fails_at == NEVER && self.queues.options(key.subscription).is_none() {
@@ -340,9 +336,8 @@ impl Deliveries {
         self.track(key, entry);
     }
 
-    /// An attempt that goes out to a stream now, at `wall_ms` of the wall clock: one under way is repeated under its
-    /// number and keeps its deadline, otherwise the next one begins. None if there is nothing to send: the delivery is
-    /// settled, expired, in its backoff or about to be given up.
+    /// Begins the next attempt, or repeats the one in flight with the same number and deadline. `wall_ms` is the Unix
+    /// time. Returns `None` if the delivery is settled, expired, in backoff or about to become a dead letter.
     pub fn begin_attempt(&mut self, key: PendingKey, now: Now, wall_ms: u64) -> Option<Attempt> {
         self.extend_timeout(key);
         let entry = self.get(key).filter(|entry| !entry.is_over(now))?;
@@ -377,8 +372,8 @@ impl Deliveries {
         keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }
 
-    /// Refuses the attempts of the event that are under way: they fail now. Where no further attempt is wanted, every
-    /// delivery of the event is given up, at once due as a dead letter. Returns what has changed as it was before.
+    /// Fails the event's attempts that are in flight. A non-retryable nack makes all its deliveries due as dead
+    /// letters. Returns the previous states of the changed deliveries.
     pub fn reject(&mut self, event_id: &str, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
         self.reject_keys(self.keys_of(event_id).collect(), nack, now)
     }
@@ -398,7 +393,7 @@ impl Deliveries {
         before
     }
 
-    /// Takes a delivery out.
+    /// Removes a delivery.
     pub fn remove(&mut self, key: PendingKey) -> Option<Pending> {
         let entries = self.subscriptions.get_mut(&key.subscription)?;
         let entry = entries.remove(key.sequence)?;
@@ -415,21 +410,21 @@ impl Deliveries {
         Some(entry)
     }
 
-    /// Takes out the first deliveries to a subscription that has ended, in order, at most `most`; to be asked until
-    /// there are none. Until then they can be settled, and may come up as due.
+    /// Removes and returns the first `most` deliveries of an ended subscription. The rest can still be settled or fall
+    /// due.
     pub fn end_subscription(&mut self, subscription: u32, most: usize) -> Vec<(PendingKey, Pending)> {
         let sequences = self.subscriptions.get(&subscription).into_iter().flat_map(|all| all.starting_at(0)).take(most);
         let keys: Vec<_> = sequences.map(|&(sequence, _)| PendingKey { sequence, subscription }).collect();
         keys.into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }
 
-    /// When [`Self::take_due`] has something next.
+    /// Returns the earliest timer.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
         self.times.first().map(|&((at, _), ())| at)
     }
 
-    /// One thing that is due, the oldest first; to be asked until there is none.
+    /// Takes the action of the earliest due timer.
     pub fn take_due(&mut self, now: Now) -> Option<DueDelivery> {
         let key = self.due(now)?;
         let entry = self.get(key)?;
@@ -445,20 +440,20 @@ impl Deliveries {
         self.remove(key).map(|entry| DueDelivery::DeadLetter(key, entry, why))
     }
 
-    /// The delivery that [`Self::take_due`] is about.
+    /// Returns the delivery that [`Self::take_due`] would handle.
     #[must_use]
     pub fn due(&self, now: Now) -> Option<PendingKey> {
         self.times.first().and_then(|&((at, key), ())| at.is_due(now).then_some(key))
     }
 
-    /// The first delivery to a subscription.
+    /// Returns a subscription's first pending delivery.
     #[must_use]
     pub fn first_of(&self, subscription: u32) -> Option<PendingKey> {
         let &(sequence, _) = self.subscriptions.get(&subscription)?.first()?;
         Some(PendingKey { sequence, subscription })
     }
 
-    /// The first deliveries behind `after`, in order, of sequences up to `up_to`; at most `most`.
+    /// Returns at most `most` keys after `after`, in order, up to and including the sequence `up_to`.
     #[must_use]
     pub fn page(&self, after: PendingKey, up_to: u64, most: usize) -> Vec<PendingKey> {
         let first = |subscription: u32, from: u64| {
@@ -475,39 +470,39 @@ impl Deliveries {
         page
     }
 
-    /// The state of a delivery.
+    /// Returns a delivery's state.
     #[must_use]
     pub fn get(&self, key: PendingKey) -> Option<&Pending> {
         self.subscriptions.get(&key.subscription)?.get(key.sequence)
     }
 
-    /// How many there are.
+    /// Returns the number of pending deliveries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ids.len()
     }
 
-    /// Whether no more events with that id may be tracked until some are settled.
+    /// Returns whether the limit of pending deliveries with this event id has been reached.
     #[must_use]
     pub fn has_enough_of(&self, event_id: &str) -> bool {
         let hash = self.hash(event_id);
         self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(ALIKE_MAX - 1).is_some()
     }
 
-    /// Whether there are none.
+    /// Returns whether no delivery is pending.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }
 
-    /// How many there are to a subscription.
+    /// Returns a subscription's number of pending deliveries.
     #[must_use]
     pub fn count(&self, subscription: u32) -> usize {
         self.subscriptions.get(&subscription).map_or(0, DenseMap::len)
     }
 
-    /// A subscription's cursor, the highest sequence delivered to it at or below which nothing is pending (0 if there
-    /// is none). None if it has nothing pending at all: then that is the last one delivered.
+    /// Returns the last sequence delivered to a subscription before its first pending one, or 0 if there was none.
+    /// Returns `None` if nothing is pending.
     #[must_use]
     pub fn cursor(&self, subscription: u32) -> Option<u64> {
         self.subscriptions.get(&subscription)?.first().map(|(_, first)| first.previous)
@@ -524,7 +519,7 @@ impl Deliveries {
         keys.filter(move |&key| self.get(key).is_some_and(|entry| *entry.event_id == *event_id))
     }
 
-    /// Changes a delivery, and when its time comes.
+    /// Modifies a delivery and updates its timer and work queue.
     fn change(&mut self, key: PendingKey, change: impl FnOnce(&mut Pending)) {
         let entries = self.subscriptions.get_mut(&key.subscription);
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };

@@ -1,4 +1,4 @@
-//! Restarts ack timeouts while a consumer works through the deliveries that were sent earlier (contract §5).
+//! Restarts ack timeouts while a consumer works through the deliveries that were sent earlier (protocol §5).
 //!
 //! Attempts are numbered in the order in which they are sent. An ack or nack only pushes that number and the time onto
 //! a stack, which is amortised O(1). A delivery consults the stack when its timer fires. The order covers the whole

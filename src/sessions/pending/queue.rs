@@ -1,4 +1,4 @@
-//! Work queues: the state of subscriptions that set `max_in_flight`, `prefetch` or `distribution` (contract §5).
+//! Work queues: the state of subscriptions that set `max_in_flight`, `prefetch` or `distribution` (protocol §5).
 //!
 //! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity.
 //! A delivery is in flight while its lease is held, which excludes its backoff.
@@ -15,14 +15,12 @@ use crate::base::time::Now;
 /// A delivery that was held during this many worker failures is sent only to a stream that holds nothing else.
 const CRASHES_BEFORE_ISOLATION: u8 = 2;
 
-/// The error of an attempt whose worker failed.
 const WORKER_FAILED: &str =
     r#"{"code":"session_error","message":"the worker disconnected without an answer","retryable":true}"#;
 
 /// Identifies one stream within its session.
 pub(crate) type WorkerId = NonZeroU32;
 
-/// What a subscription asks of its queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueueOptions {
     pub(crate) max_in_flight: usize,
@@ -72,7 +70,6 @@ struct WorkQueue {
     is_stopped: bool,
 }
 
-/// The queues of one session.
 #[derive(Debug, Default)]
 pub(crate) struct WorkQueues {
     by_subscription: BTreeMap<u32, WorkQueue>,
@@ -111,7 +108,6 @@ impl WorkQueues {
         self.loads.get(&worker).map_or(0, |load| load.held)
     }
 
-    /// Returns how many deliveries are in flight in all queues.
     pub(super) fn in_flight(&self) -> usize {
         self.by_subscription.values().map(|queue| queue.in_flight.len()).sum()
     }

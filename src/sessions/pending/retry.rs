@@ -1,22 +1,22 @@
-//! How often and when an event is sent again (contract §5): the policy an event may bring, and the times that follow.
+//! Retry policies and backoff delays (protocol §5).
 //!
-//! Invariants: every value lies within its bounds, so no sum of times overflows; a delay is rounded up to a whole
-//! millisecond, since an attempt never comes early.
+//! Invariants: every value is clamped, so no sum of times overflows. A delay is rounded up to a whole millisecond, so
+//! an attempt is never early.
 
 use std::time::Duration;
 
 use crate::wire::json::{Kind, Value};
 
-/// A policy, each member within its bounds.
+/// How often and when an unacknowledged event is sent again.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RetryPolicy {
     /// Attempts before the event is dead-lettered, 1 to 100.
     pub max_attempts: u32,
-    /// Between the first failed attempt and the second, in milliseconds.
+    /// The delay after the first failed attempt, in milliseconds.
     pub backoff_ms: u64,
-    /// By what each delay exceeds the one before.
+    /// The factor by which each delay grows.
     pub backoff_multiplier: f64,
-    /// No delay is longer, in milliseconds.
+    /// The longest delay, in milliseconds.
     pub max_backoff_ms: u64,
     /// How long an attempt waits for its ack, in milliseconds.
     pub ack_timeout_ms: u64,
@@ -34,16 +34,15 @@ impl Default for RetryPolicy {
     }
 }
 
-/// A member of `delivery.retry` is no number, or `retry` itself no object.
+/// `delivery.retry` is not an object, or one of its members is not a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoPolicy;
 
 impl RetryPolicy {
-    /// What an event's `delivery.retry` asks for: its members over the defaults, drawn into their bounds. Null is
-    /// absent, here as everywhere in an envelope.
+    /// Parses `delivery.retry` and clamps its values. An absent or null member gets its default.
     ///
     /// # Errors
-    /// `retry` is no object, or a member is no number.
+    /// `retry` is not an object, or a member is not a number.
     pub fn read(retry: Value<'_>) -> Result<Self, NoPolicy> {
         if retry.kind != Kind::Object {
             return Err(NoPolicy);
@@ -51,13 +50,13 @@ impl RetryPolicy {
         let default = Self::default();
         let number = |name: &str, default: f64, least: f64, most: f64| match retry.present(name) {
             None => Ok(default),
-            // A number beyond every range reads as infinite, and is drawn in like any other.
+            // A number too large for `f64` parses as infinity, and is clamped like any other.
             Some(Value { kind: Kind::Number, text, .. }) => {
                 Ok(text.parse::<f64>().map_err(|_| NoPolicy)?.clamp(least, most))
             }
             Some(_) => Err(NoPolicy),
         };
-        // The bounds are far below 2^53, so the casts cut the fraction off and nothing else.
+        // The limits are far below 2^53, so the casts only drop the fraction.
         let whole = |name, default: u64, least: f64, most| number(name, default as f64, least, most).map(|n| n as u64);
         Ok(Self {
             max_attempts: whole("max_attempts", default.max_attempts.into(), 1.0, 100.0)? as u32,
@@ -68,16 +67,16 @@ impl RetryPolicy {
         })
     }
 
-    /// From the failure of that attempt, counted from 1, to the next one.
+    /// Returns the backoff after the failure of `attempt`, counted from 1.
     #[must_use]
     pub fn delay_after(&self, attempt: u32) -> Duration {
         let steps = i32::try_from(attempt.saturating_sub(1)).unwrap_or(i32::MAX);
         let delay = self.backoff_ms as f64 * self.backoff_multiplier.powi(steps);
-        // Of 0 × ∞ nothing is left to wait for; the cast makes 0 of it.
+        // Within the clamped ranges the product is finite, so the cast is exact after `min` and `ceil`.
         Duration::from_millis(delay.min(self.max_backoff_ms as f64).ceil() as u64)
     }
 
-    /// How long an attempt waits for its ack.
+    /// Returns how long an attempt waits for its ack.
     #[must_use]
     pub const fn ack_timeout(&self) -> Duration {
         Duration::from_millis(self.ack_timeout_ms)

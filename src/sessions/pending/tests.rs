@@ -1,4 +1,4 @@
-//! Every rule by an example, and all of them together against a model that walks all deliveries every millisecond.
+//! Tests of each retry rule, and a comparison with a model that checks every delivery each millisecond.
 
 use super::*;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ fn key(sequence: u64, subscription: u32) -> PendingKey {
     PendingKey { sequence, subscription }
 }
 
-/// Two attempts, the second 50 ms after the first has failed, which it does after 100 ms.
+/// Returns a policy of two attempts, with an ack timeout of 100 ms and a backoff of 50 ms.
 fn policy() -> RetryPolicy {
     RetryPolicy { max_attempts: 2, backoff_ms: 50, ack_timeout_ms: 100, ..RetryPolicy::default() }
 }
@@ -26,7 +26,6 @@ fn nack(retryable: bool) -> Nack {
     Nack { error: r#"{"code":"internal_error"}"#.into(), retryable }
 }
 
-/// One delivery whose first attempt has begun at 0.
 fn begun(entry: Pending) -> Deliveries {
     let mut deliveries = Deliveries::default();
     deliveries.track(key(1, 7), entry);
@@ -38,7 +37,7 @@ fn keys(entries: &[(PendingKey, Pending)]) -> Vec<PendingKey> {
     entries.iter().map(|(key, _)| *key).collect()
 }
 
-/// What is due, without what it was.
+/// Takes a due delivery's key, with the reason if it is a dead letter.
 fn take(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey, Option<GivenUp>)> {
     match deliveries.take_due(Now(now))? {
         DueDelivery::Attempt(key) => Some((key, None)),
@@ -277,7 +276,7 @@ fn an_entry_is_small() {
     assert!(Pending::new("a", RetryPolicy::default(), None, 0).terms.is_none(), "the default costs nothing more");
 }
 
-/// The same as told in the contract: every state by its name, every delivery looked at in every millisecond.
+/// A reference implementation with explicit states and no timers.
 #[derive(Debug, Default)]
 struct Model {
     entries: Vec<Modelled>,
@@ -360,7 +359,7 @@ impl Model {
         self.entries.extract_if(.., |entry| out(entry)).collect()
     }
 
-    /// What is due now, by key.
+    /// Takes the due deliveries, sorted by key.
     fn due(&mut self) -> Vec<(PendingKey, Option<GivenUp>)> {
         let mut due = Vec::new();
         for entry in &mut self.entries {
@@ -395,7 +394,7 @@ enum Step {
     Remove(PendingKey),
     End(u32),
     Page(PendingKey, u64, usize),
-    /// So many milliseconds, with a stream or without.
+    /// Advance by this many milliseconds, with or without a live stream.
     Pass(u64, bool),
 }
 
@@ -421,7 +420,7 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Both, and what the last ack or nack has changed in each.
+/// The implementation and the model, with the states that the last ack or nack replaced in each.
 #[derive(Default)]
 struct Pair {
     real: Deliveries,
@@ -497,7 +496,7 @@ impl Pair {
         }
     }
 
-    /// All that is due, then a millisecond.
+    /// Handles all due deliveries, then advances one millisecond.
     fn pass(&mut self, stream: bool) {
         let expected = self.model.due();
         let now = self.model.now;

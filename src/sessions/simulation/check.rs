@@ -1,4 +1,4 @@
-//! What must follow from what was asked and answered: the logs, and the order in which streams had them.
+//! Checks the session logs, and the order in which streams received them.
 
 use std::ops::Bound::Excluded;
 
@@ -17,7 +17,7 @@ impl World {
         self.check_attempts();
     }
 
-    /// A stream has the log without a gap from where it began, and to its end if it is still there.
+    /// Checks that a stream got the log without gaps from its start, and up to the end if it is still connected.
     fn check_order(&self, session: usize, marks: &[Mark], is_here: bool) {
         let log = &self.logs[session];
         let may_miss = |from: &Place, to: Option<&Place>| {
@@ -25,10 +25,10 @@ impl World {
             for (place, missed) in log.range::<Place, _>((Excluded(from), Excluded(to.unwrap_or(&end)))) {
                 let event = number(&missed.id);
                 let sent = event.map(|event| &self.sent[event]);
-                // The administrator's second tries are promised to nobody.
+                // Redriven events carry no guarantee.
                 let is_redriven = event.is_some_and(|event| self.redriven.contains(&event));
                 let is_promised = !is_redriven && sent.is_some_and(Sent::is_promised);
-                // What nobody was promised may be in memory alone: it goes with its process, or when that is full.
+                // An unconfirmed event may exist only in memory, so a restart or an eviction can lose it.
                 let is_in_memory = missed.heard >= self.began && self.is_roomy;
                 let is_lost = !is_in_memory && !is_promised;
                 let is_timeout = sent.is_none() && ["session.closed", "session.error"].contains(&&*missed.kind);
@@ -43,7 +43,7 @@ impl World {
         for mark in marks {
             match mark {
                 Mark::Exhausted => before = None,
-                // It has two places.
+                // A redriven event is in the log twice.
                 Mark::Seen(id) if number(id).is_some_and(|event| self.redriven.contains(&event)) => before = None,
                 Mark::Seen(id) => {
                     before = log.iter().find(|(_, logged)| logged.id == *id).map(|(place, _)| place.clone());
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// A log has what was posted into its session or asked for there, once, and nothing else.
+    /// Checks that a log has each of its own and its subscribed events once, and no others.
     fn check_log(&self, session: usize) {
         let mut times = vec![0; self.sent.len()];
         for logged in self.logs[session].values() {
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// Whether a work queue may deliver events of this type, instead of the log.
+    /// Returns whether a work queue, instead of the log, may deliver events of this type.
     fn is_queued(&self, session: usize, kind: &str) -> bool {
         self.subscriptions.iter().any(|one| one.session == session && one.is_queued && one.matches(kind))
     }
@@ -106,24 +106,24 @@ impl World {
             && (sent.session != subscription.session || sent.is_logged())
     }
 
-    /// Whether the subscription stood from before the event was posted until it was answered.
+    /// Returns whether the subscription matches the event and existed throughout its POST.
     pub(super) fn must_get(&self, subscription: &Subscription, sent: &Sent) -> bool {
         let lasts = subscription.cancelled.is_none_or(|event| self.sent[event].begun > sent.answered);
         self.stands(subscription, sent) && lasts && self.is_for(subscription, sent)
     }
 
-    /// Whether the subscription was there before the event.
+    /// Returns whether the subscription was confirmed before the event was posted.
     fn stands(&self, subscription: &Subscription, sent: &Sent) -> bool {
         let request = &self.sent[subscription.request];
         subscription.id.is_some() && request.fate == Fate::Taken && request.answered < sent.begun
     }
 
-    /// Whether a process has gone that could not write: what it had done itself may be undone.
+    /// Returns whether a crash lost edits that the store had not been able to write.
     pub(super) fn is_lost(&self) -> bool {
         !self.store.lost().is_empty()
     }
 
-    /// Whether it may have stood when the event came.
+    /// Returns whether the subscription matches the event and may have existed when it arrived.
     fn may_get(&self, subscription: &Subscription, sent: &Sent) -> bool {
         let request = &self.sent[subscription.request];
         let is_end = |end: &Sent| end.fate == Fate::Taken && request.answered < end.begun && end.answered < sent.begun;

@@ -1,5 +1,5 @@
-//! What must become of tracked deliveries: one outcome each, and attempts that keep to the policy. What the cores had
-//! written tells of both, to the millisecond.
+//! Checks that each tracked delivery has one outcome, and that its attempts follow the retry policy. The store's edits
+//! record both to the millisecond.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +11,15 @@ use crate::store::{DeadLetterRow, Edit, PendingRow, PolicyRow};
 /// A delivery, by session, sequence and subscription.
 type Key = (u64, u64, u32);
 
-/// Stands for the index of an `event.dead_lettered`, which no program has posted.
+/// Stands for the index of an `event.dead_lettered`, which no client has posted.
 const NOTICE: usize = usize::MAX;
 
-/// The attempts of one delivery.
 struct Attempts {
     event: usize,
     policy: RetryPolicy,
-    /// When each began, the first first.
+    /// The start time of each attempt, in order.
     begun: Vec<u64>,
-    /// When anything was sent for the last time.
+    /// The time of the last transmission.
     last: u64,
 }
 
@@ -48,12 +47,12 @@ impl Attempts {
 }
 
 impl World {
-    /// Whether tracked subscriptions outlast every timeout of this run.
+    /// Returns whether tracked subscriptions outlast every timeout of this run.
     fn subscriptions_last(&self) -> bool {
         !self.is_fleeting || !self.limits.subscription_expiry.is_zero()
     }
 
-    /// Every accepted event that matches a tracked subscription is pending, acknowledged or a dead letter in the file.
+    /// Checks that every accepted event that matches a tracked subscription is stored as pending, acknowledged or dead.
     pub(super) fn check_accounted_for(&self) {
         let stored = self.store.texts(
             "SELECT id || ' ' || event_id FROM pending JOIN event USING (session, sequence, event_id)
@@ -72,7 +71,7 @@ impl World {
         }
     }
 
-    /// Whoever tracks an event has acknowledged it, or it is a dead letter, once.
+    /// Checks that every tracked delivery was acknowledged or became exactly one dead letter.
     pub(super) fn check_outcomes(&self) {
         let mut letters: BTreeMap<(&str, &str), Vec<&DeadLetterRow>> = BTreeMap::new();
         for edit in self.store.edits() {
@@ -114,7 +113,7 @@ impl World {
         }
     }
 
-    /// A dead letter leaves the file for another delivery, which has an outcome of its own.
+    /// Checks that every redriven dead letter was acknowledged or became a dead letter again.
     pub(super) fn check_redriven(&self) {
         let (mut held, mut dropped) = (BTreeMap::new(), BTreeSet::new());
         for edit in self.store.edits() {
@@ -131,13 +130,12 @@ impl World {
         }
     }
 
-    /// What programs had to say to an event.
+    /// Returns the acks and nacks that were posted for an event.
     fn said(&self, event: usize) -> Vec<&Sent> {
         let replies = self.replies.iter().filter(|reply| number(&reply.event) == Some(event));
         replies.filter_map(|reply| reply.sent).map(|sent| &self.sent[sent]).collect()
     }
 
-    /// The acks of an event that were posted into a session.
     fn acks(&self, session: usize, event: usize) -> impl Iterator<Item = &Sent> {
         let is_ack = move |reply: &&Reply| {
             reply.session == session && reply.refuses.is_none() && number(&reply.event) == Some(event)
@@ -145,25 +143,25 @@ impl World {
         self.replies.iter().filter(is_ack).filter_map(|reply| reply.sent).map(|sent| &self.sent[sent])
     }
 
-    /// Whether what was settled may be delivered anew: from a cursor; since a process could not write that; or since
-    /// the session was closed, and another of its name was told of the ack.
+    /// Returns whether a settled event may be delivered again: by a replay, because a crash lost the ack, or because
+    /// the ack reached a later session of the same name.
     fn may_return(&self, to: &Subscription) -> bool {
         to.after.is_some() || self.is_lost() || self.may_end(to.session)
     }
 
-    /// Whether all sessions are stored together, or not.
+    /// Returns whether the run has had only one core, so that all sessions share each commit.
     fn has_one_core(&self) -> bool {
         self.machine.cores.len() == 1 && self.began == 0
     }
 
-    /// Whether an ack may have been heard although its program does not know: it was not answered, or another core
-    /// could not store that it had been.
+    /// Returns whether an ack may have taken effect without confirmation: it got no response, or only another core
+    /// failed to store it.
     fn may_be_acknowledged(&self, subscription: &Subscription, event: usize) -> bool {
         let mut acks = self.acks(subscription.session, event);
         acks.any(|ack| ack.fate == Fate::Unknown || (ack.fate == Fate::Failed && !self.has_one_core()))
     }
 
-    /// When it was first answered that the event is settled in that session.
+    /// Returns when an ack of the event was first confirmed in the subscription's session.
     fn acknowledged(&self, subscription: &Subscription, event: usize) -> Option<u64> {
         let taken = self.acks(subscription.session, event).filter(|ack| ack.fate == Fate::Taken);
         taken.map(|ack| ack.answered).min()
@@ -188,7 +186,7 @@ impl World {
         subscription.is_queued && self.subscriptions.iter().any(|other| is_other(other) && matches(other))
     }
 
-    /// No attempt comes early, none too many, and none behind the answer to an ack.
+    /// Checks that no attempt is early, exceeds the limit, or follows a confirmed ack.
     pub(super) fn check_attempts(&self) {
         let refused: BTreeSet<usize> = self
             .replies

@@ -1,44 +1,41 @@
-//! A program that watches a session: it takes a stream apart, and remembers its place as a browser does.
+//! A simulated SSE client that remembers its last event id, as a browser does.
 
 use std::collections::VecDeque;
 
 use crate::protocol::simulation::machine::At;
 use crate::wire::http1::chunk::chunk_len;
 
-/// What stands in a message that has a place in the log.
+/// A parsed cursor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) incarnation: String,
     pub(super) sequence: u64,
 }
 
-/// A message.
+/// A received SSE message.
 #[derive(Debug, Clone)]
 pub(super) struct Told {
     pub(super) id: String,
     pub(super) kind: String,
     pub(super) data: String,
-    /// None: the relay said it to this session's streams alone.
+    /// `None` for an event that is not in the log.
     pub(super) place: Option<Place>,
 }
 
-/// What matters of its order.
+/// One step of a stream's progress through the log.
 #[derive(Debug)]
 pub(super) enum Mark {
-    /// It has seen everything up to the event with that id.
+    /// The stream's position was set to the event with this id.
     Seen(String),
-    /// It got this one.
     Got(Place),
-    /// Something may be missing here.
+    /// Events may be missing here.
     Exhausted,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Listener {
     pub(super) at: At,
     pub(super) session: usize,
-    /// The last id that it was told.
     pub(super) last_id: Option<String>,
     pub(super) marks: Vec<Mark>,
     /// The ids of the tasks that it has received and not worked on yet.
@@ -53,7 +50,6 @@ impl Listener {
         Self { at, session, last_id, marks, tasks: VecDeque::new(), rest: Vec::new(), text: String::new() }
     }
 
-    /// Takes in bytes that have arrived. Answers the messages that are whole now.
     pub(super) fn hear(&mut self, bytes: &[u8]) -> Vec<Told> {
         self.rest.extend_from_slice(bytes);
         while let Some(len) = chunk_len(&self.rest).filter(|len| *len <= self.rest.len()) {
@@ -98,7 +94,7 @@ impl Listener {
     }
 }
 
-/// The text between a word and the next quotation mark.
+/// Returns the text between the first `word` and the next quotation mark.
 pub(super) fn first<'a>(data: &'a str, word: &str) -> Option<&'a str> {
     data.split_once(word)?.1.split('"').next()
 }

@@ -1,12 +1,11 @@
-//! The session transports of several cores and their store under one seed: programs that post, subscribe, watch, answer
-//! and leave, slow sockets, a store that is slow and fails, and a process that dies; a shadow model says what must have
-//! come of it.
+//! A seeded simulation of several cores and their store. Clients post, subscribe, stream, ack and disconnect, while
+//! sockets stall, the store fails and the process crashes. A model checks the results.
 //!
-//! | file | has |
+//! | File | Contents |
 //! |---|---|
-//! | `world.rs`, `world/` | what happens, drawn from the seed |
-//! | `listener.rs` | a program that watches, and what it was told |
-//! | `model.rs`, `check.rs`, `deliveries.rs` | what has been said and answered, and what must follow from it |
+//! | `world.rs`, `world/` | the random actions |
+//! | `listener.rs` | a client that parses a stream |
+//! | `model.rs`, `check.rs`, `deliveries.rs` | the record of requests and responses, and the checks on it |
 //!
 //! A failing run names its seed; `AEP_SIMULATION_SEED=17 cargo test sessions::simulation` runs that one alone.
 
@@ -34,11 +33,10 @@ use crate::protocol::owners::Owners;
 use crate::protocol::simulation::machine::Machine;
 use crate::store::{Recovered, SteppedStore};
 
-/// Runs in continuous integration.
 const SEEDS: u64 = 240;
 const STEPS: usize = 400;
 
-/// A process that begins: its cores go on with what the store has.
+/// Starts a simulated process that recovers from `store`.
 fn begin(
     keys: (u64, u64),
     cores: usize,
@@ -59,7 +57,6 @@ fn begin(
     machine
 }
 
-/// Runs each seed, or the one that is asked for.
 fn run_seeds(seeds: u64, run: fn(&mut World)) {
     let one = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse().unwrap());
     for seed in one.map_or(0..seeds, |seed: u64| seed..seed + 1) {
@@ -72,7 +69,6 @@ fn run_seeds(seeds: u64, run: fn(&mut World)) {
     }
 }
 
-/// Whatever was promised holds in the next process, and what was settled stays so.
 #[test]
 fn another_process_goes_on_where_one_has_ended() {
     run_seeds(SEEDS, |world| {

@@ -1,5 +1,5 @@
-//! What happens in a run, drawn from the seed: a few sessions of two tenants and of none, programs that post into them
-//! and watch them, the store that works when it pleases.
+//! The state and random steps of a run: a few sessions of two tenants and of none, their clients, and a store that runs
+//! at random times.
 
 mod answers;
 mod end;
@@ -34,45 +34,44 @@ struct Post {
     events: Vec<usize>,
 }
 
-/// What a session's streams were told in a place of its log.
+/// An entry of a session's log, as streams received it.
 #[derive(Debug, Clone)]
 pub(super) struct Logged {
     pub(super) id: String,
     pub(super) kind: String,
-    /// The session that it says it is of, if the relay said it.
+    /// Its `session_id`, which only the relay's own events have.
     pub(super) of: Option<String>,
-    /// When the first stream had it.
+    /// When a stream first received it.
     pub(super) heard: u64,
 }
 
-/// One run.
 pub(super) struct World {
     pub(super) machine: Machine<Sessions>,
     pub(super) random: Random,
     pub(super) store: SteppedStore,
-    /// Each session has a stream from its beginning that is never slow, and there are no others: what is due is sent.
+    /// Each session has exactly one stream, which is never slow, so every due attempt is sent.
     pub(super) is_steady: bool,
     /// Logs are never trimmed.
     pub(super) is_roomy: bool,
-    /// Sessions end soon when they are left or nothing happens in them.
+    /// The grace period and idle timeout are short.
     pub(super) is_fleeting: bool,
     pub(super) limits: Limits,
     /// Milliseconds since the run began.
     pub(super) clock: u64,
-    /// When the present process began.
+    /// When the current process started.
     pub(super) began: u64,
     pub(super) sessions: Vec<Named>,
     pub(super) sent: Vec<Sent>,
     pub(super) subscriptions: Vec<Subscription>,
     pub(super) listeners: Vec<Listener>,
-    /// Events that may have been tried anew when they had been given up.
+    /// Events whose dead letters may have been redriven.
     pub(super) redriven: BTreeSet<usize>,
     /// By session.
     pub(super) logs: Vec<BTreeMap<Place, Logged>>,
     posts: Vec<Post>,
-    /// Programs that have gone, with what they had seen.
+    /// Disconnected listeners.
     pub(super) gone: Vec<Listener>,
-    /// What programs will say to events that they were told.
+    /// Planned and posted acks and nacks.
     pub(super) replies: Vec<Reply>,
 }
 
@@ -152,19 +151,19 @@ impl World {
         self.clock = self.clock.max(self.began + self.machine.cores[core].out.now.0);
     }
 
-    /// A core looks at the clock, which is one for all.
+    /// Advances a core's clock to the run's clock.
     fn wake(&mut self, core: usize) {
         let out = &mut self.machine.cores[core].out;
         out.pass(self.clock.saturating_sub(self.began + out.now.0));
     }
 
-    /// The clock shows what the core has seen that is ahead of all others.
+    /// Advances the run's clock past that of every core.
     fn look_at_clock(&mut self) {
         let latest = self.machine.cores.iter().map(|core| core.out.now.0).max().unwrap();
         self.clock = self.clock.max(self.began + latest) + 1;
     }
 
-    /// What publishers may bring: mostly everything.
+    /// Draws a backpressure level, usually none.
     fn admits(&mut self) -> Admits {
         match self.random.below(10) {
             0 => Admits::Nothing,
@@ -179,13 +178,13 @@ impl World {
         self.machine.connect(core, ask)
     }
 
-    /// One that is open, or may be opened.
+    /// Picks a session that is open or may be opened.
     fn any_session(&mut self) -> usize {
         let open = self.open_sessions();
         self.random.pick(&open)
     }
 
-    /// Whether a session is, or may be, no longer the one that it was.
+    /// Returns whether a session may have been closed or timed out.
     pub(super) fn may_end(&self, session: usize) -> bool {
         self.is_fleeting || self.sessions[session].closed.is_some()
     }
@@ -195,7 +194,7 @@ impl World {
         (0..self.sessions.len()).filter(is_open).collect()
     }
 
-    /// A session is closed, and programs go on in another.
+    /// Closes a session, and adds a new one in its place.
     fn renew(&mut self) {
         if self.is_steady || self.sessions.len() >= 12 {
             return;
@@ -218,7 +217,7 @@ impl World {
         self.step_store(askings);
     }
 
-    /// The process ends, in one way or the other, and another begins.
+    /// Stops or crashes the process, and starts another.
     pub(super) fn restart(&mut self) {
         self.is_steady = false;
         if self.random.chance(1, 3) {
@@ -235,7 +234,7 @@ impl World {
     }
 }
 
-/// Small bounds and short times.
+/// Draws small limits and short timeouts.
 fn limits(random: &mut Random, is_roomy: bool, is_fleeting: bool) -> Limits {
     Limits {
         write_queue_bytes_max: 2_000 + random.index(20_000),
@@ -249,7 +248,7 @@ fn limits(random: &mut Random, is_roomy: bool, is_fleeting: bool) -> Limits {
     }
 }
 
-/// The time of day.
+/// Converts the run's clock to wall-clock time.
 fn at(clock: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(WALL_MS + clock)
 }

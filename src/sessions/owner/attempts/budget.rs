@@ -4,7 +4,6 @@
 //! while timers are backlogged, they skip those iterations. Under constant traffic they then make up for the skipped
 //! ones, which keeps their throughput unchanged.
 
-/// Due deliveries that are handled per iteration.
 const DELIVERIES_PER_TURN: usize = 8;
 /// Consecutive iterations that timers may skip.
 const SKIPPED_MAX: usize = 3;
@@ -13,7 +12,7 @@ const SKIPPED_MAX: usize = 3;
 pub(crate) struct TimerBudget {
     /// Whether the last iteration left timers due.
     is_backlogged: bool,
-    /// Whether the last iteration sent mail for a request, which arrives in this one.
+    /// Whether the last iteration sent a message for a request, which arrives in this one.
     had_requests: bool,
     skipped: usize,
 }

@@ -1,4 +1,4 @@
-//! Sends the deliveries of work queues (`pending/queue.rs`) to live streams (contract §5).
+//! Sends the deliveries of work queues (`pending/queue.rs`) to live streams (protocol §5).
 
 use crate::protocol::moment::Moment;
 use crate::sessions::event::SessionEvent;

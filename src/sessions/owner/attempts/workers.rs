@@ -1,4 +1,4 @@
-//! What happens to a worker's leases when its stream attaches, drains or ends (contract §5).
+//! What happens to a worker's leases when its stream attaches, drains or ends (protocol §5).
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(crate) fn drain(desk: &mut Desk, of: SessionRef, name: &str) {
     }
 }
 
-/// Removes a stream and hands its deliveries to the others. A draining stream always leaves in order.
+/// Removes a stream and hands its deliveries to the others. A draining stream never counts as failed.
 pub(crate) fn leave(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, why: Departure) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(viewer) = session.viewers.get_mut(stream) else { return };

@@ -45,7 +45,6 @@ impl PreparedEvent {
     }
 }
 
-/// Lays out `events` for session logs.
 pub(crate) fn pack(events: &[PreparedEvent]) -> PackedRecords<LogNote> {
     PackedRecords::new(events.iter().map(|one| (one.note, one.event.json().as_bytes())))
 }

@@ -27,7 +27,6 @@ impl DormantIndex {
     }
 }
 
-/// Makes an open session dormant.
 pub(crate) fn park(book: &mut SessionBook, of: SessionRef, dormancy: Dormancy) {
     let Some(session) = book.sessions.get_mut(of) else { return };
     session.dormancy = Some(dormancy);

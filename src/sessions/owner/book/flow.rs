@@ -1,4 +1,4 @@
-//! Flow control for live streams (contract §5).
+//! Flow control for live streams (protocol §5).
 //!
 //! Live streams get each event as it arrives, which would overflow the write queue of a slow worker. So a session with
 //! pending deliveries gives its live streams only one window of unconfirmed bytes. Beyond that, they are paused: each

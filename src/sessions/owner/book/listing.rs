@@ -31,7 +31,6 @@ impl<K: Clone + Ord, V: Copy> TenantIndex<K, V> {
         }
     }
 
-    /// Iterates over the entries whose key is at least `from`.
     pub(crate) fn starting_at(&self, tenant: Option<&str>, from: K) -> impl Iterator<Item = (&K, V)> {
         let scope = tenant.map(Arc::from);
         let entries = self.entries.range((Bound::Included((scope.clone(), from)), Bound::Unbounded));

@@ -1,14 +1,14 @@
-//! One message of a session's stream: an event as it is delivered.
+//! Formats events as SSE messages.
 
 use crate::wire::sse::{self, EventId};
 
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, SessionEvent};
 use crate::sessions::mode::DeliveryMode;
 
-/// How `event.redelivered`, and a copy of `session.ready`, are delivered to the streams of their own session.
+/// The stamp of an event that is not in the log, such as `event.redelivered` or a copy of `session.ready`.
 pub const BESIDE_THE_LOG: DeliveryStamp<'static> = DeliveryStamp { mode: DeliveryMode::BestEffort, place: None };
 
-/// Appends one message. What is sent out of the log's order has no id, so that a client's place never moves back.
+/// Appends one message. An event sent out of log order must have no id, so that the client's position never moves back.
 pub fn write_message(out: &mut Vec<u8>, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) {
     write_attempt(out, event, has_id, stamp, None);
 }
@@ -22,6 +22,6 @@ pub(crate) fn write_attempt(
     attempt: Option<AttemptStamp>,
 ) {
     let id = has_id.then_some(EventId { text: event.id(), numbers: &[] });
-    // Several messages travel in one chunk, which is framed where they are sent.
+    // The core that sends the messages adds the chunk framing.
     sse::write_event(out, id, event.kind(), |out| event.write_attempt(out, stamp, attempt));
 }

@@ -1,11 +1,10 @@
-//! The sessions of one owner: by name, by when they are looked at next, and by the memory their logs take (contract §2,
-//! §3).
+//! One owner's session table, indexed by name, next timer and log size (protocol §2, §3).
 //!
 //! Invariants:
-//! - A name leads to at most one session, which is not over. One that is over stays until its last stream has gone.
-//! - `due` has at most one time for each session, its `wakes_at`. It is a set and no wheel, since a time that becomes
-//!   an earlier one is taken out again, and nothing stale remains.
-//! - `sizes` has each session under the bytes of its log.
+//! - A name maps to at most one session, which has not ended. An ended session stays until its last stream closes.
+//! - `due` holds each session at most once, under its `wakes_at`. Unlike a timer wheel, a set keeps no stale entry when
+//!   a deadline moves.
+//! - `sizes` holds each session under its `log_bytes`.
 
 pub(crate) mod batch;
 pub(crate) mod dormant;
@@ -39,32 +38,31 @@ use message::write_attempt;
 use session::{OpenSession, SessionStage};
 use session_log::LogNote;
 
-/// How long the end of a session is remembered.
 const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
 /// How a session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEnd {
-    /// A client closed it: whoever comes back is told.
+    /// A client closed it. Later requests get 410.
     Closed,
-    /// Nobody came, or nothing: whoever comes back may open it anew.
+    /// It timed out. A client may reopen it.
     Left,
 }
 
-/// What a name leads to.
+/// The result of looking up a session by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionStanding {
     /// An open session.
     Open(SessionRef),
-    /// One that has ended.
+    /// A session that ended recently or is dormant.
     Ended(SessionEnd),
-    /// Nothing.
+    /// No such session.
     Unknown,
     /// The session of another tenant.
     Foreign,
 }
 
-/// See the module.
+/// The session table of one core, with the memory pool for its logs.
 #[derive(Debug)]
 pub struct SessionBook {
     shared: Arc<SessionsShared>,
@@ -78,9 +76,9 @@ pub struct SessionBook {
     outgoing: Outbound,
     due: BTreeSet<(Deadline, SessionRef)>,
     sizes: BTreeSet<(usize, SessionRef)>,
-    /// Sessions whose live streams are to get something.
+    /// The sessions with unflushed text for live streams.
     fresh: Vec<SessionRef>,
-    /// Bytes of what these get.
+    /// The total size of that text.
     fresh_bytes: usize,
     pool: SegmentPool,
     metrics: Arc<CoreMetrics>,
@@ -88,10 +86,10 @@ pub struct SessionBook {
 }
 
 impl SessionBook {
-    /// No session yet.
+    /// Creates an empty table.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<SessionsShared>) -> Self {
-        // A core's own part, so that the largest log of all that could make room is one of its own.
+        // Each core has a fixed share of the memory, because it can evict only from its own logs.
         let budget = PoolBudget::new(shared.limits.session_bytes_max / shared.owners.cores());
         Self {
             sessions: Slab::new(),
@@ -111,12 +109,11 @@ impl SessionBook {
         }
     }
 
-    /// Other bounds hold from now on.
+    /// Applies reloaded limits.
     pub fn reload(&mut self, shared: &Arc<SessionsShared>) {
         self.shared = Arc::clone(shared);
     }
 
-    /// Nothing is left of all that was here.
     #[cfg(test)]
     pub(super) fn check_empty(&self) {
         let left: Vec<_> = self.sessions.iter().collect();
@@ -127,7 +124,7 @@ impl SessionBook {
         assert_eq!((self.pool.budget().used_bytes(), self.metrics.session_pending.value()), (0, 0));
     }
 
-    /// What a name leads to.
+    /// Looks up a session by name and tenant.
     #[must_use]
     pub fn find(&self, wanted: &SessionName, now: Now) -> SessionStanding {
         if let Some(&found) = self.names.get(&wanted.name) {
@@ -150,7 +147,7 @@ impl SessionBook {
         }
     }
 
-    /// Enters a session whose name leads to no other.
+    /// Adds a session. Its name must be unused.
     pub fn enter(&mut self, session: OpenSession) -> SessionRef {
         let name = Arc::clone(&session.name);
         self.ended.remove(&name);
@@ -161,23 +158,23 @@ impl SessionBook {
         entered
     }
 
-    /// The session.
+    /// Returns a session.
     #[must_use]
     pub fn get(&self, session: SessionRef) -> Option<&OpenSession> {
         self.sessions.get(session)
     }
 
-    /// The session, to be changed. Then it is to be reviewed: [`SessionBook::review`].
+    /// Returns a session for modification. Call [`SessionBook::review`] afterwards.
     pub fn get_mut(&mut self, session: SessionRef) -> Option<&mut OpenSession> {
         self.sessions.get_mut(session)
     }
 
-    /// All of them, those that are over included.
+    /// Iterates over all sessions, including ended ones.
     pub fn iter(&self) -> impl Iterator<Item = (SessionRef, &OpenSession)> {
         self.sessions.iter()
     }
 
-    /// The session ends: its name is free again, but for what is remembered.
+    /// Marks a session as ending, frees its name, and remembers how it ended.
     pub fn end(&mut self, session: SessionRef, end: SessionEnd, now: Now) {
         let Some(ended) = self.sessions.get_mut(session) else { return };
         if ended.has_ended() {
@@ -217,7 +214,7 @@ impl SessionBook {
         self.resize(of);
     }
 
-    /// Forgets a session that is over.
+    /// Removes a session in the stage `Over`.
     pub fn remove(&mut self, session: SessionRef) {
         let Some(mut gone) = self.sessions.remove(session) else { return };
         debug_assert!(gone.stage == SessionStage::Over, "one that is over");
@@ -231,7 +228,7 @@ impl SessionBook {
         }
     }
 
-    /// A session has changed: finds out when it is to be looked at next, and what memory it takes beside its log.
+    /// Updates a changed session's timer, metrics and memory accounting.
     pub fn review(&mut self, at: SessionRef) {
         dormant::recount(self, at);
         let Some(session) = self.sessions.get_mut(at) else { return };
@@ -251,8 +248,8 @@ impl SessionBook {
         self.pool.release(before.saturating_sub(after));
         let more = after.saturating_sub(before);
         self.make_room_for(more);
-        // What is there already is a turn's worth at most. It counts as far as there is room, and then nothing more is
-        // taken in.
+        // The growth has already happened, and is at most one iteration's worth. If it does not fit, it fills the
+        // budget, which blocks further growth.
         let counted = more.min(self.pool.budget().free_bytes());
         let is_counted = self.pool.charge(counted).is_ok();
         if let Some(session) = self.sessions.get_mut(at) {
@@ -260,7 +257,7 @@ impl SessionBook {
         }
     }
 
-    /// Lets logs go until so many bytes more may be kept beside them. Answers whether they may.
+    /// Evicts log events until `bytes` are free. Returns whether that succeeded.
     pub fn make_room_for(&mut self, bytes: usize) -> bool {
         while self.pool.budget().free_bytes() < bytes {
             if !self.make_room() {
@@ -270,20 +267,19 @@ impl SessionBook {
         true
     }
 
-    /// When a session is to be looked at next.
+    /// Returns the earliest timer of any session.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// A session that is to be looked at now. It stays due until it has been, see [`SessionBook::review`].
+    /// Returns a session whose timer is due. It stays due until [`SessionBook::review`] finds a later deadline.
     #[must_use]
     pub fn due(&self, now: Now) -> Option<SessionRef> {
         self.due.first().filter(|(at, _)| at.is_due(now)).map(|(_, session)| *session)
     }
 
-    /// Appends an event to a session's log, making room for it by what is oldest in the largest one. Answers its
-    /// sequence.
+    /// Appends an event to a session's log, evicting from the largest log if necessary. Returns its sequence.
     pub fn append(
         &mut self,
         at: SessionRef,
@@ -298,7 +294,7 @@ impl SessionBook {
         Some(sequence)
     }
 
-    /// Sends a session's live streams an event. Answers how many bytes they are to get in all.
+    /// Queues an event for a session's live streams. Returns the size of their unflushed text.
     pub fn show(&mut self, to: SessionRef, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) -> usize {
         self.show_attempt(to, event, has_id, stamp, None)
     }
@@ -326,7 +322,7 @@ impl SessionBook {
         bytes
     }
 
-    /// Sends live streams what they get. To be done before a page is made, which ends where this does.
+    /// Moves the text for live streams to `sent`. Must be called before a page is built.
     pub fn flush(&mut self, sent: &mut Outbound) {
         self.fresh_bytes = 0;
         for index in 0..self.fresh.len() {
@@ -336,13 +332,13 @@ impl SessionBook {
         sent.append(&mut self.outgoing);
     }
 
-    /// Bytes that live streams are to get with the next flush.
+    /// Returns the size of all unflushed text for live streams.
     #[must_use]
     pub const fn fresh_bytes(&self) -> usize {
         self.fresh_bytes
     }
 
-    /// Lets the older half of the largest log go. Answers whether there was anything.
+    /// Evicts the older half of the largest log. Returns false if there is nothing to evict.
     fn make_room(&mut self) -> bool {
         let Some(&(_, largest)) = self.sizes.last() else { return false };
         let Some(session) = self.sessions.get_mut(largest).filter(|session| session.log.held() > 0) else {
@@ -355,7 +351,6 @@ impl SessionBook {
         true
     }
 
-    /// Enters a session under the bytes that its log takes now.
     fn resize(&mut self, at: SessionRef) {
         let Some(session) = self.sessions.get_mut(at) else { return };
         let after = session.log.bytes();
@@ -366,12 +361,12 @@ impl SessionBook {
         }
     }
 
-    /// Appends an event of a session's log to `out`, if it is in memory.
+    /// Appends a logged event to `out`, if it is in memory.
     pub fn read(&self, session: SessionRef, sequence: u64, out: &mut Vec<u8>) -> Option<LogNote> {
         self.sessions.get(session)?.log.read(&self.pool, sequence, out)
     }
 
-    /// The lowest sequences in memory whose event may have this id.
+    /// Iterates over the sequences in memory whose event id has the same hash as `id`, oldest first.
     pub fn with_id(&self, session: SessionRef, id: &str) -> impl Iterator<Item = u64> {
         let hash = self.hasher.hash_one(id) as u32;
         self.sessions.get(session).into_iter().flat_map(move |session| session.log.with_hash(hash))

@@ -1,4 +1,4 @@
-//! What an owner keeps of one session, and when it has to look at it again (contract §2).
+//! The state and timers of one session (protocol §2).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -22,79 +22,79 @@ use crate::sessions::mail::SessionName;
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::{Attempt, Deliveries, PendingKey, queue};
 
-/// What is counted for a pending delivery, with the id of its event.
+/// The memory charged for a pending delivery, including its event id.
 pub const PENDING_BYTES: usize = 256;
 
 /// Replayable history is trimmed in steps of at most this duration.
 pub(crate) const STEP_TIME: Duration = Duration::from_secs(900);
 
-/// How far a session has come.
+/// A session's lifecycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionStage {
-    /// No stream has watched it yet.
+    /// No stream has attached yet.
     Opened,
-    /// It has been watched.
+    /// A stream has attached.
     Ready,
-    /// It has ended: nobody finds it any more, and what is pending is being given up.
+    /// Lookups no longer find it, and its pending deliveries are becoming dead letters.
     Ending,
-    /// Its last event has been said. It stays for the streams that are reading it.
+    /// Its last event has been sent. It remains until its streams close.
     Over,
 }
 
 /// One session.
 #[derive(Debug)]
 pub struct OpenSession {
-    /// What clients call it.
+    /// Its `session_id`.
     pub name: Arc<str>,
-    /// Whose it is; none: the nameless tenant's.
+    /// Its tenant, if it has one.
     pub tenant: Option<Arc<str>>,
-    /// Tells it from others of the same name, earlier and later.
+    /// A random number that distinguishes it from other sessions of the same name.
     pub incarnation: u64,
-    /// Milliseconds since 1970.
+    /// In Unix milliseconds.
     pub created_at_ms: u64,
-    /// How far it has come.
+    /// Its lifecycle state.
     pub stage: SessionStage,
-    /// The silence after which its streams get a heartbeat.
+    /// The heartbeat interval of its streams.
     pub heartbeat: Duration,
-    /// The sequence of its first `session.ready`, in this process.
+    /// The first sequence of its log in this process.
     pub begins: u64,
     /// Its newest events.
     pub log: SessionLog,
-    /// The bytes that it is known to take.
+    /// The log's size, as last recorded by the session table.
     pub log_bytes: usize,
-    /// By their number.
+    /// Its subscriptions, by number.
     pub subscriptions: BTreeMap<u32, SessionSubscription>,
-    /// Bytes that these take.
+    /// The memory charged for its subscriptions.
     pub subscription_bytes: usize,
     /// The number of its next subscription.
     pub next_subscription: u32,
-    /// What its subscriptions have not settled.
+    /// Its pending deliveries.
     pub deliveries: Deliveries,
-    /// Deliveries that became due while its streams were reading: they get these before they are live.
+    /// Retries that became due while no stream was live. The next pages include them.
     pub missed: Vec<PendingKey>,
     /// Its streams.
     pub viewers: Viewers,
-    /// The file knows it, and sequences below this one may have been used; 0: the file does not.
+    /// The stored limit below which sequences may have been used, or 0 if the session is not stored.
     pub reserved: u64,
-    /// From this sequence on the file keeps its whole log.
+    /// The sequence from which its whole log is stored.
     pub replayable_since: Option<u64>,
-    /// Sequences of that log, each with the time at which it was the next: the log is trimmed by these.
+    /// Checkpoints for trimming the stored log: a time, and the next sequence at that time.
     pub steps: VecDeque<(Now, u64)>,
-    /// The last stream, POST or opening, whichever was latest.
+    /// When it was last opened, posted to, or left by a stream.
     pub last_client: Now,
-    /// The last event that was posted or sent.
+    /// When an event was last posted or sent.
     pub last_traffic: Now,
-    /// Before this it does not end for want of anything: its clients may still be coming back from a restart.
+    /// It does not time out before this, so that clients can reconnect after a restart.
     pub stays_until: Deadline,
-    /// What was last read from the file for it.
+    /// The cached result of its last database read.
     pub fetched: Fetched,
-    /// Its due deliveries wait until then, since dead letters cannot be written.
+    /// Its due deliveries wait until then, because dead letters cannot be written.
     pub held_until: Deadline,
-    /// When it is looked at next.
+    /// Its current timer in the session table.
     pub wakes_at: Option<Deadline>,
-    /// The bytes that it is known to take beside its log, and its pending deliveries as they were counted.
+    /// The memory charged for it, excluding its log.
     pub counted_bytes: usize,
-    /// See `counted_bytes`.
+    /// Its number of pending deliveries, as last added to the metrics.
     pub counted_pending: usize,
     /// Set while the session has timed out and is kept for its tracked subscriptions.
     pub(crate) dormancy: Option<Dormancy>,
@@ -106,10 +106,9 @@ pub struct OpenSession {
     pub(crate) last_shown: u64,
 }
 
-/// The times of a dormant session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Dormancy {
-    /// When its last client left, in milliseconds since 1970.
+    /// When its last client left, in Unix milliseconds.
     pub(crate) since_ms: u64,
     pub(crate) expires_at: Deadline,
 }
@@ -127,47 +126,47 @@ pub(crate) struct HistorySpan {
 /// One subscription.
 #[derive(Debug)]
 pub struct SessionSubscription {
-    /// What clients call it.
+    /// Its `subscription_id`.
     pub id: Box<str>,
-    /// Who subscribed.
+    /// The subscriber's `source`.
     pub source: Box<str>,
-    /// What it matches.
+    /// Its filter.
     pub filter: SessionFilter,
-    /// The same as it was posted.
+    /// The payload of its request, as posted.
     pub posted: Box<str>,
-    /// How it is delivered to.
+    /// Its delivery mode.
     pub mode: DeliveryMode,
-    /// Milliseconds since 1970.
+    /// In Unix milliseconds.
     pub created_at_ms: u64,
     /// The highest sequence delivered to it.
     pub last_sequence: u64,
-    /// It has ended, and its pending deliveries are being given up.
+    /// Whether it has ended. Its pending deliveries are then becoming dead letters.
     pub is_over: bool,
 }
 
-/// Events of a session that were read from the file, since they are not in memory any more.
+/// A session's cache of events read from the database.
 #[derive(Debug, Default)]
 pub struct Fetched {
-    /// Being read: what is due waits for that.
+    /// Whether a read is in flight or waits to be retried. Due deliveries wait for it.
     pub is_coming: bool,
-    /// It could not be read: when it is asked for again.
+    /// When a failed read is retried.
     pub again_at: Option<Deadline>,
-    /// The sequences that were looked for.
+    /// The sequences that `rows` covers.
     pub sequences: Range<u64>,
-    /// What was found of them.
+    /// The events found.
     pub rows: Vec<EventRow>,
-    /// The id of an event that was looked for, and its sequence.
+    /// The last event id that was searched for, and its sequence if found.
     pub sought: Option<(String, Option<u64>)>,
 }
 
 impl SessionSubscription {
-    /// Bytes that it takes: its filter is there as it was posted, and as values that are looked up.
+    /// Returns the memory charged for the subscription, including its posted and its parsed filter.
     #[must_use]
     pub fn bytes(&self) -> usize {
         Self::bytes_of(&self.posted, &self.source)
     }
 
-    /// The same of one that is asked for.
+    /// Returns the memory charged for a subscription with this payload and source.
     #[must_use]
     pub const fn bytes_of(posted: &str, source: &str) -> usize {
         512 + 4 * posted.len() + source.len()
@@ -175,7 +174,7 @@ impl SessionSubscription {
 }
 
 impl OpenSession {
-    /// A session that is opened now. The first event of its log will have this sequence.
+    /// Creates a session whose log starts at the sequence `begins`.
     #[must_use]
     pub fn new(wanted: SessionName, heartbeat: Duration, begins: u64, at: Moment) -> Self {
         Self {
@@ -212,25 +211,25 @@ impl OpenSession {
         }
     }
 
-    /// The lowest sequence of its log that can still be had.
+    /// Returns the lowest sequence of the log that is in memory or stored for replay.
     #[must_use]
     pub fn oldest(&self) -> u64 {
         self.replayable_since.map_or(self.log.first(), |since| since.min(self.log.first()))
     }
 
-    /// Whether nobody finds it any more.
+    /// Returns whether the session is ending or over.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         matches!(self.stage, SessionStage::Ending | SessionStage::Over)
     }
 
-    /// Whether it is the one that has neither grace nor idle time.
+    /// Returns whether this is the default session, which never times out.
     #[must_use]
     pub fn is_local(&self) -> bool {
         &*self.name == LOCAL
     }
 
-    /// When it ends for want of clients, if none comes.
+    /// Returns when the session times out if no stream attaches.
     #[must_use]
     pub fn grace_ends(&self, limits: &Limits) -> Option<Deadline> {
         let is_left = !self.is_local() && self.viewers.is_empty();
@@ -245,7 +244,7 @@ impl OpenSession {
         has_idle_time.then(|| self.last_traffic.after(limits.session_idle_time).max(self.stays_until))
     }
 
-    /// When there is something to do for it next.
+    /// Returns the session's next timer.
     #[must_use]
     pub fn next_at(&self, limits: &Limits) -> Option<Deadline> {
         let deliveries = self.deliveries.next_at().filter(|_| !self.fetched.is_coming);
@@ -286,16 +285,16 @@ impl OpenSession {
         [restored, oldest, open].into_iter().flatten().min()
     }
 
-    /// Bytes that it takes beside its log, as far as clients can make them many.
+    /// Returns the memory of its pending deliveries and subscriptions, plus its own if it is dormant.
     #[must_use]
     pub fn kept_bytes(&self) -> usize {
         self.deliveries.len() * PENDING_BYTES + self.subscription_bytes + self.dormancy.map_or(0, |_| SESSION_BYTES)
     }
 
-    /// The place of a sequence in this session, as clients are told it.
+    /// Returns the cursor for a sequence: `{incarnation}.{sequence}`.
     #[must_use]
     pub fn cursor(&self, sequence: u64) -> String {
-        // Each delivery has one, and `format!` would take most of its time.
+        // Every delivery needs a cursor, and `format!` would dominate its cost.
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let digit = |place| DIGITS[(self.incarnation >> (60 - 4 * place)) as usize & 0xf];
         let mut cursor = Vec::with_capacity(16 + 1 + 20);
@@ -305,7 +304,7 @@ impl OpenSession {
         String::from_utf8(cursor).unwrap_or_default()
     }
 
-    /// The sequence that a cursor of this session names.
+    /// Parses a cursor. Returns `None` if it is malformed, from another session or in the future.
     #[must_use]
     pub fn sequence_of(&self, cursor: &str) -> Option<u64> {
         let (incarnation, sequence) = cursor.split_once('.')?;

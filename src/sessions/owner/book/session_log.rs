@@ -1,8 +1,8 @@
-//! The log of one session: its newest events as they were posted, numbered without a gap.
+//! A session's log in memory.
 //!
-//! What was posted is all that is kept: what a delivery adds is written when it is made (`event/`).
+//! Events are kept as posted. The `delivery` members are added when an event is sent (`event/splice.rs`).
 //!
-//! Invariant: the newest record has the sequence before `next`, and each older one the sequence before that.
+//! Invariant: the records have consecutive sequences that end just before `next`.
 
 use crate::base::segment_log::{PackedRecords, SegmentLog};
 use crate::base::segment_pool::{NoRoom, SegmentPool};
@@ -13,18 +13,18 @@ use crate::sessions::mode::DeliveryMode;
 /// Maximum events removed for each appended one. This spreads out the work after a reload lowers the limit.
 const TRIMMED_MAX: usize = 1000;
 
-/// What stands beside an event of the log.
+/// The metadata of a logged event.
 #[derive(Debug, Clone, Copy)]
 pub struct LogNote {
-    /// Hash of its id.
+    /// The hash of its id.
     pub id: u32,
-    /// How it is delivered.
+    /// Its delivery mode.
     pub mode: DeliveryMode,
-    /// From when on it is not delivered any more.
+    /// When it expires.
     pub expires_at: Option<Deadline>,
 }
 
-/// See the module.
+/// The newest events of one session.
 #[derive(Debug)]
 pub struct SessionLog {
     records: SegmentLog<LogNote>,
@@ -32,31 +32,31 @@ pub struct SessionLog {
 }
 
 impl SessionLog {
-    /// An empty log, whose first event will have this sequence.
+    /// Creates an empty log that starts at the sequence `next`.
     #[must_use]
     pub fn new(next: u64) -> Self {
         Self { records: SegmentLog::default(), next }
     }
 
-    /// The sequence of the next event.
+    /// Returns the sequence of the next event.
     #[must_use]
     pub const fn next(&self) -> u64 {
         self.next
     }
 
-    /// The lowest sequence that is held; that of the next event if none is.
+    /// Returns the lowest sequence in memory, or the next sequence if the log is empty.
     #[must_use]
     pub fn first(&self) -> u64 {
         self.next - self.records.len() as u64
     }
 
-    /// How many events are held.
+    /// Returns the number of events in memory.
     #[must_use]
     pub fn held(&self) -> usize {
         self.records.len()
     }
 
-    /// Bytes it holds of the pool.
+    /// Returns the pool memory in use, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.records.bytes()
@@ -65,7 +65,7 @@ impl SessionLog {
     /// Appends an event.
     ///
     /// # Errors
-    /// The pool has no room. The log is as it was.
+    /// The pool is full. The log is unchanged.
     pub fn push(&mut self, pool: &mut SegmentPool, note: LogNote, posted: &str) -> Result<(), NoRoom> {
         self.records.push(pool, note, &[posted.as_bytes()])?;
         self.next += 1;
@@ -87,29 +87,29 @@ impl SessionLog {
         }
     }
 
-    /// The next event has been, and there is no room for it: nor, then, for any before it.
+    /// Skips the sequence of an event that does not fit. Clears the log, which must have no gaps.
     pub fn pass_over(&mut self, pool: &mut SegmentPool) {
         self.records.clear(pool);
         self.next += 1;
     }
 
-    /// Lets the oldest event go.
+    /// Evicts the oldest event.
     pub fn pop(&mut self, pool: &mut SegmentPool) {
         self.records.pop(pool);
     }
 
-    /// Lets all events go.
+    /// Evicts all events.
     pub fn clear(&mut self, pool: &mut SegmentPool) {
         self.records.clear(pool);
     }
 
-    /// Appends an event to `out`, if it is held.
+    /// Appends an event to `out`, if it is in memory.
     pub fn read(&self, pool: &SegmentPool, sequence: u64, out: &mut Vec<u8>) -> Option<LogNote> {
         let index = usize::try_from(sequence.checked_sub(self.first())?).ok()?;
         self.records.read(pool, index, out)
     }
 
-    /// The sequences of events whose id has this hash, oldest first.
+    /// Iterates over the sequences of events whose id has this hash, oldest first.
     pub fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
         let notes = (0..self.held()).filter_map(|index| self.records.note(index));
         (self.first()..).zip(notes).filter(move |(_, note)| note.id == id).map(|(sequence, _)| sequence)

@@ -1,7 +1,6 @@
-//! The streams that watch one session, as its owner sees them: where they are, which are live, and what these are to
-//! get next.
+//! The owner's record of a session's streams, and the text that is queued for the live ones.
 //!
-//! Invariants: `live` counts the streams that are live; fresh text is for live streams alone, so there is none without.
+//! Invariants: `live` counts the live streams. `fresh` is empty if no stream is live.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,10 +14,8 @@ use crate::sessions::pending::queue::WorkerId;
 /// The least time between two announcements that the streams have a backlog.
 const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
 
-/// Where a stream is.
 pub(crate) type StreamAddress = (CoreId, ConnId);
 
-/// One stream.
 #[derive(Debug)]
 pub(crate) struct SessionViewer {
     is_live: bool,
@@ -37,16 +34,16 @@ impl SessionViewer {
     }
 }
 
-/// See the module.
+/// The streams that are attached to one session.
 #[derive(Debug, Default)]
 pub struct Viewers {
     streams: HashMap<StreamAddress, SessionViewer>,
     /// The named workers and their streams. After a restart, a worker that holds leases is here without a stream.
     names: HashMap<Arc<str>, (WorkerId, Option<StreamAddress>)>,
-    /// Live streams of each core that has some.
+    /// The number of live streams on each core that has any.
     live: Vec<(CoreId, usize)>,
     fresh: Vec<u8>,
-    /// Bytes of the last that was taken: as much is likely to come, and is not to be moved while it grows.
+    /// The last size of `fresh`, which is reserved next time to avoid reallocation.
     expected_bytes: usize,
     is_paced: bool,
     /// Counts the streams that have attached.
@@ -61,19 +58,19 @@ pub struct Viewers {
     next_backlog_notice: Option<Deadline>,
 }
 
-/// What live streams get next.
+/// Text that is ready for a session's live streams.
 #[derive(Debug)]
 pub struct Fresh {
     /// Whole messages.
     pub text: Vec<u8>,
-    /// The cores that have such streams.
+    /// The cores that have live streams.
     pub cores: CoreMask,
-    /// Whether these tell when it was taken.
+    /// Whether the cores must confirm when their streams have written the text.
     pub is_paced: bool,
 }
 
 impl Viewers {
-    /// A stream attaches. It is not live yet.
+    /// Attaches a stream, which is not live yet.
     pub fn attach(&mut self, core: CoreId, conn: ConnId) {
         self.attach_worker((core, conn), None);
     }
@@ -107,7 +104,6 @@ impl Viewers {
         self.names.entry(name.into()).or_insert((worker, None)).0
     }
 
-    /// Returns the stream of the worker with this name.
     pub(crate) fn named(&mut self, name: &str) -> Option<&mut SessionViewer> {
         self.streams.get_mut(&self.names.get(name)?.1?)
     }
@@ -146,7 +142,6 @@ impl Viewers {
         self.unconfirmed + self.fresh.len()
     }
 
-    /// Counts bytes that one live stream was sent.
     pub(crate) fn note_sent(&mut self, bytes: usize) {
         self.unconfirmed += bytes;
     }
@@ -189,13 +184,13 @@ impl Viewers {
         is_due
     }
 
-    /// Whether that stream is attached.
+    /// Returns whether the stream is attached.
     #[must_use]
     pub fn has(&self, core: CoreId, conn: ConnId) -> bool {
         self.streams.contains_key(&(core, conn))
     }
 
-    /// A stream has been given its last page.
+    /// Marks a stream as live, after its last page.
     pub fn go_live(&mut self, core: CoreId, conn: ConnId) {
         let Some(SessionViewer { is_live, .. }) = self.streams.get_mut(&(core, conn)) else { return };
         if !std::mem::replace(is_live, true) {
@@ -206,7 +201,7 @@ impl Viewers {
         }
     }
 
-    /// A stream is gone. Answers whether it was attached.
+    /// Removes a stream. Returns whether it was attached.
     pub fn leave(&mut self, core: CoreId, conn: ConnId) -> bool {
         let Some(SessionViewer { is_live: was_live, name, .. }) = self.streams.remove(&(core, conn)) else {
             return false;
@@ -227,19 +222,19 @@ impl Viewers {
         true
     }
 
-    /// Whether nobody watches.
+    /// Returns whether no stream is attached.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty()
     }
 
-    /// Whether some stream is live.
+    /// Returns whether any stream is live.
     #[must_use]
     pub fn has_live(&self) -> bool {
         !self.live.is_empty()
     }
 
-    /// Writes what live streams get next. Answers whether that is the first since it was taken.
+    /// Calls `write` to queue text, if any stream is live. Returns whether this made the queue non-empty.
     pub fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         if !self.has_live() {
             return false;
@@ -252,8 +247,7 @@ impl Viewers {
         is_first && !self.fresh.is_empty()
     }
 
-    /// What live streams get next is the last for now: each core tells when all of its own have taken it. Answers
-    /// which.
+    /// Requests a confirmation once the queued text has been written. Returns the cores that will confirm.
     pub fn pace(&mut self) -> CoreMask {
         self.is_paced = true;
         self.live_cores()
@@ -265,7 +259,7 @@ impl Viewers {
         cores
     }
 
-    /// Takes what live streams get next, if there is anything.
+    /// Takes the queued text, if there is any.
     pub fn take_fresh(&mut self) -> Option<Fresh> {
         let (text, is_paced) = (std::mem::take(&mut self.fresh), std::mem::take(&mut self.is_paced));
         self.expected_bytes = text.len();
@@ -273,7 +267,7 @@ impl Viewers {
         (!text.is_empty()).then(|| Fresh { text, cores: self.live_cores(), is_paced })
     }
 
-    /// Every core that has streams, live or not.
+    /// Returns the cores that have streams, live or not.
     #[must_use]
     pub fn cores(&self) -> CoreMask {
         let mut cores = CoreMask::NONE;

@@ -1,11 +1,10 @@
-//! What a core has the store write, and what hangs on it: answers that wait, and what is taken back if it fails
-//! (contract §5).
+//! A core's uncommitted database changes, with the replies and rollbacks that depend on them (protocol §5).
 //!
-//! Everything happens in memory at once. What a client was not promised yet is *posted*: if the commit fails, it is
-//! undone. What time has brought about is *kept*: the store writes it in the end.
+//! Changes apply in memory at once. A *posted* change has not been confirmed to a client, and is rolled back if its
+//! commit fails. A *kept* change, such as one made by a timer, is retried by the store until it is written.
 //!
-//! Invariant: tickets ascend, and each is answered once; what waits is settled in the order in which it was entered,
-//! and undone in the opposite one.
+//! Invariant: commit tickets ascend, and each is answered once. Entries are confirmed in the order in which they were
+//! added, and rolled back in reverse order.
 
 pub(crate) mod recent;
 pub mod rows;
@@ -27,30 +26,30 @@ use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use recent::{DedupWindow, Fingerprint};
 
-/// What waits for a commit.
+/// An action that depends on the result of a commit.
 #[derive(Debug)]
 pub enum LedgerEntry {
-    /// A delivery is pending. If that cannot be stored, it is not.
+    /// A new pending delivery, which a rollback removes.
     Tracked(SessionRef, PendingKey),
-    /// A delivery was settled, and was this before.
+    /// An acknowledged delivery, with its previous state.
     Settled(SessionRef, PendingKey, Pending),
-    /// A delivery was settled once more, while it was not known whether the first time could be stored.
+    /// A repeated ack of a delivery whose first ack was not stored yet.
     SettledAgain(SessionRef, PendingKey),
-    /// A dead letter was tried anew, and leaves the file for that.
+    /// A redriven dead letter, which a rollback stores again.
     Redriven(Box<DeadLetterRow>),
-    /// An attempt was refused, and its delivery was this before.
+    /// A nacked delivery, with its previous state.
     Refused(SessionRef, PendingKey, Pending),
-    /// A subscription was asked for by this event.
+    /// A new subscription, with its number and the request.
     Subscribed(SessionRef, u32, Arc<SessionEvent>),
-    /// A POST waits for its events.
+    /// A POST that waits for its events to be stored.
     Post {
-        /// Which.
+        /// The POST.
         post: PostRef,
-        /// The session that it was for, if that is one of this owner.
+        /// The session that it was posted to, if that session's streams must be notified of a failure.
         session: Option<SessionRef>,
-        /// Those that are being stored, with their indices in the body.
+        /// The events that depend on the commit, with their indices in the body.
         stored: Vec<(u32, Arc<SessionEvent>)>,
-        /// The indices of those that could not be.
+        /// The indices of the events that have already failed.
         failed: Vec<u32>,
     },
     /// This event repeated the request for an existing subscription, which may not be stored yet.
@@ -59,12 +58,12 @@ pub enum LedgerEntry {
     Unsubscribed(CoreId),
 }
 
-/// See the module.
+/// Collects database changes into commits, and tracks the actions that wait for them.
 #[derive(Debug)]
 pub struct Ledger {
     core: CoreId,
     store: StoreHandle,
-    /// The last ticket that was handed out.
+    /// The ticket of the last commit.
     ticket: u64,
     posted: Vec<Edit>,
     kept: Vec<Edit>,
@@ -74,17 +73,17 @@ pub struct Ledger {
     remembered: Option<RecentEventsRow>,
     /// The fingerprints whose commit has not been confirmed, each with its ticket.
     unstored: VecDeque<(u64, Fingerprint)>,
-    /// Each with its ticket.
+    /// Each with the ticket of its commit.
     entries: VecDeque<(u64, LedgerEntry)>,
-    /// Events that were settled once more since the last commit.
+    /// The event ids with a repeated ack since the last commit.
     settled_again: HashSet<(SessionRef, String)>,
     questions: u64,
-    /// What questions are about: a session, and the sequences that it wants, by token.
+    /// The session and sequences of each running query, by token.
     asked: HashMap<u64, (SessionRef, Range<u64>)>,
 }
 
 impl Ledger {
-    /// The ledger of a core.
+    /// Creates the ledger of `core`.
     #[must_use]
     pub fn new(core: CoreId, store: StoreHandle) -> Self {
         Self {
@@ -104,19 +103,19 @@ impl Ledger {
         }
     }
 
-    /// Whether something new may be promised.
+    /// Returns whether the store accepts new changes.
     #[must_use]
     pub fn admits(&self) -> bool {
         self.store.admits()
     }
 
-    /// What a client waits for. Without an entry it is undone by nothing: what is saved twice, for example.
+    /// Adds a change that is dropped if the commit fails. `entry` describes the rollback in memory, if one is needed.
     pub fn post(&mut self, edit: Edit, entry: Option<LedgerEntry>) {
         self.posted.push(edit);
         self.entries.extend(entry.map(|entry| (self.ticket + 1, entry)));
     }
 
-    /// What is written in the end, whatever happens.
+    /// Adds a change that the store retries until it is written.
     pub fn keep(&mut self, edit: Edit) {
         self.kept.push(edit);
     }
@@ -161,25 +160,25 @@ impl Ledger {
         }
     }
 
-    /// How many edits have been posted since the last commit.
+    /// Returns the number of posted changes since the last commit.
     #[must_use]
     pub fn posted(&self) -> usize {
         self.posted.len()
     }
 
-    /// Somebody waits for all that this turn has brought.
+    /// Adds an entry that waits for the next commit.
     pub fn wait(&mut self, entry: LedgerEntry) {
         self.entries.push_back((self.ticket + 1, entry));
     }
 
-    /// How many entries wait.
+    /// Returns the number of waiting entries.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.entries.len()
     }
 
-    /// The deliveries of an event that were settled, where that is not stored yet. None if that was asked since the
-    /// last commit: who settles them once more now shares the fate of who asked.
+    /// Returns the deliveries of an event whose ack is not stored yet. A repeated call before the next commit returns
+    /// none, because that commit already covers them.
     pub fn settling(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
         if !self.settled_again.insert((session, event_id.to_owned())) {
             return Vec::new();
@@ -191,7 +190,7 @@ impl Ledger {
         settled.collect()
     }
 
-    /// Whether a delivery to a subscription may come back, since that it was settled is not stored yet.
+    /// Returns whether a subscription has an unstored ack, whose delivery a rollback would restore.
     #[must_use]
     pub fn is_settling(&self, session: SessionRef, subscription: u32) -> bool {
         self.entries.iter().any(|(_, entry)| match entry {
@@ -207,12 +206,11 @@ impl Ledger {
             .any(|(_, entry)| matches!(entry, LedgerEntry::Settled(of, key, _) if (*of, *key) == (session, delivery)))
     }
 
-    /// Returns whether the file has any dead letters.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.store.dead_letters() > 0
     }
 
-    /// A delivery was never stored: nothing brings it back.
+    /// Prevents a rollback from restoring an acknowledged delivery that was never stored.
     pub fn forget(&mut self, session: SessionRef, forgotten: PendingKey) {
         self.entries.retain(|(_, entry)| match entry {
             LedgerEntry::Settled(of, key, _) => (*of, *key) != (session, forgotten),
@@ -220,7 +218,7 @@ impl Ledger {
         });
     }
 
-    /// Hands over what this turn has brought.
+    /// Sends the collected changes to the store under a new ticket, if there are changes or new entries.
     pub fn commit(&mut self) {
         let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
         self.extra.extend(self.remembered.take().map(ExtraEdit::SaveRecentEvents));
@@ -233,7 +231,7 @@ impl Ledger {
         self.store.commit_with(self.core, self.ticket, posted, kept, std::mem::take(&mut self.extra));
     }
 
-    /// Everything up to that ticket is written: what has waited for it, first to last.
+    /// Takes the entries of all commits up to `ticket`, oldest first.
     pub fn settle(&mut self, ticket: u64) -> Vec<LedgerEntry> {
         let answered = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..answered);
@@ -241,7 +239,7 @@ impl Ledger {
         self.entries.drain(..settled).map(|(_, entry)| entry).collect()
     }
 
-    /// Asks the store, for a session. What is new in this turn is seen by the answer, too.
+    /// Queries the store for a session. Commits first, so that the query sees the latest changes.
     pub fn ask(&mut self, question: Question, about: (SessionRef, Range<u64>)) {
         self.commit();
         self.questions += 1;
@@ -249,12 +247,12 @@ impl Ledger {
         self.store.ask(self.core, self.questions, question);
     }
 
-    /// The store has answered: what the question was about.
+    /// Takes the session and sequences that a query was about.
     pub fn answered(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
         self.asked.remove(&token)
     }
 
-    /// Whether nobody waits for a commit.
+    /// Returns whether no change or entry is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.entries.is_empty() && self.posted.is_empty() && self.kept.is_empty() && self.extra.is_empty()

@@ -1,4 +1,4 @@
-//! Sessions, subscriptions and deliveries as rows of the store.
+//! Converts sessions, subscriptions and deliveries to database rows and edits.
 
 use std::borrow::Cow;
 
@@ -12,13 +12,13 @@ use crate::sessions::mode::DeliveryMode;
 use crate::sessions::owner::book::session::{OpenSession, STEP_TIME, SessionStage, SessionSubscription};
 use crate::sessions::pending::{Pending, PendingKey};
 
-/// How many sequences of a session are reserved ahead of use. A restart goes on behind them, so none is used twice.
+/// How many sequences a session reserves in advance. After a crash its log continues above them, so none is reused.
 pub const SEQUENCES_RESERVED: u64 = 1 << 32;
 
-/// Between two steps of [`trim`].
+/// The number of events between two checkpoints of [`trim`].
 const STEP_EVENTS: u64 = 16_384;
 
-/// The session as it is.
+/// Returns a session's row.
 pub fn session(session: &OpenSession) -> SessionRow {
     SessionRow {
         incarnation: session.incarnation,
@@ -31,7 +31,6 @@ pub fn session(session: &OpenSession) -> SessionRow {
     }
 }
 
-/// Returns the edits that save a session and its transport state.
 pub(crate) fn session_with_state(saved: &OpenSession) -> [Edit; 2] {
     let state = SessionStateRow {
         session: saved.incarnation,
@@ -41,7 +40,7 @@ pub(crate) fn session_with_state(saved: &OpenSession) -> [Edit; 2] {
     [Edit::SaveSession(session(saved)), Edit::SaveSessionState(state)]
 }
 
-/// Reserves more sequences of a session that is stored, once half of those before are used.
+/// Reserves more sequences for a stored session once half are used. Returns the row to save.
 pub fn reserve(stored: &mut OpenSession) -> Option<SessionRow> {
     let is_time = stored.reserved > 0 && stored.log.next() + SEQUENCES_RESERVED / 2 > stored.reserved;
     is_time.then(|| {
@@ -50,8 +49,8 @@ pub fn reserve(stored: &mut OpenSession) -> Option<SessionRow> {
     })
 }
 
-/// Lets go what of a replayable log is older than its window, or more than it may have: in steps, each of some thousand
-/// events or minutes.
+/// Returns the edits that drop the events of a replayable log that exceed its age or size limit. Events are dropped in
+/// steps of `STEP_EVENTS` or `STEP_TIME`.
 pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
     let (since, next) = (replayable.replayable_since?, replayable.log.next());
     let is_step = |(at, sequence): &(Now, u64)| at.after(STEP_TIME).is_due(now) || sequence + STEP_EVENTS <= next;
@@ -78,7 +77,7 @@ pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
     Some([drop, Edit::SaveSession(session(replayable))])
 }
 
-/// A subscription of that number.
+/// Returns a subscription's row.
 pub fn subscription(session: u64, number: u32, subscription: &SessionSubscription) -> SubscriptionRow {
     SubscriptionRow {
         session,
@@ -92,7 +91,7 @@ pub fn subscription(session: u64, number: u32, subscription: &SessionSubscriptio
     }
 }
 
-/// An event of a session's log.
+/// Returns a logged event's row.
 pub fn event(session: &OpenSession, event: &SessionEvent, sequence: u64, mode: DeliveryMode, at: Moment) -> EventRow {
     EventRow {
         session: session.incarnation,
@@ -110,7 +109,7 @@ fn expires_at_ms(event: &SessionEvent) -> Option<u64> {
     event.expires_at().map(|at| u64::try_from(at).unwrap_or(0))
 }
 
-/// A delivery of an event.
+/// Returns a pending delivery's row.
 pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &SessionEvent) -> PendingRow {
     PendingRow {
         session,
@@ -131,7 +130,7 @@ pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &Session
     }
 }
 
-/// A delivery is no longer pending; nor is its event needed any more, unless the session's whole log is.
+/// Returns the edits that delete a pending delivery, and release its event unless that is kept for replay.
 pub fn settled(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = Edit> + use<> {
     let PendingKey { sequence, subscription } = key;
     let incarnation = session.incarnation;

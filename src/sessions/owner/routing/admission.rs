@@ -1,4 +1,4 @@
-//! Decides which tracked subscriptions take a posted event (contract §2): not those that already have it, and not those
+//! Decides which tracked subscriptions take a posted event (protocol §2): not those that already have it, and not those
 //! that are full.
 //!
 //! Whether a full subscription gets a dead letter depends on the other cores. If no subscription anywhere took the

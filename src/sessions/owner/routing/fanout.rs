@@ -3,7 +3,7 @@
 //! Routing event by event visits every session once per event, and each visit misses the CPU cache. Here, events that
 //! look alike to filters are matched once, and each session receives all its events in one visit.
 //!
-//! Invariant: the owner takes no other mail until a batch is done, so the order of events is unchanged.
+//! Invariant: the owner handles no other message until a batch is done, so the order of events is unchanged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

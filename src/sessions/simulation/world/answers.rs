@@ -1,4 +1,4 @@
-//! What programs are answered, and what they learn from streams.
+//! Records the responses and stream messages that clients receive.
 
 use serde_json::Value;
 
@@ -8,7 +8,6 @@ use crate::sessions::simulation::listener::{Told, first};
 use crate::sessions::simulation::model::{Fate, Reply, number};
 
 impl World {
-    /// Takes in the answers to POSTs.
     pub(super) fn hear_answers(&mut self) {
         for post in (0..self.posts.len()).rev() {
             let at = self.posts[post].at;
@@ -56,7 +55,7 @@ impl World {
         assert_eq!(response.status, if failed { 500 } else { 202 });
     }
 
-    /// What a program does with what it was told.
+    /// Records a confirmed subscription, and may plan an ack or nack for a tracked event.
     pub(super) fn learn(&mut self, session: usize, told: &Told) {
         if told.kind == "subscription.created" {
             let cause = first(&told.data, "\"causation_id\":\"").and_then(number).unwrap();

@@ -1,4 +1,4 @@
-//! How a run comes to its end: everything is answered, settled and given up, and nothing is left.
+//! Ends a run: completes all requests and deliveries, and checks that nothing remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::sessions::simulation::model::is_overflow;
 use crate::store::Edit;
 
 impl World {
-    /// Lets everything come to its end at this time.
+    /// Runs the cores and a working store until all are idle.
     pub(super) fn rest(&mut self) {
         self.store.fail(false);
         for _ in 0..100 {
@@ -28,7 +28,7 @@ impl World {
         self.machine.cores.iter().filter_map(|core| core.protocol.next_deadline()).min().map(|next| self.began + next.0)
     }
 
-    /// Time goes on to what is due next. Answers whether there is anything.
+    /// Advances to the next timer. Returns whether there was one.
     pub(super) fn advance(&mut self) -> bool {
         let next = self.next_deadline();
         self.clock = self.clock.max(next.unwrap_or(0));
@@ -36,7 +36,7 @@ impl World {
         next.is_some()
     }
 
-    /// Every POST is answered. Some wait for what cannot be written yet.
+    /// Runs until every POST is answered. Some must wait for a timer after a store failure.
     pub(super) fn answer_all(&mut self) {
         self.rest();
         for _ in 0..20 {
@@ -49,7 +49,7 @@ impl World {
         panic!("POSTs without an answer: {left:?}");
     }
 
-    /// Every answer comes, every session is read from its beginning, and nothing is pending any more.
+    /// Completes all POSTs, reads every session from its start, and runs until nothing is pending.
     pub(in crate::sessions::simulation) fn settle(&mut self) {
         self.answer_all();
         self.check_accounted_for();
@@ -71,7 +71,7 @@ impl World {
         self.pass_time();
     }
 
-    /// Until nothing is pending. Who is cut comes back.
+    /// Runs until nothing is pending, reconnecting the streams that close.
     pub(super) fn pass_time(&mut self) {
         for _ in 0..1000 {
             if self.store.rows("pending") == 0 {
@@ -91,7 +91,7 @@ impl World {
         panic!("something is pending for ever in {stuck:?} of {:?}", self.sessions);
     }
 
-    /// Every session is closed, or left until its time is over: nothing remains of it.
+    /// Closes every session or lets it time out, and checks that nothing remains.
     pub(in crate::sessions::simulation) fn end_all(&mut self) {
         let is_left = self.random.chance(1, 2);
         for session in self.open_sessions() {

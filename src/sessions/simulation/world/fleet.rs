@@ -28,7 +28,6 @@ struct FleetWorker {
 
 struct Fleet {
     workers: Vec<FleetWorker>,
-    /// How many workers have been started.
     started: usize,
     has_prefetch: bool,
     /// How often each task was started.

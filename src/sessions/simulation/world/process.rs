@@ -1,4 +1,4 @@
-//! The process dies or is stopped, and another one goes on with what is in the file.
+//! Simulates crashes and graceful restarts.
 
 use super::{World, at};
 use crate::engine::service::Admits;
@@ -9,7 +9,7 @@ use crate::sessions::simulation::begin;
 use crate::store::SteppedStore;
 
 impl World {
-    /// The process is gone, with all that it had not written.
+    /// Kills the process, losing all unwritten changes, and starts another.
     pub(super) fn crash(&mut self) {
         self.gone.append(&mut self.listeners);
         for event in self.posts.drain(..).flat_map(|post| post.events) {
@@ -24,7 +24,7 @@ impl World {
         self.machine = begin(keys, cores, &self.limits, &self.store, recovered, at(self.clock));
     }
 
-    /// The process is told to end: it answers everybody, and writes everything.
+    /// Drains the process, which must answer every request and write every change, and starts another.
     pub(super) fn stop(&mut self) {
         self.store.fail(false);
         for core in 0..self.machine.cores.len() {

@@ -1,4 +1,4 @@
-//! What programs post.
+//! The requests that simulated clients post.
 
 use super::{Post, World};
 use crate::protocol::moment::date_time;
@@ -7,7 +7,6 @@ use crate::sessions::simulation::listener::Place;
 use crate::sessions::simulation::model::{Fate, Sent, Subscription, number};
 use crate::store::Edit;
 
-/// What is posted and subscribed to.
 const KINDS: [&str; 3] = ["task.started", "task.failed", "tool.call.started"];
 const FILTERS: [&str; 5] = ["task.*", "task.started", "tool.*", "tool.call.started", "*"];
 const MODES: [&str; 4] = ["best_effort", "at_least_once", "at_least_once", "replayable"];
@@ -19,7 +18,7 @@ pub(super) const QUEUES: [&str; 4] = [
 ];
 
 impl World {
-    /// Writes an event. Answers its index.
+    /// Appends an event to `body` and returns its index.
     pub(super) fn write(
         &mut self,
         body: &mut String,
@@ -70,7 +69,7 @@ impl World {
         });
     }
 
-    /// When an event expires and how it is tried again, if it says so.
+    /// Draws an event's optional expiry time and retry policy.
     fn draw_more(&mut self) -> String {
         let mut more = String::new();
         if self.random.chance(1, 12) {
@@ -130,7 +129,6 @@ impl World {
         });
     }
 
-    /// The administrator tries a dead letter anew.
     pub(super) fn redrive(&mut self) {
         let letter = |edit: &Edit| match edit {
             Edit::SaveDeadLetter(row) => Some((row.id.clone(), number(&row.event_id)?)),
@@ -162,7 +160,7 @@ impl World {
         });
     }
 
-    /// Some program answers some of what it was told.
+    /// Posts up to 20 planned acks and nacks of one session.
     pub(super) fn reply(&mut self) {
         let open: Vec<usize> = (0..self.replies.len()).filter(|reply| self.replies[*reply].sent.is_none()).collect();
         if open.is_empty() {

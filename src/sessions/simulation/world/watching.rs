@@ -1,11 +1,11 @@
-//! Programs that watch sessions: they come, are slow, leave, and come back to where they were.
+//! Simulated stream clients that connect, stall, disconnect and resume.
 
 use super::{Logged, World};
 use crate::protocol::simulation::socket::Ask;
 use crate::sessions::simulation::listener::{Listener, Mark, Told, first};
 
 impl World {
-    /// A program watches a session, from the beginning or from where another has left.
+    /// Opens a stream, either new or from a disconnected listener's position.
     pub(super) fn watch(&mut self) {
         if self.listeners.len() < 10 {
             let session = self.any_session();
@@ -39,7 +39,7 @@ impl World {
         }
     }
 
-    /// A listener's connection is over.
+    /// Disconnects a listener.
     pub(super) fn part(&mut self, listener: usize) {
         let listener = self.listeners.swap_remove(listener);
         self.wake(listener.at.core);
@@ -54,7 +54,7 @@ impl World {
         }
     }
 
-    /// Takes in what has reached programs, and parts from connections that are over.
+    /// Collects the received responses and messages, and removes closed streams.
     pub(super) fn hear(&mut self) {
         self.hear_answers();
         for listener in (0..self.listeners.len()).rev() {
@@ -81,7 +81,7 @@ impl World {
         assert_eq!((&known.id, &known.kind), (&logged.id, &logged.kind), "a sequence is used once");
     }
 
-    /// Listeners that are still there, each with whether it has heard everything.
+    /// Iterates over every listener's session and marks, and whether it is still connected.
     pub(in crate::sessions::simulation) fn all_marks(&self) -> impl Iterator<Item = (usize, &[Mark], bool)> {
         let here = self.listeners.iter().map(|listener| (listener.session, &*listener.marks, true));
         here.chain(self.gone.iter().map(|listener| (listener.session, &*listener.marks, false)))
