@@ -122,7 +122,7 @@ impl KeyRefresher {
                 return result;
             }
             if !std::mem::take(&mut may_fetch) {
-                return self.doubt(lookup).map_or(result, Err);
+                return self.retry_later(lookup).map_or(result, Err);
             }
             self.fetch();
             self.lookup_at = Instant::now() + LOOKUP_INTERVAL;
@@ -130,7 +130,7 @@ impl KeyRefresher {
     }
 
     /// Returns "retry later" if a key that has not been fetched yet could verify the token.
-    fn doubt(&self, lookup: &KeyLookup) -> Option<TokenFault> {
+    fn retry_later(&self, lookup: &KeyLookup) -> Option<TokenFault> {
         let seconds = self.lookup_at.saturating_duration_since(Instant::now()).as_secs() + 1;
         let Some((_, fetched_ms)) = self.fetched_at else {
             return Some(TokenFault::Unavailable(

@@ -33,7 +33,7 @@ const TAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a sender waits for routing, and then for the result. It exceeds `OFFER_MS` plus `TAKE_TIMEOUT`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
-pub(super) const CUT_OFF: &str = "this relay is out of sync with the cluster; the command was not delivered";
+pub(super) const OUT_OF_SYNC: &str = "this relay is out of sync with the cluster; the command was not delivered";
 const EXPIRED: &str = "the relay that the agent is connected to did not respond in time; the command was not delivered";
 const UNKNOWN: &str =
     "the relay that the agent is connected to did not confirm the delivery; the command may have been delivered";
@@ -187,7 +187,7 @@ impl CommandRouter {
         let overdue = self.outgoing.iter().filter_map(|(&number, outgoing)| match outgoing.stage {
             SendStage::Offered { expires_ms } if self.stream_ms > expires_ms => Some((number, EXPIRED)),
             _ if outgoing.since.elapsed() < ANSWER_TIMEOUT => None,
-            SendStage::Routing => Some((number, CUT_OFF)),
+            SendStage::Routing => Some((number, OUT_OF_SYNC)),
             SendStage::Offered { .. } | SendStage::Taken => Some((number, UNKNOWN)),
         });
         for (number, detail) in overdue.collect::<Vec<_>>() {

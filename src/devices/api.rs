@@ -265,8 +265,8 @@ pub fn mail_of(told: AccountsTold) -> DeviceMail {
 
 fn list_json(devices: &[DeviceRow]) -> Vec<u8> {
     let mut list = b"{\"devices\":[".to_vec();
-    for (place, device) in devices.iter().enumerate() {
-        list.extend_from_slice(if place == 0 { b"" } else { b"," });
+    for (index, device) in devices.iter().enumerate() {
+        list.extend_from_slice(if index == 0 { b"" } else { b"," });
         list.extend_from_slice(&device_json(device));
     }
     list.extend_from_slice(b"]}");
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bearer_is_judged_before_the_body_and_the_body_before_the_device() {
+    fn permissions_are_checked_before_the_body_and_the_device_id() {
         let key = Bearer { is_signed_in: false, scopes: Scopes { read: true, ..Scopes::default() }, ..USER };
         for (endpoint, of_key) in [
             (DeviceEndpoint::Save, 403),
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_are_objects_with_what_is_asked_for() {
+    fn bodies_with_invalid_fields_get_400() {
         let save = |id: &str, kind: &str, name: &str| {
             status(DeviceEndpoint::Save, &USER, &format!(r#"{{"id":"{id}","type":"{kind}","name":"{name}"}}"#))
         };

@@ -19,7 +19,7 @@ pub struct OwnerContext<'a> {
     at: Moment,
     shared: &'a DevicesShared,
     questions: &'a mut Questions,
-    sent: &'a mut OutgoingMail,
+    outgoing: &'a mut OutgoingMail,
 }
 
 impl<'a> OwnerContext<'a> {
@@ -28,9 +28,9 @@ impl<'a> OwnerContext<'a> {
         at: Moment,
         shared: &'a DevicesShared,
         questions: &'a mut Questions,
-        sent: &'a mut OutgoingMail,
+        outgoing: &'a mut OutgoingMail,
     ) -> Self {
-        Self { at, shared, questions, sent }
+        Self { at, shared, questions, outgoing }
     }
 
     /// Returns the monotonic time.
@@ -59,7 +59,7 @@ impl<'a> OwnerContext<'a> {
 
     /// Sends a command to one connection.
     pub fn tell(&mut self, to: Address, command: SocketCommand) {
-        self.sent.push_back((to.core, DeviceMail::Tell(to.conn, command)));
+        self.outgoing.push_back((to.core, DeviceMail::Tell(to.conn, command)));
     }
 
     /// Broadcasts a frame to the account's connections on `cores`, skipping `except`.
@@ -70,12 +70,12 @@ impl<'a> OwnerContext<'a> {
         except: Option<Address>,
         text: &Arc<Vec<u8>>,
     ) {
-        self.sent.extend(cores.map(|core| (core, DeviceMail::TellAll(user, except, Arc::clone(text)))));
+        self.outgoing.extend(cores.map(|core| (core, DeviceMail::TellAll(user, except, Arc::clone(text)))));
     }
 
     /// Sends a message to a core.
     pub fn send(&mut self, to: CoreId, mail: DeviceMail) {
-        self.sent.push_back((to, mail));
+        self.outgoing.push_back((to, mail));
     }
 
     /// Queues a database query.

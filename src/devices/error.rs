@@ -204,7 +204,7 @@ mod tests {
     use crate::wire::websocket::CloseCode;
 
     #[test]
-    fn every_close_code_may_travel() {
+    fn close_codes_are_valid_on_the_wire() {
         use DeviceClose::{Conflict, Disabled, Draining, Forgotten, Hidden, Replaced, Revoked, Slow};
         for close in [Hidden, Replaced, Conflict, Forgotten, Revoked, Disabled, Draining, Slow] {
             assert!(CloseCode::from_wire(close.row().0).is_some(), "{close:?}");

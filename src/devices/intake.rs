@@ -18,7 +18,7 @@ use super::message;
 const LARGE_SLICES_PER_TURN: usize = 4;
 
 impl Devices {
-    pub(super) fn hear(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, message: Message<'_>) -> Flow {
+    pub(super) fn receive(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, message: Message<'_>) -> Flow {
         if let Some((headers, bearer)) = self.sockets.newcomer(conn) {
             let at = Address { core: self.core, conn };
             let registration = match message {
@@ -39,11 +39,11 @@ impl Devices {
             return Flow::Continue;
         };
         if text.len() > LARGE_BYTES {
-            self.large.push_back(LargeFrame::new(conn, text.into_vec()));
+            self.large_frames.push_back(LargeFrame::new(conn, text.into_vec()));
             return Flow::Park;
         }
         let read = parse_frame(&text, &mut self.members, &sender);
-        self.act(out, conn, read, text)
+        self.handle_frame(out, conn, read, text)
     }
 
     fn register(&mut self, out: &mut dyn Post<DeviceMail>, registration: Registration) -> Flow {
@@ -59,12 +59,12 @@ impl Devices {
         };
         self.sockets.register(out.outbox(), at.conn, sender);
         let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
-        self.sent.push_back((owner, DeviceMail::Register(Box::new(registration))));
-        self.settle(out);
+        self.outgoing.push_back((owner, DeviceMail::Register(Box::new(registration))));
+        self.process_mail(out);
         Flow::Park
     }
 
-    fn act(
+    fn handle_frame(
         &mut self,
         out: &mut dyn Post<DeviceMail>,
         conn: ConnId,
@@ -79,9 +79,9 @@ impl Devices {
             Ok((Content::Nothing, _)) => Flow::Continue,
             Ok((Content::Heartbeat, _)) => {
                 self.sockets.answer(out.outbox(), conn, message::PONG);
-                self.hand_over(out, conn, (Content::Heartbeat, Vec::new()))
+                self.forward_to_owner(out, conn, (Content::Heartbeat, Vec::new()))
             }
-            Ok((content @ Content::Interest(..), _)) => self.hand_over(out, conn, (content, Vec::new())),
+            Ok((content @ Content::Interest(..), _)) => self.forward_to_owner(out, conn, (content, Vec::new())),
             // The frame stays in memory until the database responds, so it must be small.
             Ok((Content::Note(..), _)) if text.len() > DEVICE_BODY_BYTES_MAX => {
                 self.sockets.answer(
@@ -93,13 +93,13 @@ impl Devices {
             }
             Ok((content, edit)) => {
                 let text = edit.apply(text);
-                self.hand_over(out, conn, (content, text))
+                self.forward_to_owner(out, conn, (content, text))
             }
         }
     }
 
     /// Passes a frame to the account's owner, or holds it under backpressure. Small frames pass for longer.
-    fn hand_over(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, frame: ParsedFrame) -> Flow {
+    fn forward_to_owner(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, frame: ParsedFrame) -> Flow {
         let Some(Sender { user, device, .. }) = self.sockets.sender(conn) else { return Flow::Continue };
         let owner = self.shared.owners.owner_of(user.0.as_bytes());
         let needed = if frame.1.len() <= ALLOWANCE_BYTES { Admits::Little } else { Admits::Everything };
@@ -110,34 +110,34 @@ impl Devices {
         }
         let (content, text) = frame;
         out.outbox().admitted(DEVICES.group, text.len());
-        self.sent.push_back((owner, DeviceMail::Frame { conn, user, device, content, text }));
-        self.settle(out);
+        self.outgoing.push_back((owner, DeviceMail::Frame { conn, user, device, content, text }));
+        self.process_mail(out);
         Flow::Continue
     }
 
     /// Retries the held frames in order. The engine wakes this core when backpressure may have eased.
-    pub(super) fn hand_over_held(&mut self, out: &mut dyn Post<DeviceMail>) {
+    pub(super) fn retry_held_frames(&mut self, out: &mut dyn Post<DeviceMail>) {
         for _ in 0..self.held.len() {
             let Some(conn) = self.held.pop_front() else { break };
             let Some(frame) = self.sockets.take_held(conn) else { continue };
-            if self.hand_over(out, conn, frame) == Flow::Continue {
+            if self.forward_to_owner(out, conn, frame) == Flow::Continue {
                 out.outbox().resume(conn);
             }
         }
     }
 
     /// Continues parsing the large frames, round-robin.
-    pub(super) fn read_large(&mut self, out: &mut dyn Post<DeviceMail>) {
+    pub(super) fn parse_large_frames(&mut self, out: &mut dyn Post<DeviceMail>) {
         for _ in 0..LARGE_SLICES_PER_TURN {
-            let Some(mut frame) = self.large.pop_front() else { break };
+            let Some(mut frame) = self.large_frames.pop_front() else { break };
             let conn = frame.conn();
             // Drop the frame if its connection has closed.
             let Some(sender) = self.sockets.sender(conn) else { continue };
             let Some(read) = frame.parse_slice(&sender, LARGE_BYTES).transpose() else {
-                self.large.push_back(frame);
+                self.large_frames.push_back(frame);
                 continue;
             };
-            if self.act(out, conn, read, Payload::Joined(frame.into_text())) == Flow::Continue {
+            if self.handle_frame(out, conn, read, Payload::Joined(frame.into_text())) == Flow::Continue {
                 out.outbox().resume(conn);
             }
         }

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_written_as_the_contract_has_them() {
+    fn frames_are_encoded_as_documented() {
         let instance = Uuid::nil();
         let device = DeviceId(Uuid::max());
         let registered =

@@ -93,12 +93,12 @@ pub struct Devices {
     /// Requests that await a response.
     requests: BTreeSet<ConnId>,
     /// Frames that are parsed over several event loop iterations.
-    large: VecDeque<LargeFrame>,
+    large_frames: VecDeque<LargeFrame>,
     /// Connections with a frame that is held back by backpressure.
     held: VecDeque<ConnId>,
     /// Output for this core's connections, in order.
     inflow: Inflow<DeviceMail>,
-    sent: OutgoingMail,
+    outgoing: OutgoingMail,
     /// Scratch space for parsing frames.
     members: Vec<MemberSpan>,
     /// When shutdown stops waiting for database queries.
@@ -118,10 +118,10 @@ impl Devices {
             questions: Questions::new(core, accounts, limits.validation_time),
             bodies: ByConn::default(),
             requests: BTreeSet::new(),
-            large: VecDeque::new(),
+            large_frames: VecDeque::new(),
             held: VecDeque::new(),
             inflow: Inflow::new(PACE),
-            sent: OutgoingMail::new(),
+            outgoing: OutgoingMail::new(),
             members: Vec::new(),
             drain_deadline: None,
             is_draining: false,
@@ -137,25 +137,24 @@ impl Devices {
 
     fn owner(&mut self, out: &dyn Outbox) -> (&mut AccountOwner, OwnerContext<'_>) {
         let at = Moment { now: out.now(), time: out.time_of_day() };
-        (&mut self.owner, OwnerContext::new(at, &self.shared, &mut self.questions, &mut self.sent))
+        (&mut self.owner, OwnerContext::new(at, &self.shared, &mut self.questions, &mut self.outgoing))
     }
 
     fn metrics(&self) -> Arc<CoreMetrics> {
         self.shared.metrics.core(usize::from(self.core.0))
     }
 
-
     /// Sends outgoing messages and handles those for this core, until none are left or the work budget is spent.
-    fn settle(&mut self, out: &mut dyn Post<DeviceMail>) {
+    fn process_mail(&mut self, out: &mut dyn Post<DeviceMail>) {
         loop {
-            while let Some((to, mail)) = self.sent.pop_front() {
+            while let Some((to, mail)) = self.outgoing.pop_front() {
                 if to == self.core {
-                    self.take(out.outbox(), to, mail);
+                    self.handle_mail(out.outbox(), to, mail);
                 } else {
                     post(out, to, mail);
                 }
             }
-            if !self.tell_next(out.outbox()) {
+            if !self.deliver_output(out.outbox()) {
                 break;
             }
         }
@@ -164,7 +163,7 @@ impl Devices {
     }
 
     /// Handles an inter-core message. Output for connections is queued in `inflow`.
-    fn take(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
+    fn handle_mail(&mut self, out: &mut dyn Outbox, from: CoreId, mail: DeviceMail) {
         let address = |conn| Address { core: from, conn };
         match mail {
             DeviceMail::Register(registration) => {
@@ -198,7 +197,7 @@ impl Devices {
             },
             DeviceMail::Listed(token, response) => {
                 if let Some(PendingQuestion::Request(_, Some(to), _)) = self.questions.answered(token) {
-                    self.sent.push_back((to.core, DeviceMail::Respond(to.conn, response)));
+                    self.outgoing.push_back((to.core, DeviceMail::Respond(to.conn, response)));
                 }
             }
             DeviceMail::Tell(..) | DeviceMail::TellAll(..) | DeviceMail::Respond(..) => self.inflow.push(from, mail),
@@ -206,7 +205,7 @@ impl Devices {
     }
 
     /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
-    fn tell_next(&mut self, out: &mut dyn Outbox) -> bool {
+    fn deliver_output(&mut self, out: &mut dyn Outbox) -> bool {
         while let Some((_, mail, slice)) = self.inflow.take() {
             slice.spend(1);
             match mail {
@@ -224,7 +223,7 @@ impl Devices {
                 DeviceMail::Respond(conn, response) => self.respond(out, conn, *response),
                 _ => debug_assert!(false, "mail for an owner"),
             }
-            if !self.sent.is_empty() {
+            if !self.outgoing.is_empty() {
                 return true;
             }
         }
@@ -236,7 +235,6 @@ impl Devices {
             out.respond(conn, response);
         }
     }
-
 
     fn on_answer(&mut self, out: &mut dyn Outbox, pending: PendingQuestion, answer: AccountAnswer) {
         match pending {
@@ -256,7 +254,7 @@ impl Devices {
                         let owner = self.shared.owners.owner_of(bearer.user.0.as_bytes());
                         let question = question.with_credential(bearer.credential);
                         let request = AccountRequest { at, user: bearer.user, question };
-                        self.sent.push_back((owner, DeviceMail::Request(Box::new(request))));
+                        self.outgoing.push_back((owner, DeviceMail::Request(Box::new(request))));
                     }
                     Err(refusal) => self.respond(out, conn, refusal),
                 },
@@ -295,7 +293,6 @@ impl Devices {
         self.requests.remove(&conn);
         self.sockets.open(out, conn, bearer);
     }
-
 
     fn ask(&mut self, out: &dyn Outbox, conn: ConnId, login: DeviceLogin, pending: PendingQuestion) {
         self.requests.insert(conn);
@@ -429,7 +426,7 @@ impl Protocol for Devices {
     }
 
     fn on_message(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, message: Message<'_>) -> Flow {
-        self.hear(out, conn, message)
+        self.receive(out, conn, message)
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId) {
@@ -441,8 +438,8 @@ impl Protocol for Devices {
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<DeviceMail>, from: CoreId, mail: DeviceMail) {
-        self.take(out.outbox(), from, mail);
-        self.settle(out);
+        self.handle_mail(out.outbox(), from, mail);
+        self.process_mail(out);
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
@@ -455,11 +452,12 @@ impl Protocol for Devices {
         while let Some((pending, answer)) = self.questions.next_failed(now) {
             self.on_answer(out.outbox(), pending, answer);
         }
-        self.read_large(out);
-        self.hand_over_held(out);
-        self.settle(out);
+        self.parse_large_frames(out);
+        self.retry_held_frames(out);
+        self.process_mail(out);
         self.inflow.begin_turn();
-        let is_idle = !has_more && self.large.is_empty() && self.inflow.is_empty() && !self.questions.has_failed();
+        let is_idle =
+            !has_more && self.large_frames.is_empty() && self.inflow.is_empty() && !self.questions.has_failed();
         if is_idle { Work::Idle } else { Work::Left }
     }
 
@@ -476,13 +474,13 @@ impl Protocol for Devices {
                 // The held frame must precede `Leave`, so it bypasses backpressure.
                 let mail = DeviceMail::Frame { conn, user, device, content, text };
                 if owner == self.core {
-                    self.sent.push_back((owner, mail))
+                    self.outgoing.push_back((owner, mail))
                 } else {
                     out.mail_ingest_reserved(owner, mail)
                 }
             }
-            self.sent.push_back((owner, DeviceMail::Leave { conn, user, device }));
-            self.settle(out);
+            self.outgoing.push_back((owner, DeviceMail::Leave { conn, user, device }));
+            self.process_mail(out);
         }
     }
 
@@ -497,7 +495,7 @@ impl Protocol for Devices {
         for conn in self.sockets.upgrading() {
             self.open(out.outbox(), conn, Bearer::UNKNOWN);
         }
-        self.settle(out);
+        self.process_mail(out);
     }
 
     fn hears_late(&self, input: LateInput<'_>) -> bool {
@@ -510,10 +508,10 @@ impl Protocol for Devices {
     fn is_quiescent(&self) -> bool {
         self.requests.is_empty()
             && self.questions.is_idle()
-            && self.large.is_empty()
+            && self.large_frames.is_empty()
             && self.held.is_empty()
             && self.inflow.is_empty()
-            && self.sent.is_empty()
+            && self.outgoing.is_empty()
             && !self.sockets.is_registering()
     }
 

@@ -46,7 +46,7 @@ pub struct Questions {
     handle: AccountsHandle,
     time: Duration,
     /// Queries and their deadlines, by ascending token.
-    under_way: BTreeMap<u64, (Option<Deadline>, PendingQuestion)>,
+    in_flight: BTreeMap<u64, (Option<Deadline>, PendingQuestion)>,
     next: u64,
     /// Queries that were refused or abandoned.
     failed: VecDeque<PendingQuestion>,
@@ -56,7 +56,7 @@ impl Questions {
     /// Creates an empty set. Queries time out after `time`.
     #[must_use]
     pub fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
-        Self { core, handle, time, under_way: BTreeMap::new(), next: 0, failed: VecDeque::new() }
+        Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
     }
 
     /// Sends a query. Even a refusal is reported later, not during this call.
@@ -68,7 +68,7 @@ impl Questions {
     pub(super) fn ask_with(&mut self, now: Now, pending: PendingQuestion, question: AccountQuestion, jwt: JwtDetails) {
         self.next += 1;
         if self.handle.ask_with(self.core, self.next, question, jwt) {
-            self.under_way.insert(self.next, (Some(now.after(self.time)), pending));
+            self.in_flight.insert(self.next, (Some(now.after(self.time)), pending));
         } else {
             self.failed.push_back(pending);
         }
@@ -76,19 +76,19 @@ impl Questions {
 
     /// Removes a pending query and returns its purpose.
     pub fn answered(&mut self, token: u64) -> Option<PendingQuestion> {
-        self.under_way.remove(&token).map(|(_, pending)| pending)
+        self.in_flight.remove(&token).map(|(_, pending)| pending)
     }
 
     /// Returns the next query that has failed or timed out, with its error.
     pub fn next_failed(&mut self, now: Now) -> Option<(PendingQuestion, AccountAnswer)> {
-        let failed = self.failed.pop_front().or_else(|| self.next_late(now))?;
+        let failed = self.failed.pop_front().or_else(|| self.next_timed_out(now))?;
         Some((failed, AccountAnswer::Failed(AccountFault::Unreachable)))
     }
 
-    fn next_late(&mut self, now: Now) -> Option<PendingQuestion> {
+    fn next_timed_out(&mut self, now: Now) -> Option<PendingQuestion> {
         // All queries have the same timeout, so the first deadline is the earliest. Timed-out requests have none.
         let is_late = |until: &Option<Deadline>| until.is_some_and(|until| until.is_due(now));
-        let waiting = self.under_way.iter_mut().find(|(_, (until, _))| until.is_some())?;
+        let waiting = self.in_flight.iter_mut().find(|(_, (until, _))| until.is_some())?;
         let (token, (until, pending)) = waiting;
         if !is_late(until) {
             return None;
@@ -104,7 +104,7 @@ impl Questions {
     /// Returns when the next query times out.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
-        self.under_way.values().find_map(|(until, _)| *until)
+        self.in_flight.values().find_map(|(until, _)| *until)
     }
 
     /// Returns whether refused or abandoned queries are still to be reported.
@@ -116,12 +116,12 @@ impl Questions {
     /// Returns whether no queries are pending.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.under_way.is_empty() && self.failed.is_empty()
+        self.in_flight.is_empty() && self.failed.is_empty()
     }
 
     /// Fails all pending queries.
     pub fn give_up(&mut self) {
-        let under_way = std::mem::take(&mut self.under_way);
-        self.failed.extend(under_way.into_values().map(|(_, pending)| pending));
+        let in_flight = std::mem::take(&mut self.in_flight);
+        self.failed.extend(in_flight.into_values().map(|(_, pending)| pending));
     }
 }

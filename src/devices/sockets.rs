@@ -32,7 +32,7 @@ use super::timeline::{Timeline, TimelineUpdate};
 /// Marks updates in write queues, to detect whether the last one is still unsent.
 const UPDATE_MARK: u64 = 1;
 /// The lowest and highest connection ids, for range queries.
-const CONNS: [ConnId; 2] = [ConnId { slot: 0, generation: 0 }, ConnId { slot: u32::MAX, generation: u32::MAX }];
+const CONN_ID_RANGE: [ConnId; 2] = [ConnId { slot: 0, generation: 0 }, ConnId { slot: u32::MAX, generation: u32::MAX }];
 
 fn rules(limits: &DeviceLimits) -> WebSocketRules {
     WebSocketRules {
@@ -64,7 +64,7 @@ struct RegisteredSocket {
     /// The rate limit for frames.
     frames: TokenBucket,
     /// Limits how many rate-limited frames are parsed to send an error reply.
-    answers: TokenBucket,
+    error_replies: TokenBucket,
     /// A phone's update queue, created at its first lease.
     timeline: Option<Box<Timeline>>,
     /// A frame held back by backpressure. Reading pauses meanwhile.
@@ -98,7 +98,6 @@ impl Sockets {
             shared,
         }
     }
-
 
     /// Records an upgrade whose caller is being looked up.
     pub fn begin_upgrade(&mut self, conn: ConnId, headers: ClientHeaders, accept: [u8; 28]) {
@@ -155,7 +154,6 @@ impl Sockets {
         out.close_websocket(conn, WebSocketClose { code: fault.close_code(), reason: fault.words().0 });
     }
 
-
     /// Applies the rate limit to a registered device's frame, and returns the sender. `None` means that the frame is
     /// dropped; a dropped call may have received an error reply.
     pub fn charge(
@@ -171,7 +169,7 @@ impl Sockets {
             return Some(socket.sender);
         }
         self.metrics.device_frames_dropped.increment();
-        if socket.answers.try_take(rate, now)
+        if socket.error_replies.try_take(rate, now)
             && let Some(id) = limited_call(text, members)
         {
             self.push(out, conn, &message::call_error(&id, CallFault::Limited), 0);
@@ -203,15 +201,14 @@ impl Sockets {
         }
     }
 
-
     /// Applies an owner's command to a connection.
     pub fn tell(&mut self, out: &mut dyn Outbox, conn: ConnId, command: SocketCommand) {
         match command {
             SocketCommand::Registered(texts) => {
                 // If the connection has closed meanwhile, the owner receives `Leave`.
                 let Some(&DeviceStage::Registering(sender)) = self.stages.get(conn) else { return };
-                let (frames, answers) = Default::default();
-                let socket = RegisteredSocket { sender, frames, answers, timeline: None, held: None };
+                let (frames, error_replies) = Default::default();
+                let socket = RegisteredSocket { sender, frames, error_replies, timeline: None, held: None };
                 self.stages.insert(conn, DeviceStage::Registered(Box::new(socket)));
                 self.members.insert((sender.user, conn));
                 self.metrics.device_routes.set(self.members.len() as u64);
@@ -249,18 +246,18 @@ impl Sockets {
 
     /// Broadcasts a frame to an account's connections, skipping `except`. Returns the number of recipients.
     pub fn tell_all(&self, out: &mut dyn Outbox, user: UserId, except: Option<ConnId>, text: &[u8]) -> usize {
-        let [first, last] = CONNS.map(|conn| (user, conn));
+        let [first, last] = CONN_ID_RANGE.map(|conn| (user, conn));
         let members = self.members.range(first..=last).map(|(_, conn)| *conn);
         let mut run = None;
-        let mut told = 0;
+        let mut recipients = 0;
         for conn in members.filter(|conn| Some(*conn) != except) {
             let run = *run.get_or_insert_with(|| out.write_text_run(DEVICES.lane(0), text));
             if out.push_run(conn, run, Room::Whole, 0) == Pushed::Full {
                 self.close(out, conn, DeviceClose::Slow);
             }
-            told += 1;
+            recipients += 1;
         }
-        told
+        recipients
     }
 
     fn push(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], mark: u64) {
@@ -297,12 +294,12 @@ impl Sockets {
         let now = out.now();
         let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) else { return };
         let Some(timeline) = &mut socket.timeline else { return };
-        let mut has_left = true;
-        out.unsent(conn, &mut |piece| has_left &= piece.mark != UPDATE_MARK);
+        let mut is_previous_sent = true;
+        out.unsent(conn, &mut |piece| is_previous_sent &= piece.mark != UPDATE_MARK);
         let room = match out.queued_bytes(conn) {
             0 => usize::MAX,
             // The queue's limit is higher by `FRAMING_BYTES`, which covers the WebSocket header.
-            queued if has_left => self.shared.limits.frame_bytes_max.saturating_sub(queued),
+            queued if is_previous_sent => self.shared.limits.frame_bytes_max.saturating_sub(queued),
             _ => 0,
         };
         let update = timeline.next(now, room, &self.shared.limits);
@@ -314,7 +311,6 @@ impl Sockets {
             self.push(out, conn, update.text(), UPDATE_MARK);
         }
     }
-
 
     /// Removes a closing connection. Returns its sender and held frame, if the owner must be notified.
     pub fn leave(&mut self, conn: ConnId) -> Option<(Sender, Option<ParsedFrame>)> {

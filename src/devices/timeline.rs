@@ -67,7 +67,7 @@ impl TimelineUpdate {
         self.text.get(self.snapshot.clone())
     }
 
-    fn is_of_thread_of(&self, other: &Self) -> bool {
+    fn is_same_thread(&self, other: &Self) -> bool {
         self.session == other.session && self.thread == other.thread
     }
 }
@@ -115,7 +115,7 @@ impl Timeline {
     #[must_use]
     pub fn bytes_with(&self, update: &TimelineUpdate) -> usize {
         let others = self.waiting.iter().map(|waiting| waiting.text.len()).sum::<usize>();
-        let replaces = self.waiting.iter().any(|waiting| waiting.is_of_thread_of(update));
+        let replaces = self.waiting.iter().any(|waiting| waiting.is_same_thread(update));
         if replaces { 0 } else { others + update.text.len() }
     }
 
@@ -144,8 +144,8 @@ impl Timeline {
             return Ok(0);
         }
         let is_large = |update: &Arc<TimelineUpdate>| update.text.len() > limits.event_bytes;
-        let place = self.waiting.iter().position(|waiting| waiting.is_of_thread_of(&update));
-        if let Some(waiting) = place.and_then(|place| self.waiting.get_mut(place)) {
+        let index = self.waiting.iter().position(|waiting| waiting.is_same_thread(&update));
+        if let Some(waiting) = index.and_then(|index| self.waiting.get_mut(index)) {
             if update.order == waiting.order && update.snapshot() != waiting.snapshot() {
                 self.clear();
                 return Err(Conflict);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn seven_revisions_leave_as_three_frames_at_600_850_and_1100_ms() {
+    fn updates_are_paced_250_ms_apart() {
         let mut phone = Phone::new();
         phone.push(("t", 4, "4", 0), 350).unwrap();
         assert_eq!(phone.next(), Some((600, "t".to_owned(), 4)));
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_revision_takes_the_place_of_the_waiting_one_and_an_older_one_is_ignored() {
+    fn a_newer_revision_replaces_the_queued_one_and_an_older_is_ignored() {
         let mut phone = Phone::new();
         for (thread, revision) in [("a", 2), ("b", 1), ("a", 1), ("a", 3), ("a", 3)] {
             phone.push((thread, revision, &revision.to_string(), 0), 0).unwrap();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn two_snapshots_of_one_revision_are_a_conflict_and_nothing_waits_any_more() {
+    fn conflicting_snapshots_empty_the_queue() {
         let mut phone = Phone::new();
         phone.push(("a", 1, "x", 0), 0).unwrap();
         phone.push(("b", 1, "x", 0), 0).unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_leaves_with_the_seventeenth_thread_and_with_a_mebibyte_and_a_byte() {
+    fn the_oldest_update_is_evicted_above_16_threads_or_1_mib() {
         let mut phone = Phone::new();
         (1..=17_u64).for_each(|thread| phone.push((&thread.to_string(), 1, "", 1), 0).unwrap());
         assert_eq!(phone.all(), named(2..=17));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_update_waits_alone_beside_the_others_and_the_pause_behind_it_is_longer() {
+    fn one_large_update_is_queued_and_lengthens_the_pause() {
         let mut phone = Phone::new();
         let large = (512 << 10) + 1;
         for (thread, bytes) in [("1", 1 << 19), ("2", large), ("3", 1 << 19), ("4", large)] {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_last_one_has_not_left_the_next_waits_and_is_replaced() {
+    fn a_blocked_update_stays_queued_and_can_be_replaced() {
         let mut phone = Phone::new();
         phone.push(("t", 1, "", 1), 0).unwrap();
         let limits = phone.limits.clone();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_timer_is_late_by_does_not_add_up_but_a_pause_is_kept() {
+    fn timer_delays_do_not_accumulate_and_pauses_are_kept() {
         let mut phone = Phone::new();
         let limits = phone.limits.clone();
         for (revision, comes, leaves, next_at) in [(1, 0, 257, 500), (2, 300, 900, 1150)] {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn with_the_lease_goes_what_waits() {
+    fn changing_or_losing_the_lease_empties_the_queue() {
         let mut phone = Phone::new();
         phone.push(("t", 1, "", 0), 0).unwrap();
         phone.timeline.set_lease(Some(("s".into(), Deadline(260))));

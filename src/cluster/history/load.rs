@@ -47,7 +47,7 @@ pub(super) async fn load(
         attempts += 1;
         match SessionRecords::read(context, job, until, bytes_max).await {
             Ok(mut read) => {
-                let has_gap = read.cut_at_gap(job);
+                let has_gap = read.drop_before_gap(job);
                 if !has_gap || attempts == READ_ATTEMPTS || !context.stream.is_replicated() {
                     break (read, has_gap);
                 }
@@ -103,7 +103,7 @@ impl SessionRecords {
     }
 
     /// Drops repeated records, and every record before the last link to a missing one. Returns whether one is missing.
-    fn cut_at_gap(&mut self, job: &HistoryJob) -> bool {
+    fn drop_before_gap(&mut self, job: &HistoryJob) -> bool {
         let (mut seen, mut cut, from) = (HashSet::new(), None, self.complete_from);
         let is_missing = |link: &RecordLink, seen: &HashSet<_>| link.sequence >= from && !seen.contains(&link.id());
         self.records.retain(|(sequence, payload)| {

@@ -107,7 +107,7 @@ pub(super) async fn serve(context: Arc<ClusterContext>, mut jobs: UnboundedRecei
     let mut cache = HistoryCache { context, parser, sessions: HashMap::new(), share };
     let mut waiting: VecDeque<HistoryJob> = VecDeque::new();
     loop {
-        if cache.make_room()
+        if cache.evict_to_limit()
             && let Some(job) = waiting.pop_front()
         {
             let newest = waiting.back().filter(|last| last.base == job.base).unwrap_or(&job).sequence;
@@ -144,7 +144,7 @@ impl HistoryCache {
     }
 
     /// Evicts sessions until the cache is within its share. Returns whether it is.
-    fn make_room(&mut self) -> bool {
+    fn evict_to_limit(&mut self) -> bool {
         self.sessions.retain(|_, loaded| loaded.used.elapsed() < CACHE_TIME);
         let bytes = |((name, _), loaded): (&HistoryKey, &LoadedSession)| {
             name.len() + loaded.history.directory.held_bytes().max(CHUNK_BYTES)

@@ -17,7 +17,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
 use super::claims::ClaimTable;
-use super::commands::{CUT_OFF, CommandRouter};
+use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent};
 use super::history::{self, HistoryJob};
@@ -222,7 +222,7 @@ impl ClusterNode {
                 if self.context.link.is_available.load(Ordering::Relaxed) {
                     self.after_sync(AfterWrite::Query(ClaimQuery::Route(number)));
                 } else {
-                    self.commands.answer(number, Err((Code::NoRoute, CUT_OFF)));
+                    self.commands.answer(number, Err((Code::NoRoute, OUT_OF_SYNC)));
                 }
             }
             ClusterRequest::HandedOver(command, result) => self.commands.settle(command, result, &mut self.writer),

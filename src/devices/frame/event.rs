@@ -13,7 +13,7 @@ use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sende
 /// Maximum length of a session name.
 const SESSION_BYTES_MAX: usize = 1024;
 /// A session name with this suffix shares the leases of the base session.
-const ALIAS: &str = ":skills-agent";
+const ALIAS_SUFFIX: &str = ":skills-agent";
 /// An alert's title and body are truncated to these lengths.
 const ALERT_BYTES_MAX: [usize; 2] = [256, 2 << 10];
 /// The requirement that [`characters`] checks.
@@ -116,7 +116,7 @@ fn session(payload: &FlatObject<'_>) -> Result<Box<str>, FrameRejection> {
     field(payload, "appSessionId", "must be a string of 1 to 1,024 bytes", |value| {
         let text = characters(value)?;
         let name = Some(text.trim()).filter(|name| name.len() <= SESSION_BYTES_MAX)?;
-        Some(name.strip_suffix(ALIAS).unwrap_or(name)).filter(|name| !name.is_empty()).map(Box::from)
+        Some(name.strip_suffix(ALIAS_SUFFIX).unwrap_or(name)).filter(|name| !name.is_empty()).map(Box::from)
     })
 }
 

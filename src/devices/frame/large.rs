@@ -7,7 +7,7 @@ use crate::wire::json::SlicedScan;
 
 use super::event::EventType;
 use super::object::{FlatObject, MEMBERS_MAX};
-use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Read, Sender, TextEdit};
+use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sender, TextEdit, TopLevelFrame};
 
 /// A frame above this size is parsed in slices.
 pub const LARGE_BYTES: usize = 256 << 10;
@@ -58,12 +58,12 @@ impl LargeFrame {
         loop {
             let range = self.payload.as_ref().map_or(0..self.text.len(), |(_, payload)| payload.clone());
             let text = self.text.get(range.clone()).unwrap_or_default();
-            let is_through = self.scan.walk(text, &mut budget).map_err(|_| self.error())?;
+            let is_complete = self.scan.walk(text, &mut budget).map_err(|_| self.error())?;
             // Stop early: the spans of many tiny members would take several times the frame's size.
             if self.scan.members() > MEMBERS_MAX {
                 return Err(self.error());
             }
-            if !is_through {
+            if !is_complete {
                 return Ok(None);
             }
             let (document, members) = self.scan.finish(text).map_err(|_| self.error())?;
@@ -72,9 +72,9 @@ impl LargeFrame {
                 Some((kind, _)) => {
                     return kind.parse(&object.ok_or(InvalidField::NOT_AN_OBJECT)?, range.start).map(Some);
                 }
-                None => match Read::frame(&object.ok_or(FrameFault::Frame)?, sender)? {
-                    Read::Whole(content, edit) => return Ok(Some((content, edit))),
-                    Read::Payload(kind, payload) => {
+                None => match TopLevelFrame::frame(&object.ok_or(FrameFault::Frame)?, sender)? {
+                    TopLevelFrame::Whole(content, edit) => return Ok(Some((content, edit))),
+                    TopLevelFrame::Payload(kind, payload) => {
                         self.payload = Some((kind, payload));
                         self.scan = SlicedScan::default();
                     }

@@ -234,9 +234,9 @@ pub(super) fn parse_frame(
     members: &mut Vec<MemberSpan>,
     sender: &Sender,
 ) -> Result<(Content, TextEdit), FrameRejection> {
-    match Read::frame(&FlatObject::read(text, members).ok_or(FrameFault::Frame)?, sender)? {
-        Read::Whole(content, edit) => Ok((content, edit)),
-        Read::Payload(kind, range) => {
+    match TopLevelFrame::frame(&FlatObject::read(text, members).ok_or(FrameFault::Frame)?, sender)? {
+        TopLevelFrame::Whole(content, edit) => Ok((content, edit)),
+        TopLevelFrame::Payload(kind, range) => {
             let payload = text.get(range.clone()).unwrap_or_default();
             kind.parse(&FlatObject::read(payload, members).ok_or(InvalidField::NOT_AN_OBJECT)?, range.start)
         }
@@ -245,13 +245,13 @@ pub(super) fn parse_frame(
 
 /// The result of parsing a frame's top-level members.
 #[derive(Debug)]
-enum Read {
+enum TopLevelFrame {
     Whole(Content, TextEdit),
     /// An event whose payload, at this range, must also be parsed.
     Payload(EventType, Range<usize>),
 }
 
-impl Read {
+impl TopLevelFrame {
     fn frame(object: &FlatObject<'_>, sender: &Sender) -> Result<Self, FrameRejection> {
         let whole = |content| Ok(Self::Whole(content, TextEdit::default()));
         match object.string("type").as_deref() {
@@ -278,7 +278,7 @@ impl Read {
     }
 }
 
-fn call(object: &FlatObject<'_>, sender: &Sender) -> Result<Read, FrameError> {
+fn call(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
     let id = object.get("id").and_then(CallId::of);
     if sender.kind == DeviceKind::Desktop || !sender.may_send {
         return Err(FrameError { fault: FrameFault::Forbidden, id });
@@ -288,10 +288,10 @@ fn call(object: &FlatObject<'_>, sender: &Sender) -> Result<Read, FrameError> {
         return Err(FrameFault::Frame.into());
     }
     let edit = TextEdit { remove: object.range_of("route"), append: Some((object.end(), sender.tag.member())) };
-    Ok(Read::Whole(Content::Call(id), edit))
+    Ok(TopLevelFrame::Whole(Content::Call(id), edit))
 }
 
-fn reply(object: &FlatObject<'_>, sender: &Sender) -> Result<Read, FrameError> {
+fn reply(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame, FrameError> {
     if sender.kind == DeviceKind::Phone || !sender.may_send {
         return Err(FrameFault::Forbidden.into());
     }
@@ -303,11 +303,11 @@ fn reply(object: &FlatObject<'_>, sender: &Sender) -> Result<Read, FrameError> {
     };
     let route = object.optional("route").map(RouteTag::of);
     let edit = TextEdit { remove: object.range_of("route"), append: None };
-    Ok(Read::Whole(Content::Reply { id, is_final, route }, edit))
+    Ok(TopLevelFrame::Whole(Content::Reply { id, is_final, route }, edit))
 }
 
 /// Sets `deviceId` in the payload of a valid event that omits it or has it as null, and has at least one other member.
-pub(super) fn name_device(text: &[u8], device: DeviceId) -> Option<Vec<u8>> {
+pub(super) fn insert_device_id(text: &[u8], device: DeviceId) -> Option<Vec<u8>> {
     let mut members = Vec::new();
     let range = FlatObject::read(text, &mut members)?.get("payload")?.range();
     let payload = FlatObject::read(text.get(range.clone())?, &mut members)?;

@@ -46,23 +46,23 @@ impl<'a> FlatObject<'a> {
         let object = Self { root: document.root, members };
         let is_short = |member: &MemberSpan| (member.name_end - member.name_start) as usize <= NAME_BYTES_MAX;
         let is_flat = object.root.kind == Kind::Object && members.len() <= MEMBERS_MAX && members.iter().all(is_short);
-        (is_flat && !object.repeats()).then_some(object)
+        (is_flat && !object.has_duplicates()).then_some(object)
     }
 
-    fn repeats(&self) -> bool {
+    fn has_duplicates(&self) -> bool {
         if self.members.iter().any(|member| member.name_escaped) {
             // The set unescapes each name only once.
             let mut names = BTreeSet::new();
             return !self.members.iter().all(|member| names.insert(self.name(member)));
         }
-        let is_before = |place: usize, member: &MemberSpan| {
+        let is_before = |index: usize, member: &MemberSpan| {
             let name = self.name(member);
-            self.members.iter().take(place).any(|other| self.is_called(other, &name))
+            self.members.iter().take(index).any(|other| self.has_name(other, &name))
         };
-        self.members.iter().enumerate().any(|(place, member)| is_before(place, member))
+        self.members.iter().enumerate().any(|(index, member)| is_before(index, member))
     }
 
-    fn is_called(&self, member: &MemberSpan, name: &str) -> bool {
+    fn has_name(&self, member: &MemberSpan, name: &str) -> bool {
         // Most names differ in length.
         let may_be = member.name_escaped || (member.name_end - member.name_start) as usize == name.len();
         may_be && self.name(member) == name
@@ -79,14 +79,14 @@ impl<'a> FlatObject<'a> {
         self.root.text.get(range).unwrap_or_default()
     }
 
-    fn place(&self, name: &str) -> Option<usize> {
-        self.members.iter().position(|member| self.is_called(member, name))
+    fn index_of(&self, name: &str) -> Option<usize> {
+        self.members.iter().position(|member| self.has_name(member, name))
     }
 
     /// Returns a member's value.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Value<'a>> {
-        let member = self.members.get(self.place(name)?)?;
+        let member = self.members.get(self.index_of(name)?)?;
         let text = self.text(member.value_start, member.value_end);
         Some(Value { kind: member.kind, text, start: member.value_start as usize })
     }
@@ -105,13 +105,13 @@ impl<'a> FlatObject<'a> {
     /// Returns the range to delete to remove a member and its comma.
     #[must_use]
     pub fn range_of(&self, name: &str) -> Option<Range<usize>> {
-        let place = self.place(name)?;
-        let member = self.members.get(place)?;
+        let index = self.index_of(name)?;
+        let member = self.members.get(index)?;
         let start = member.name_start as usize - 1;
-        if let Some(next) = self.members.get(place + 1) {
+        if let Some(next) = self.members.get(index + 1) {
             return Some(start..next.name_start as usize - 1);
         }
-        let before = place.checked_sub(1).and_then(|before| self.members.get(before));
+        let before = index.checked_sub(1).and_then(|before| self.members.get(before));
         Some(before.map_or(start, |before| before.value_end as usize)..member.value_end as usize)
     }
 
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_found_and_taken_out_wherever_it_stands() {
+    fn members_can_be_found_and_removed_at_any_position() {
         let text = r#" { "a" : 1 , "\u0062":"x" ,"c":[{"a":2}] } "#;
         let mut members = Vec::new();
         let object = FlatObject::read(text.as_bytes(), &mut members).unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_or_repeats_a_member_is_none() {
+    fn non_objects_duplicates_and_oversized_objects_are_rejected() {
         let many = |count: usize| {
             let members: Vec<String> = (0..count).map(|number| format!("\"{number}\":0")).collect();
             format!("{{{}}}", members.join(","))

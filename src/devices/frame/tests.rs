@@ -13,7 +13,7 @@ const PHONE: Sender = Sender {
 const DESKTOP: Sender = Sender { kind: DeviceKind::Desktop, ..PHONE };
 
 /// Returns a frame's meaning and forwarded text.
-fn heard(text: &str, sender: &Sender) -> Result<(Content, String), FrameFault> {
+fn parse(text: &str, sender: &Sender) -> Result<(Content, String), FrameFault> {
     let (content, edit) = read_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|error| error.fault)?;
     let whole = edit.apply(Payload::Joined(text.into()));
     // Parsing in slices must give the same result.
@@ -50,9 +50,9 @@ fn ids_are_short_strings_or_integers_of_64_bits() {
 }
 
 #[test]
-fn a_call_goes_on_with_the_route_of_its_phone_and_no_other() {
+fn a_call_is_forwarded_with_its_phones_route() {
     let (content, text) =
-        heard(r#"{"route":"mine","type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]}} "#, &PHONE).unwrap();
+        parse(r#"{"route":"mine","type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]}} "#, &PHONE).unwrap();
     assert_eq!(content, Content::Call(id("7").unwrap()));
     assert_eq!(text, r#"{"type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]},"route":"00000000000000ab"}"#);
     for text in [
@@ -61,27 +61,27 @@ fn a_call_goes_on_with_the_route_of_its_phone_and_no_other() {
         r#"{"type":"rpc.request","id":1}"#,
         r#"{"type":"rpc.request","id":1,"id":2,"method":"m"}"#,
     ] {
-        assert_eq!(heard(text, &PHONE), Err(FrameFault::Frame), "{text}");
+        assert_eq!(parse(text, &PHONE), Err(FrameFault::Frame), "{text}");
     }
     let call = r#"{"type":"rpc.request","id":1,"method":"m"}"#;
-    assert_eq!(heard(call, &DESKTOP), Err(FrameFault::Forbidden));
-    assert_eq!(heard(call, &Sender { may_send: false, ..PHONE }), Err(FrameFault::Forbidden));
+    assert_eq!(parse(call, &DESKTOP), Err(FrameFault::Forbidden));
+    assert_eq!(parse(call, &Sender { may_send: false, ..PHONE }), Err(FrameFault::Forbidden));
 }
 
 #[test]
-fn a_reply_goes_on_without_its_route() {
+fn a_reply_is_forwarded_without_its_route() {
     let (content, text) =
-        heard(r#"{"type":"rpc.response","id":"a","route":"00000000000000ab","final":false,"result":1}"#, &DESKTOP)
+        parse(r#"{"type":"rpc.response","id":"a","route":"00000000000000ab","final":false,"result":1}"#, &DESKTOP)
             .unwrap();
     assert_eq!(content, Content::Reply { id: id("\"a\"").unwrap(), is_final: false, route: Some(PHONE.tag) });
     assert_eq!(text, r#"{"type":"rpc.response","id":"a","final":false,"result":1}"#);
-    let reply = |text| heard(text, &DESKTOP).map(|(content, _)| content);
+    let reply = |text| parse(text, &DESKTOP).map(|(content, _)| content);
     let whole = Content::Reply { id: id("1").unwrap(), is_final: true, route: None };
     assert_eq!(reply(r#"{"type":"rpc.response","id":1}"#), Ok(whole));
     let foreign = Content::Reply { id: id("1").unwrap(), is_final: true, route: Some(RouteTag(0)) };
     assert_eq!(reply(r#"{"type":"rpc.response","id":1,"route":5}"#), Ok(foreign));
     assert_eq!(reply(r#"{"type":"rpc.response","id":1,"final":"no"}"#), Err(FrameFault::Frame));
-    assert_eq!(heard(r#"{"type":"rpc.response","id":1}"#, &PHONE), Err(FrameFault::Forbidden));
+    assert_eq!(parse(r#"{"type":"rpc.response","id":1}"#, &PHONE), Err(FrameFault::Forbidden));
 }
 
 fn event(kind: &str, payload: &str) -> String {
@@ -89,12 +89,12 @@ fn event(kind: &str, payload: &str) -> String {
 }
 
 #[test]
-fn an_update_goes_on_without_what_only_the_relay_needs() {
+fn an_update_is_forwarded_without_its_authorization() {
     let text = event(
         "chat:timeline-updated",
         r#"{"appSessionId":" s:skills-agent","threadId":null,"authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":{"x":1}}"#,
     );
-    let (content, text) = heard(&text, &DESKTOP).unwrap();
+    let (content, text) = parse(&text, &DESKTOP).unwrap();
     let Content::Update(head) = content else { panic!("{content:?}") };
     assert_eq!((&*head.session, &head.thread, &*head.authorization, head.order), ("s", &None, "g", (2, 3)));
     assert_eq!(&text[head.snapshot], r#"{"x":1}"#);
@@ -108,15 +108,15 @@ fn an_update_goes_on_without_what_only_the_relay_needs() {
         r#"{"appSessionId":"s","appSessionId":"s","threadId":"t","authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":1}"#,
         "[]",
     ] {
-        assert_eq!(heard(&event("chat:timeline-updated", wrong), &DESKTOP), Err(FrameFault::Payload), "{wrong}");
+        assert_eq!(parse(&event("chat:timeline-updated", wrong), &DESKTOP), Err(FrameFault::Payload), "{wrong}");
     }
 }
 
 #[test]
-fn a_lease_is_for_a_session_with_a_name() {
+fn a_lease_needs_a_valid_session_name() {
     let interest = |session: &str| {
         let payload = format!("{{\"appSessionId\":{session},\"active\":true}}");
-        heard(&event("chat:timeline-interest", &payload), &PHONE).map(|(content, _)| content)
+        parse(&event("chat:timeline-interest", &payload), &PHONE).map(|(content, _)| content)
     };
     assert_eq!(interest("\" s \""), Ok(Content::Interest("s".into(), true)));
     assert_eq!(interest("\"s:skills-agent\""), Ok(Content::Interest("s".into(), true)));
@@ -126,13 +126,13 @@ fn a_lease_is_for_a_session_with_a_name() {
         assert_eq!(interest(session), Err(FrameFault::Payload), "{session}");
     }
     let text = event("chat:timeline-interest", r#"{"appSessionId":"s","active":true}"#);
-    assert_eq!(heard(&text, &DESKTOP), Err(FrameFault::Forbidden));
-    assert_eq!(heard(&text, &Sender { has_target: false, ..PHONE }), Err(FrameFault::Payload));
+    assert_eq!(parse(&text, &DESKTOP), Err(FrameFault::Forbidden));
+    assert_eq!(parse(&text, &Sender { has_target: false, ..PHONE }), Err(FrameFault::Payload));
 }
 
 #[test]
-fn each_type_of_event_has_its_own_fate() {
-    let fate = |kind, sender| heard(&event(kind, "1"), sender).map(|(content, _)| content);
+fn events_are_classified_by_type_and_sender() {
+    let fate = |kind, sender| parse(&event(kind, "1"), sender).map(|(content, _)| content);
     for kind in ["chat:timeline-interest-updated", "device-status", "device-unlinked"] {
         assert_eq!(fate(kind, &PHONE), Err(FrameFault::Reserved));
     }
@@ -142,21 +142,21 @@ fn each_type_of_event_has_its_own_fate() {
     assert_eq!(fate("agent-notification-requested", &DESKTOP), Err(FrameFault::Payload));
     assert_eq!(fate("anything", &Sender { may_send: false, ..PHONE }), Err(FrameFault::Forbidden));
     let alert = format!(r#"{{"sessionId":"s","title":"{}","body":""}}"#, "é".repeat(200));
-    let Ok((Content::Alert(alert), _)) = heard(&event("agent-notification-requested", &alert), &DESKTOP) else {
+    let Ok((Content::Alert(alert), _)) = parse(&event("agent-notification-requested", &alert), &DESKTOP) else {
         panic!("an alert")
     };
     assert_eq!(alert.title, "é".repeat(128), "cut between characters");
     for text in [r#"{"type":"event"}"#, r#"{"type":"event","eventType":1}"#, r#"{"type":"register"}"#] {
-        assert_eq!(heard(text, &PHONE), Err(FrameFault::Frame), "{text}");
+        assert_eq!(parse(text, &PHONE), Err(FrameFault::Frame), "{text}");
     }
     for text in ["{}", r#"{"type":"other"}"#, r#"{"type":5}"#] {
-        assert_eq!(heard(text, &PHONE), Ok((Content::Nothing, text.to_owned())));
+        assert_eq!(parse(text, &PHONE), Ok((Content::Nothing, text.to_owned())));
     }
 }
 
 #[test]
-fn a_note_is_of_an_own_device_or_the_sender() {
-    let note = |kind: &str, payload: &str| heard(&event(kind, payload), &PHONE).map(|(content, _)| content);
+fn a_state_change_applies_to_the_named_device_or_the_sender() {
+    let note = |kind: &str, payload: &str| parse(&event(kind, payload), &PHONE).map(|(content, _)| content);
     let visible = |payload| note("device-visibility-updated", payload);
     let device = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
     assert_eq!(visible(r#"{"visible":false}"#), Ok(Content::Note(None, DeviceNote::Visible(false))));
@@ -194,7 +194,7 @@ fn a_call_over_the_limit_is_answered_only_if_it_is_traced() {
 }
 
 #[test]
-fn a_large_call_over_the_limit_is_not_looked_at() {
+fn a_large_rate_limited_call_is_not_parsed() {
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let call = |bytes| {
         let head = format!(r#"{{"type":"rpc.request","id":1,"traceparent":"{trace}","params":""#);
@@ -213,7 +213,7 @@ fn a_large_frame_of_too_many_members_is_not_read_to_its_end() {
 }
 
 #[test]
-fn strings_that_are_too_long_to_be_read_say_nothing() {
+fn an_oversized_string_makes_the_payload_invalid() {
     let long = "\\n".repeat(200 << 10);
     let update = |thread: &str| {
         event(
@@ -223,6 +223,6 @@ fn strings_that_are_too_long_to_be_read_say_nothing() {
             ),
         )
     };
-    assert!(heard(&update("\\n"), &DESKTOP).is_ok());
-    assert_eq!(heard(&update(&long), &DESKTOP), Err(FrameFault::Payload));
+    assert!(parse(&update("\\n"), &DESKTOP).is_ok());
+    assert_eq!(parse(&update(&long), &DESKTOP), Err(FrameFault::Payload));
 }

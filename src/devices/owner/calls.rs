@@ -1,7 +1,7 @@
 //! Tracks an account's open calls (`docs/protocol-devices.md` §4).
 //!
 //! - A desktop has at most one open call per id. Both maps hold the same calls.
-//! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`PHONES_FULL`] times that many,
+//! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`ACCOUNT_CALLS_FACTOR`] times that many,
 //!   each new call evicts its phone's oldest other call.
 //! - A call that has timed out counts as absent until a sweep removes it.
 
@@ -16,7 +16,7 @@ use super::super::mail::Address;
 
 /// Limits an account's calls to this multiple of `calls_max`, because a desktop's disconnect fails its calls all at
 /// once.
-const PHONES_FULL: usize = 16;
+const ACCOUNT_CALLS_FACTOR: usize = 16;
 
 /// The desktop and the call's id.
 type CallKey = (DeviceId, CallId);
@@ -58,7 +58,7 @@ impl Calls {
         let call = OpenCall { phone, number: self.next, desktop: at, until: now.after(limits.call_time) };
         self.by_phone.insert((phone, self.next), key.clone());
         self.by_key.insert(key, call);
-        let is_crowded = self.by_key.len() > limits.calls_max.saturating_mul(PHONES_FULL);
+        let is_crowded = self.by_key.len() > limits.calls_max.saturating_mul(ACCOUNT_CALLS_FACTOR);
         let own_max = if is_crowded { 1 } else { limits.calls_max };
         let mut own = self.by_phone.range((phone, 0)..=(phone, u64::MAX));
         let oldest = own.next().map(|(_, key)| key.clone());
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_has_no_more_open_calls_than_it_may_however_many_phones_make_them() {
+    fn open_calls_are_limited_per_phone_and_per_account() {
         let limits = DeviceLimits { calls_max: 10, ..DeviceLimits::default() };
         let mut calls = Calls::default();
         let mut call = |phone: u128, number: u128| {

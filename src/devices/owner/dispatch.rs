@@ -10,7 +10,7 @@ use crate::store::push::PushContent;
 use super::super::context::OwnerContext;
 use super::super::error::{CallFault, DeviceClose};
 use super::super::frame::event::AlertText;
-use super::super::frame::{CallId, Content, RouteTag, name_device};
+use super::super::frame::{CallId, Content, RouteTag, insert_device_id};
 use super::super::mail::{Address, SocketCommand};
 use super::super::message;
 use super::super::questions::PendingQuestion;
@@ -18,7 +18,7 @@ use super::account::{Account, KnownDevice};
 use super::{leases, presence};
 
 /// Handles a frame from a device's current connection. Returns false for a reply that matches no open call.
-pub fn hear(
+pub fn handle_frame(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     (device, from): (DeviceId, Address),
@@ -40,26 +40,26 @@ pub fn hear(
         Content::Reply { id, is_final, route } => {
             return reply(context, account, (device, from), (id, is_final, route), text);
         }
-        Content::Event => tell_others(context, account, from, text),
+        Content::Event => broadcast(context, account, from, text),
         Content::Alert(alert) => {
-            wake_phones(context, account, *alert);
-            tell_others(context, account, from, text);
+            push_alert(context, account, *alert);
+            broadcast(context, account, from, text);
         }
         Content::Note(of, note) => {
-            let text = if of.is_none() { name_device(&text, device).unwrap_or(text) } else { text };
+            let text = if of.is_none() { insert_device_id(&text, device).unwrap_or(text) } else { text };
             presence::save(context, account, of.unwrap_or(device), note, Some((from, Arc::new(text))));
         }
-        Content::Interest(session, is_active) => leases::show(context, account, device, &session, is_active),
+        Content::Interest(session, is_active) => leases::set_interest(context, account, device, &session, is_active),
         Content::Update(head) => leases::update(context, account, device, *head, text),
     }
     true
 }
 
-fn tell_others(context: &mut OwnerContext<'_>, account: &Account, from: Address, text: Vec<u8>) {
+fn broadcast(context: &mut OwnerContext<'_>, account: &Account, from: Address, text: Vec<u8>) {
     context.tell_all(account.user, account.cores.iter(), Some(from), &Arc::new(text));
 }
 
-fn wake_phones(context: &mut OwnerContext<'_>, account: &Account, alert: AlertText) {
+fn push_alert(context: &mut OwnerContext<'_>, account: &Account, alert: AlertText) {
     if context.shared().push.is_some() {
         let AlertText { session, title, body } = alert;
         let content = PushContent::Alert { session_id: session, title, body };
@@ -78,7 +78,7 @@ fn call(
     let desktop = target.and_then(|target| account.desktop(target));
     let at =
         desktop.and_then(|known| known.route.as_ref()).filter(|route| route.closing.is_none()).map(|route| route.at);
-    let may_come_back = |known: &KnownDevice| match &known.route {
+    let may_reconnect = |known: &KnownDevice| match &known.route {
         Some(route) => route.closing != Some(DeviceClose::Forgotten),
         None => known.presence == Presence::Reconnecting,
     };
@@ -90,7 +90,7 @@ fn call(
             }
             CallFault::Repeated
         }
-        _ if desktop.is_some_and(may_come_back) => CallFault::Reconnecting,
+        _ if desktop.is_some_and(may_reconnect) => CallFault::Reconnecting,
         _ => CallFault::Offline,
     };
     context.tell(from, SocketCommand::Text(message::call_error(&id, fault)));

@@ -44,7 +44,7 @@ impl SessionLeases {
         self.by_phone.iter().map(|(phone, until)| (*phone, *until)).filter(move |(_, until)| !until.at.is_due(now))
     }
 
-    fn told(&self, now: Now) -> LeaseState {
+    fn state(&self, now: Now) -> LeaseState {
         let until = self.alive(now).map(|(_, until)| until).max();
         LeaseState { authorization: self.authorization.clone(), until }
     }
@@ -70,7 +70,7 @@ impl LeaseTable {
         let new = || SessionLeases { authorization: authorization(), by_phone: BTreeMap::new() };
         let leases = sessions.entry(session.into()).or_insert_with(new);
         leases.by_phone.insert(phone, until);
-        leases.told(now)
+        leases.state(now)
     }
 
     /// Ends a lease. Returns the session's new state, or `None` if the lease was not active.
@@ -78,14 +78,14 @@ impl LeaseTable {
         let sessions = self.0.get_mut(&desktop)?;
         let leases = sessions.get_mut(session)?;
         let was_alive = leases.by_phone.remove(&phone).is_some_and(|until| !until.at.is_due(now));
-        let told = leases.told(now);
-        if told.until.is_none() {
+        let state = leases.state(now);
+        if state.until.is_none() {
             sessions.remove(session);
         }
         if sessions.is_empty() {
             self.0.remove(&desktop);
         }
-        was_alive.then_some(told)
+        was_alive.then_some(state)
     }
 
     /// Returns whether a phone has an active lease on a session.
@@ -98,7 +98,9 @@ impl LeaseTable {
     /// Returns a desktop's sessions with active leases.
     pub fn of(&self, desktop: DeviceId, now: Now) -> impl Iterator<Item = (&str, LeaseState)> {
         let sessions = self.0.get(&desktop).into_iter().flatten();
-        sessions.map(move |(session, leases)| (&**session, leases.told(now))).filter(|(_, told)| told.until.is_some())
+        sessions
+            .map(move |(session, leases)| (&**session, leases.state(now)))
+            .filter(|(_, state)| state.until.is_some())
     }
 
     /// Returns the phones with an active lease on a session, if `authorization` is current.
@@ -138,16 +140,16 @@ mod tests {
     }
 
     #[test]
-    fn a_session_keeps_its_authorization_while_any_phone_shows_it() {
+    fn a_session_keeps_its_authorization_while_it_has_a_lease() {
         let mut table = LeaseTable::default();
         let mut issued = 0;
         let mut grant = |table: &mut LeaseTable, number, at: u64| {
             let until = end(at + 60);
-            let told = table.grant(DESKTOP, "s", (phone(number), until), Now(at), || {
+            let state = table.grant(DESKTOP, "s", (phone(number), until), Now(at), || {
                 issued += 1;
                 issued.to_string().into()
             });
-            (told.authorization.parse::<u64>().unwrap(), told.until.unwrap().epoch_ms)
+            (state.authorization.parse::<u64>().unwrap(), state.until.unwrap().epoch_ms)
         };
         assert_eq!(grant(&mut table, 1, 0), (1, 60));
         assert_eq!(grant(&mut table, 2, 30), (1, 90));

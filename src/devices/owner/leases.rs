@@ -14,7 +14,13 @@ use super::account::Account;
 use super::lease_table::{LeaseEnd, LeaseState};
 
 /// Grants or renews a phone's lease on `session`, or ends it if `is_active` is false.
-pub fn show(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceId, session: &str, is_active: bool) {
+pub fn set_interest(
+    context: &mut OwnerContext<'_>,
+    account: &mut Account,
+    phone: DeviceId,
+    session: &str,
+    is_active: bool,
+) {
     let Some(route) = account.route(phone) else { return };
     let is_held = route.target.is_some_and(|desktop| account.leases.holds(desktop, session, phone, context.now()));
     // `active:false` ends only the lease that it names. A new lease replaces the previous one, even an expired one.
@@ -32,9 +38,9 @@ pub fn show(context: &mut OwnerContext<'_>, account: &mut Account, phone: Device
     route.shows = Some(session.into());
     let address = route.at;
     let authorization = || context.shared().secrets.uuid().to_string().into();
-    let told = account.leases.grant(desktop, session, (phone, until), now, authorization);
+    let lease_state = account.leases.grant(desktop, session, (phone, until), now, authorization);
     context.tell(address, SocketCommand::Lease(Some((session.into(), until.at))));
-    tell_desktop(context, account, desktop, session, &told);
+    notify_desktop(context, account, desktop, session, &lease_state);
 }
 
 /// Ends a phone's lease, if any.
@@ -42,31 +48,31 @@ pub fn end(context: &mut OwnerContext<'_>, account: &mut Account, phone: DeviceI
     let Some(route) = account.devices.get_mut(&phone).and_then(|known| known.route.as_mut()) else { return };
     let (at, Some(desktop), Some(session)) = (route.at, route.target, route.shows.take()) else { return };
     context.tell(at, SocketCommand::Lease(None));
-    if let Some(told) = account.leases.end(desktop, &session, phone, context.now()) {
-        tell_desktop(context, account, desktop, &session, &told);
+    if let Some(lease_state) = account.leases.end(desktop, &session, phone, context.now()) {
+        notify_desktop(context, account, desktop, &session, &lease_state);
     }
 }
 
-fn tell_desktop(
+fn notify_desktop(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     desktop: DeviceId,
     session: &str,
-    told: &LeaseState,
+    lease_state: &LeaseState,
 ) {
-    let text = state(context, account, session, told);
+    let text = encode_state(context, account, session, lease_state);
     if let Some(route) = account.desktop(desktop).and_then(|known| known.route.as_ref()) {
         context.tell(route.at, SocketCommand::Text(text));
     }
 }
 
-fn state(context: &OwnerContext<'_>, account: &mut Account, session: &str, told: &LeaseState) -> Vec<u8> {
+fn encode_state(context: &OwnerContext<'_>, account: &mut Account, session: &str, lease_state: &LeaseState) -> Vec<u8> {
     account.revision += 1;
     let state = InterestState {
         session,
-        is_active: told.until.is_some(),
-        expires_at_ms: told.until.map_or(context.epoch_ms(), |until| until.epoch_ms),
-        authorization: &told.authorization,
+        is_active: lease_state.until.is_some(),
+        expires_at_ms: lease_state.until.map_or(context.epoch_ms(), |until| until.epoch_ms),
+        authorization: &lease_state.authorization,
         revision: account.revision,
         instance: context.shared().instance,
     };
@@ -74,10 +80,11 @@ fn state(context: &OwnerContext<'_>, account: &mut Account, session: &str, told:
 }
 
 /// Encodes the lease state of each of a desktop's leased sessions.
-pub fn all_of(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
-    let shown = account.leases.of(desktop, context.now());
-    let shown: Vec<(String, LeaseState)> = shown.map(|(session, told)| (session.to_owned(), told)).collect();
-    shown.iter().map(|(session, told)| state(context, account, session, told)).collect()
+pub fn encode_all(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
+    let leased = account.leases.of(desktop, context.now());
+    let leased: Vec<(String, LeaseState)> =
+        leased.map(|(session, lease_state)| (session.to_owned(), lease_state)).collect();
+    leased.iter().map(|(session, lease_state)| encode_state(context, account, session, lease_state)).collect()
 }
 
 /// Forwards a desktop's update to the subscribed phones, or drops it if the account has used its share of the memory.

@@ -33,11 +33,11 @@ use account::Account;
 use notes::NoteTicket;
 
 /// The delay before failed saves are retried.
-const RETRY_TIME: Duration = Duration::from_secs(1);
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum values retried per account at a time. The database queue holds only a few hundred changes in all.
-const SAVED_AGAIN_MAX: usize = 100;
+const SAVE_RETRIES_MAX: usize = 100;
 /// Maximum timers fired per event loop iteration.
-const DUE_PER_TURN: usize = 256;
+const TIMERS_PER_TURN: usize = 256;
 /// Maximum accounts swept per event loop iteration.
 const SWEPT_PER_TURN: usize = 64;
 
@@ -112,7 +112,7 @@ impl AccountOwner {
         text: Vec<u8>,
     ) -> bool {
         let account = self.accounts.get_mut(&user);
-        account.is_none_or(|account| dispatch::hear(context, account, (device, from), content, text))
+        account.is_none_or(|account| dispatch::handle_frame(context, account, (device, from), content, text))
     }
 
     /// Handles a device's disconnect.
@@ -167,7 +167,7 @@ impl AccountOwner {
         if !matches!(answer, AccountAnswer::Failed(_)) {
             account.notes.done(ticket);
         } else if account.notes.failed(ticket) {
-            self.timers.insert((context.now().after(RETRY_TIME), Timer::Save(user)));
+            self.timers.insert((context.now().after(SAVE_RETRY_DELAY), Timer::Save(user)));
         }
         let Some((from, text)) = ticket.said.as_ref().filter(|_| !is_outdated) else { return };
         if *answer == AccountAnswer::Found(false) {
@@ -186,7 +186,7 @@ impl AccountOwner {
     /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
     pub fn go_on(&mut self, context: &mut OwnerContext<'_>) -> bool {
         self.sweep(context);
-        for _ in 0..DUE_PER_TURN {
+        for _ in 0..TIMERS_PER_TURN {
             let Some(&(at, timer)) = self.timers.first().filter(|(at, _)| at.is_due(context.now())) else {
                 return false;
             };
@@ -205,9 +205,9 @@ impl AccountOwner {
             Timer::GraceOver(_, device) => presence::end_grace(context, account, device),
             Timer::Admit(_, device) => registering::admit_waiting(context, account, device),
             Timer::Save(_) => {
-                presence::save_again(context, account, SAVED_AGAIN_MAX);
+                presence::retry_saves(context, account, SAVE_RETRIES_MAX);
                 if account.notes.will_retry() {
-                    self.timers.insert((context.now().after(RETRY_TIME), timer));
+                    self.timers.insert((context.now().after(SAVE_RETRY_DELAY), timer));
                 }
             }
         }
@@ -242,7 +242,7 @@ impl AccountOwner {
             for waiting in account.devices.values_mut().filter_map(|known| known.waiting.take()) {
                 context.tell(waiting.at, SocketCommand::Refused(RegistrationFault::Draining));
             }
-            presence::save_again(context, account, usize::MAX);
+            presence::retry_saves(context, account, usize::MAX);
         }
         if !self.accounts.is_empty() {
             context.ask(PendingQuestion::AllOffline, AccountQuestion::AllOffline);

@@ -17,7 +17,7 @@ pub struct NoteTicket {
     /// The device that changed.
     pub device: DeviceId,
     /// The field that changed.
-    value: u8,
+    field: u8,
     /// A serial number within the account.
     number: u64,
     /// The note makes the device invisible.
@@ -27,20 +27,20 @@ pub struct NoteTicket {
 }
 
 #[derive(Debug)]
-struct KeptNote {
+struct UnsavedNote {
     number: u64,
     note: DeviceNote,
     /// Saving failed, and no retry is in flight.
-    waits: bool,
+    needs_retry: bool,
     /// The note was broadcast before it was saved.
-    is_told: bool,
+    is_broadcast: bool,
 }
 
 /// An account's unsaved notes.
 #[derive(Debug, Default)]
 pub struct Notes {
     /// By device and field.
-    kept: BTreeMap<(DeviceId, u8), KeptNote>,
+    kept: BTreeMap<(DeviceId, u8), UnsavedNote>,
     next: u64,
     /// The retry timer is set.
     will_retry: bool,
@@ -48,7 +48,7 @@ pub struct Notes {
     is_failing: bool,
 }
 
-const fn value_of(note: &DeviceNote) -> u8 {
+const fn field_of(note: &DeviceNote) -> u8 {
     match note {
         DeviceNote::Visible(_) => 0,
         DeviceNote::ProjectDirectory(_) => 1,
@@ -66,11 +66,14 @@ impl Notes {
         kept_max: usize,
     ) -> NoteTicket {
         self.next += 1;
-        let (number, value, hides) = (self.next, value_of(&note), note == DeviceNote::Visible(false));
-        if self.kept.len() < kept_max || self.kept.contains_key(&(device, value)) {
-            self.kept.insert((device, value), KeptNote { number, note, waits: false, is_told: self.is_failing });
+        let (number, field, hides) = (self.next, field_of(&note), note == DeviceNote::Visible(false));
+        if self.kept.len() < kept_max || self.kept.contains_key(&(device, field)) {
+            self.kept.insert(
+                (device, field),
+                UnsavedNote { number, note, needs_retry: false, is_broadcast: self.is_failing },
+            );
         }
-        NoteTicket { device, value, number, hides, said }
+        NoteTicket { device, field, number, hides, said }
     }
 
     /// Returns whether the last save failed.
@@ -82,7 +85,7 @@ impl Notes {
     /// Removes a note that was saved, or whose device does not exist.
     pub fn done(&mut self, ticket: &NoteTicket) {
         self.is_failing = false;
-        let key = (ticket.device, ticket.value);
+        let key = (ticket.device, ticket.field);
         if self.kept.get(&key).is_some_and(|kept| kept.number == ticket.number) {
             self.kept.remove(&key);
         }
@@ -91,27 +94,27 @@ impl Notes {
     /// Returns whether a newer value was already broadcast, which happens when saves fail.
     #[must_use]
     pub fn is_outdated(&self, ticket: &NoteTicket) -> bool {
-        let kept = self.kept.get(&(ticket.device, ticket.value));
-        kept.is_some_and(|kept| kept.is_told && kept.number > ticket.number)
+        let kept = self.kept.get(&(ticket.device, ticket.field));
+        kept.is_some_and(|kept| kept.is_broadcast && kept.number > ticket.number)
     }
 
     /// Records a failed save. Returns whether the caller must set the retry timer.
     pub fn failed(&mut self, ticket: &NoteTicket) -> bool {
         self.is_failing = true;
-        let kept = self.kept.get_mut(&(ticket.device, ticket.value));
+        let kept = self.kept.get_mut(&(ticket.device, ticket.field));
         let Some(kept) = kept.filter(|kept| kept.number == ticket.number) else { return false };
-        (kept.waits, kept.is_told) = (true, true);
+        (kept.needs_retry, kept.is_broadcast) = (true, true);
         !std::mem::replace(&mut self.will_retry, true)
     }
 
     /// Returns up to `most` failed notes, and marks them as in flight.
     pub fn retry(&mut self, most: usize) -> Vec<(NoteTicket, DeviceNote)> {
-        let again = |(&(device, value), kept): (&(DeviceId, u8), &mut KeptNote)| {
-            let ticket = NoteTicket { device, value, number: kept.number, hides: false, said: None };
-            std::mem::take(&mut kept.waits).then(|| (ticket, kept.note.clone()))
+        let again = |(&(device, field), kept): (&(DeviceId, u8), &mut UnsavedNote)| {
+            let ticket = NoteTicket { device, field, number: kept.number, hides: false, said: None };
+            std::mem::take(&mut kept.needs_retry).then(|| (ticket, kept.note.clone()))
         };
         let tried = self.kept.iter_mut().filter_map(again).take(most).collect();
-        self.will_retry = self.kept.values().any(|kept| kept.waits);
+        self.will_retry = self.kept.values().any(|kept| kept.needs_retry);
         tried
     }
 

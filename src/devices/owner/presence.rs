@@ -61,7 +61,7 @@ fn store(context: &mut OwnerContext<'_>, account: &Account, ticket: NoteTicket, 
 }
 
 /// Retries up to `most` failed saves.
-pub fn save_again(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
+pub fn retry_saves(context: &mut OwnerContext<'_>, account: &mut Account, most: usize) {
     for (ticket, note) in account.notes.retry(most) {
         store(context, account, ticket, note);
     }
@@ -107,7 +107,7 @@ pub fn leave(
     let is_forgotten = route.closing == Some(DeviceClose::Forgotten);
     end_route(context, account, device);
     if is_forgotten {
-        drop_forgotten(context, account, device);
+        remove_deleted(context, account, device);
         return None;
     }
     if account.devices.get(&device)?.kind == DeviceKind::Phone {
@@ -160,13 +160,13 @@ pub fn forget(context: &mut OwnerContext<'_>, account: &mut Account, device: Dev
     known.resume = None;
     // Without a connection, no later `leave` will remove the device.
     if known.route.is_none() {
-        drop_forgotten(context, account, device);
+        remove_deleted(context, account, device);
     }
 }
 
 /// Removes a deleted, disconnected device, unless a registration is waiting. Saves it as offline, because it may have
 /// been added again and saved as connected meanwhile.
-fn drop_forgotten(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+fn remove_deleted(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.presence = Presence::Offline;
     if known.waiting.is_none() {

@@ -37,7 +37,7 @@ pub fn validate(registration: &Registration, answer: AccountAnswer) -> Result<bo
     // The upgrade was accepted without identifying the caller, so ownership cannot be checked, even if the database has
     // recovered.
     let found = if registration.bearer == Bearer::UNKNOWN { found.and(unreachable) } else { found };
-    let (is_good, device) = found.map_err(RegistrationFault::Database)?;
+    let (is_valid, device) = found.map_err(RegistrationFault::Database)?;
     let device = device.ok_or(RegistrationFault::NotFound)?;
     if device.user != registration.bearer.user {
         Err(RegistrationFault::Ownership)
@@ -48,7 +48,7 @@ pub fn validate(registration: &Registration, answer: AccountAnswer) -> Result<bo
     } else if !device.relay_enabled {
         Err(RegistrationFault::Disabled)
     } else {
-        Ok(is_good)
+        Ok(is_valid)
     }
 }
 
@@ -104,13 +104,13 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     known.generation += 1;
     known.registered_at = context.now();
     let generation = known.generation;
-    let welcome = welcome(context, known, registration);
+    let welcome = start_session(context, known, registration);
     let credential = registration.bearer.credential;
     known.route = Some(DeviceRoute { at, credential, target: registration.target, shows: None, closing: None });
     account.cores.add(at.core);
     let mut texts = vec![welcome];
     if registration.kind == DeviceKind::Desktop {
-        texts.extend(leases::all_of(context, account, device));
+        texts.extend(leases::encode_all(context, account, device));
     }
     context.tell(at, SocketCommand::Registered(texts));
     presence::set(context, account, device, Presence::Connected, Some(at));
@@ -121,7 +121,7 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
 }
 
 /// Resumes the session or starts a new one. Returns the reply frame.
-fn welcome(context: &OwnerContext<'_>, known: &mut KnownDevice, registration: &Registration) -> Vec<u8> {
+fn start_session(context: &OwnerContext<'_>, known: &mut KnownDevice, registration: &Registration) -> Vec<u8> {
     let until = context.now().after(context.limits().resume_time);
     let resumed = known.resume.as_mut().filter(|_| registration.resume_token.is_some());
     let (session, token) = match resumed {

@@ -5,9 +5,9 @@
 //!
 //! A failing run prints its seed. Repeat it with `AEP_SIMULATION_SEED=17 cargo test devices::simulation`.
 
-mod bounds;
 mod peer;
-mod times;
+mod resource_limits;
+mod timeouts;
 mod world;
 
 use std::cell::RefCell;
@@ -49,27 +49,30 @@ fn devices(cores: usize, limits: &Limits, seed: u64, accounts: &AccountsHandle) 
 }
 
 #[test]
-fn devices_are_told_what_is_theirs_and_nothing_is_left_when_all_are_gone() {
-    let heard = RefCell::new(BTreeMap::<String, usize>::new());
+fn devices_receive_only_their_own_frames_and_no_state_leaks() {
+    let frame_counts = RefCell::new(BTreeMap::<String, usize>::new());
     each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS).for_each(|_| world.step());
         world.settle();
         world.check_presence();
-        for (kind, times) in world.heard() {
-            *heard.borrow_mut().entry(kind.clone()).or_default() += times;
+        for (kind, times) in world.frame_counts() {
+            *frame_counts.borrow_mut().entry(kind.clone()).or_default() += times;
         }
-        world.part_from_all();
+        world.disconnect_all();
     });
-    let heard = heard.into_inner();
-    eprintln!("{heard:?}");
+    let frame_counts = frame_counts.into_inner();
+    eprintln!("{frame_counts:?}");
     for kind in KINDS {
-        assert!(std::env::var_os("AEP_SIMULATION_SEED").is_some() || heard.contains_key(*kind), "{kind} never came");
+        assert!(
+            std::env::var_os("AEP_SIMULATION_SEED").is_some() || frame_counts.contains_key(*kind),
+            "{kind} never came"
+        );
     }
 }
 
 #[test]
-fn a_drain_in_the_midst_of_all_comes_to_its_end() {
+fn a_drain_under_load_closes_all_connections() {
     each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS / 2).for_each(|_| world.step());

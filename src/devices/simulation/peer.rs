@@ -21,7 +21,7 @@ pub(super) struct Peer {
     pub(super) calls: BTreeSet<String>,
     pub(super) generation: u64,
     /// Frames received, by kind.
-    pub(super) heard: BTreeMap<String, usize>,
+    pub(super) frame_counts: BTreeMap<String, usize>,
 }
 
 /// A peer's connection.
@@ -33,14 +33,14 @@ pub(super) struct Link {
     rest: Vec<u8>,
     pub(super) is_registered: bool,
     /// Phone: every session that it has asked to lease.
-    pub(super) shown: BTreeSet<String>,
+    pub(super) leased: BTreeSet<String>,
     /// Phone: the newest revision of each session.
     revisions: BTreeMap<String, u64>,
     /// Desktop: each session's authorization, while it is leased.
     pub(super) interests: BTreeMap<String, Option<String>>,
     interest_revision: u64,
     /// Desktop: unanswered calls.
-    pub(super) asked: Vec<Value>,
+    pub(super) open_calls: Vec<Value>,
 }
 
 impl Link {
@@ -50,11 +50,11 @@ impl Link {
             token,
             rest: Vec::new(),
             is_registered: false,
-            shown: BTreeSet::new(),
+            leased: BTreeSet::new(),
             revisions: BTreeMap::new(),
             interests: BTreeMap::new(),
             interest_revision: 0,
-            asked: Vec::new(),
+            open_calls: Vec::new(),
         }
     }
 }
@@ -73,7 +73,7 @@ fn account_in(value: &Value) -> Option<u64> {
 
 impl Peer {
     /// Parses and checks received bytes.
-    pub(super) fn hear(&mut self, link: usize, received: &[u8]) {
+    pub(super) fn receive(&mut self, link: usize, received: &[u8]) {
         self.links[link].rest.extend_from_slice(received);
         loop {
             let rest = &mut self.links[link].rest;
@@ -86,16 +86,16 @@ impl Peer {
                     _ => 2,
                 };
                 let text: Value = serde_json::from_slice(&frame[head..]).expect("a frame is JSON");
-                self.take(link, &text);
+                self.check_frame(link, &text);
             }
         }
     }
 
-    fn take(&mut self, link: usize, frame: &Value) {
+    fn check_frame(&mut self, link: usize, frame: &Value) {
         let own = account_in(frame).is_none_or(|account| account == self.account as u64);
         assert!(own, "nothing crosses accounts: {frame}");
         let kind = frame.get("eventType").or(frame.get("code")).unwrap_or(&frame["type"]);
-        *self.heard.entry(kind.as_str().unwrap().to_owned()).or_default() += 1;
+        *self.frame_counts.entry(kind.as_str().unwrap().to_owned()).or_default() += 1;
         match frame["type"].as_str().unwrap() {
             kind @ ("registered" | "resumed") => {
                 assert!(!std::mem::replace(&mut self.links[link].is_registered, true), "once: {frame}");
@@ -114,7 +114,7 @@ impl Peer {
             "pong" => assert!(self.links[link].is_registered),
             "rpc.request" => {
                 assert!(self.kind == DeviceKind::Desktop && frame["route"].is_string(), "{frame}");
-                self.links[link].asked.push(frame.clone());
+                self.links[link].open_calls.push(frame.clone());
             }
             "rpc.response" => {
                 assert!(self.kind == DeviceKind::Phone && frame.get("route").is_none(), "{frame}");
@@ -126,18 +126,18 @@ impl Peer {
                     self.calls.remove(id);
                 }
             }
-            "event" => self.take_event(link, frame["eventType"].as_str().unwrap(), &frame["payload"]),
+            "event" => self.check_event(link, frame["eventType"].as_str().unwrap(), &frame["payload"]),
             other => panic!("{other}: {frame}"),
         }
     }
 
-    fn take_event(&mut self, link: usize, kind: &str, payload: &Value) {
+    fn check_event(&mut self, link: usize, kind: &str, payload: &Value) {
         let link = &mut self.links[link];
         assert!(link.is_registered, "who is not registered hears nothing: {kind} {payload}");
         match kind {
             "chat:timeline-updated" => {
                 let session = payload["appSessionId"].as_str().unwrap();
-                assert!(link.shown.contains(session), "only who shows a session gets what is new of it");
+                assert!(link.leased.contains(session), "only who shows a session gets what is new of it");
                 assert!(payload.get("authorizationGeneration").is_none());
                 let revision = payload["revision"].as_u64().unwrap();
                 let before = link.revisions.insert(session.to_owned(), revision);

@@ -35,7 +35,7 @@ pub(super) struct World {
     /// Unanswered HTTP requests.
     requests: Vec<At>,
     /// A counter for call ids and revisions.
-    said: u64,
+    serial: u64,
 }
 
 /// Returns limits with most timeouts divided by 100.
@@ -58,12 +58,12 @@ fn limits() -> Limits {
 }
 
 /// Delivers a message from the accounts thread.
-fn post(machine: &mut Machine<Devices>, told: AccountsTold) {
-    let core = match &told {
+fn post(machine: &mut Machine<Devices>, message: AccountsTold) {
+    let core = match &message {
         AccountsTold::Answer(core, ..) => *core,
         AccountsTold::Revoked(user, _) => machine.cores[0].protocol.shared.owners.owner_of(user.0.as_bytes()),
     };
-    machine.post(usize::from(core.0), FANOUT, api::mail_of(told));
+    machine.post(usize::from(core.0), FANOUT, api::mail_of(message));
 }
 
 impl World {
@@ -80,13 +80,13 @@ impl World {
                 let kind = if number < DESKTOPS { DeviceKind::Desktop } else { DeviceKind::Phone };
                 accounts.add_device(user, id, kind);
                 let (links, resume_token) = (Vec::new(), None);
-                let (calls, heard) = Default::default();
-                peers.push(Peer { id, account, kind, links, resume_token, calls, generation: 0, heard });
+                let (calls, frame_counts) = Default::default();
+                peers.push(Peer { id, account, kind, links, resume_token, calls, generation: 0, frame_counts });
             }
         }
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
         let machine = devices(cores, &limits(), seed, &accounts.handle());
-        Self { machine, random: Random(seed), accounts, tokens, peers, requests: Vec::new(), said: 0 }
+        Self { machine, random: Random(seed), accounts, tokens, peers, requests: Vec::new(), serial: 0 }
     }
 
     pub(super) fn step(&mut self) {
@@ -100,7 +100,7 @@ impl World {
                 let window = self.random.pick(&[0, 30, 500, usize::MAX]);
                 self.each_link(peer, |machine, at| machine.socket(at).unwrap().window = window);
             }
-            12..=15 => self.answer(),
+            12..=15 => self.run_queries(),
             16 => {
                 let fault = match self.random.below(12) {
                     0 => Some(AccountFault::Unreachable),
@@ -114,17 +114,17 @@ impl World {
             20 if self.random.chance(1, 4) => self.revoke(self.peers[peer].account),
             _ => self.machine.turn(core, &mut self.random),
         }
-        self.hear();
+        self.receive();
     }
 
     /// Answers a few database queries.
-    fn answer(&mut self) {
-        let told = self.accounts.step(usize::try_from(self.random.below(6)).unwrap());
-        self.tell(told);
+    fn run_queries(&mut self) {
+        let messages = self.accounts.step(usize::try_from(self.random.below(6)).unwrap());
+        self.deliver(messages);
     }
 
-    fn tell(&mut self, told: Vec<AccountsTold>) {
-        told.into_iter().for_each(|told| post(&mut self.machine, told));
+    fn deliver(&mut self, messages: Vec<AccountsTold>) {
+        messages.into_iter().for_each(|message| post(&mut self.machine, message));
     }
 
     /// Deletes, lists, enables, disables or re-adds a device.
@@ -185,8 +185,8 @@ impl World {
 
     /// Sends a random frame on a device's newest connection.
     fn act(&mut self, peer: usize) {
-        self.said += 1;
-        let (random, said) = (&mut self.random, self.said);
+        self.serial += 1;
+        let (random, serial) = (&mut self.random, self.serial);
         let device = &mut self.peers[peer];
         let account = device.account;
         let Some(link) = device.links.last_mut().filter(|link| link.is_registered) else { return };
@@ -199,21 +199,22 @@ impl World {
                 event("device-visibility-updated", json!({"visible": random.chance(1, 2), "account": account}))
             }
             (DeviceKind::Phone, 2 | 3) => {
-                let id = format!("call-{said}");
+                let id = format!("call-{serial}");
                 device.calls.insert(id.clone());
                 json!({"type": "rpc.request", "id": id, "method": "m", "params": {"account": account}, "route": "x"})
             }
             (DeviceKind::Phone, _) => {
                 let active = random.chance(3, 4);
                 if active {
-                    link.shown.insert(session.clone());
+                    link.leased.insert(session.clone());
                 }
                 event("chat:timeline-interest", json!({"appSessionId": session, "active": active}))
             }
-            (DeviceKind::Desktop, 2 | 3) if !link.asked.is_empty() => {
-                let at = random.index(link.asked.len());
+            (DeviceKind::Desktop, 2 | 3) if !link.open_calls.is_empty() => {
+                let at = random.index(link.open_calls.len());
                 // Some calls are answered twice, and some with a wrong route.
-                let call = if random.chance(4, 5) { link.asked.swap_remove(at) } else { link.asked[at].clone() };
+                let call =
+                    if random.chance(4, 5) { link.open_calls.swap_remove(at) } else { link.open_calls[at].clone() };
                 let route = if random.chance(4, 5) { call["route"].clone() } else { json!("0000000000000001") };
                 let is_final = random.chance(2, 3);
                 json!({"type": "rpc.response", "id": call["id"], "route": route, "final": is_final, "result": {"account": account}})
@@ -222,7 +223,7 @@ impl World {
                 let authorization = link.interests.get(&session).cloned().flatten().unwrap_or_default();
                 let payload = json!({
                     "appSessionId": session, "threadId": null, "authorizationGeneration": authorization,
-                    "settlementEpoch": 0, "revision": said, "snapshot": {"account": account},
+                    "settlementEpoch": 0, "revision": serial, "snapshot": {"account": account},
                 });
                 event("chat:timeline-updated", payload)
             }
@@ -244,14 +245,14 @@ impl World {
             1 => self.machine.overflow(at),
             _ => {
                 let received = self.machine.disconnect(at);
-                self.peers[peer].hear(link, &received);
+                self.peers[peer].receive(link, &received);
                 self.peers[peer].links.remove(link);
             }
         }
     }
 
     /// Passes received bytes to the peers, and removes closed connections.
-    fn hear(&mut self) {
+    fn receive(&mut self) {
         for peer in &mut self.peers {
             let mut link = 0;
             while let Some(at) = peer.links.get(link).map(|link| link.at) {
@@ -260,10 +261,10 @@ impl World {
                 assert!(socket.answers.is_empty() || is_refused, "{:?}", socket.answers);
                 let received = std::mem::take(&mut socket.received);
                 let is_over = is_refused || (socket.is_closing() && socket.queued == 0);
-                peer.hear(link, &received);
+                peer.receive(link, &received);
                 if is_over {
                     let received = self.machine.disconnect(at);
-                    peer.hear(link, &received);
+                    peer.receive(link, &received);
                     peer.links.remove(link);
                 } else {
                     link += 1;
@@ -280,8 +281,8 @@ impl World {
     }
 
     /// Returns the number of frames received, by peer and kind.
-    pub(super) fn heard(&self) -> impl Iterator<Item = (&String, &usize)> {
-        self.peers.iter().flat_map(|peer| &peer.heard)
+    pub(super) fn frame_counts(&self) -> impl Iterator<Item = (&String, &usize)> {
+        self.peers.iter().flat_map(|peer| &peer.frame_counts)
     }
 
     /// Clears all faults and finishes pending work.
@@ -290,15 +291,15 @@ impl World {
         for peer in 0..self.peers.len() {
             self.each_link(peer, |machine, at| machine.socket(at).unwrap().window = usize::MAX);
         }
-        let revoked = self.accounts.look();
-        self.tell(revoked);
+        let revoked = self.accounts.poll();
+        self.deliver(revoked);
         for _ in 0..60 {
-            let told = self.accounts.step(usize::MAX);
-            self.tell(told);
+            let messages = self.accounts.step(usize::MAX);
+            self.deliver(messages);
             for core in 0..self.machine.cores.len() {
                 self.machine.sleep(core, &mut self.random);
             }
-            self.hear();
+            self.receive();
         }
     }
 
@@ -316,7 +317,7 @@ impl World {
     }
 
     /// Disconnects all devices, advances the clock, and asserts that no state has leaked.
-    pub(super) fn part_from_all(&mut self) {
+    pub(super) fn disconnect_all(&mut self) {
         for peer in &mut self.peers {
             for link in peer.links.drain(..) {
                 let _unseen = self.machine.disconnect(link.at);
@@ -336,14 +337,14 @@ impl World {
         let accounts = &mut self.accounts;
         accounts.fail(None);
         self.machine.drain(&mut self.random, |machine, random, core| {
-            for told in accounts.step(usize::try_from(random.below(4)).unwrap()) {
-                post(machine, told);
+            for message in accounts.step(usize::try_from(random.below(4)).unwrap()) {
+                post(machine, message);
             }
             if machine.cores[core].stage() == Stage::Serve && random.chance(1, 3) {
                 machine.begin_drain(core);
             }
         });
-        self.hear();
+        self.receive();
         for peer in &self.peers {
             for link in &peer.links {
                 let socket = self.machine.socket(link.at).unwrap();

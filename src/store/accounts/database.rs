@@ -173,7 +173,7 @@ impl AccountsDatabase {
             AccountQuestion::SaveDevice { device, .. } | AccountQuestion::SavePushToken { device, .. } => {
                 let found = self.row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
                 let Some(mut found) = found else { return Ok(AccountAnswer::Bearer(None)) };
-                if found.next(SqlValue::truth)? {
+                if found.next(SqlValue::boolean)? {
                     let why = "this device was deleted; use a token or key that was issued after the deletion";
                     let is_save = matches!(question, AccountQuestion::SaveDevice { .. });
                     return Ok(if is_save { AccountAnswer::Conflict(why) } else { AccountAnswer::Found(false) });

@@ -23,13 +23,13 @@ pub(super) enum AccountTask {
 }
 
 /// A queued task.
-pub(super) struct AccountAsked {
+pub(super) struct QueuedTask {
     pub(super) task: AccountTask,
     pub(super) slot: QueueSlot,
     pub(super) at: Instant,
 }
 
-impl AccountAsked {
+impl QueuedTask {
     /// Returns the task's query, if any, without its credential.
     pub(super) const fn question(&self) -> Option<&AccountQuestion> {
         match &self.task {
@@ -96,13 +96,13 @@ impl PendingTasks {
 /// Sends queries to the accounts thread, which ends when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub struct AccountsHandle {
-    queue: Sender<AccountAsked>,
+    queue: Sender<QueuedTask>,
     pending: PendingTasks,
     pending_max: usize,
 }
 
 impl AccountsHandle {
-    pub(super) fn new(queue: Sender<AccountAsked>, pending_max: usize) -> Self {
+    pub(super) fn new(queue: Sender<QueuedTask>, pending_max: usize) -> Self {
         Self { queue, pending: PendingTasks::default(), pending_max }
     }
 
@@ -155,6 +155,6 @@ impl AccountsHandle {
     }
 
     fn send(&self, slot: QueueSlot, task: AccountTask) -> bool {
-        self.queue.send(AccountAsked { task, slot, at: Instant::now() }).is_ok()
+        self.queue.send(QueuedTask { task, slot, at: Instant::now() }).is_ok()
     }
 }

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_one_text_whatever_its_case() {
+    fn ids_must_be_hyphenated_and_ignore_case() {
         let text = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
         let id = DeviceId::parse(&text.to_uppercase()).unwrap();
         assert_eq!((id.to_string(), DeviceId::parse(text)), (text.to_owned(), Some(id)));

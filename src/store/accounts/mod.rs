@@ -32,7 +32,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, unbounded};
 use tracing::warn;
 
-use self::handle::{AccountAsked, AccountsHandle};
+use self::handle::{AccountsHandle, QueuedTask};
 use self::policy::VersionPolicy;
 use self::postgres::PostgresEngine;
 use self::question::AccountsTold;
@@ -163,7 +163,7 @@ pub struct OpenAccounts {
     database: AccountsDatabase,
     /// The locked data directory. `None` with PostgreSQL.
     directory: Option<DataDirectory>,
-    queue: Receiver<AccountAsked>,
+    queue: Receiver<QueuedTask>,
     handle: AccountsHandle,
     limits: AccountsLimits,
     /// The number of the newest revocation, or `None` if the database was unreachable.

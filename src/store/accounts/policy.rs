@@ -28,11 +28,11 @@ impl VersionPolicy {
 pub(super) fn read(file: &Path) -> io::Result<ProtocolVersion> {
     let text = text::read(File::open(file)?, 64 << 10)?;
     let rule = r#"the policy file must be a JSON object with one member, such as {"minimumVersion":"1.0"}"#;
-    floor_of(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
+    parse_policy(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
 }
 
 /// Parses `{"minimumVersion":"M.m"}`. Other members are not allowed.
-fn floor_of(text: &[u8]) -> Option<ProtocolVersion> {
+fn parse_policy(text: &[u8]) -> Option<ProtocolVersion> {
     let policy = scan(text).ok()?.root;
     let version = policy.member("minimumVersion").and_then(Value::string)?;
     (policy.members().count() == 1).then(|| ProtocolVersion::parse(&version)).flatten()
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_policy_is_one_version_and_nothing_else() {
-        assert_eq!(floor_of(b" {\"minimumVersion\" : \"2.1\"}\n"), ProtocolVersion::parse("2.1"));
+        assert_eq!(parse_policy(b" {\"minimumVersion\" : \"2.1\"}\n"), ProtocolVersion::parse("2.1"));
         for text in [
             "",
             "2.1",
@@ -54,7 +54,7 @@ mod tests {
             r#"{"minimumVersion":"2.1","minimumVersion":"2.1"}"#,
             r#"{"minimumVersion":"2.1","maximumVersion":"3.0"}"#,
         ] {
-            assert_eq!(floor_of(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_policy(text.as_bytes()), None, "{text}");
         }
     }
 }

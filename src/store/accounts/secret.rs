@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 /// Generates a 32-byte secret, encoded as base64url.
-pub(super) fn draw() -> Result<String, getrandom::Error> {
+pub(super) fn generate() -> Result<String, getrandom::Error> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)?;
     // Never start with `-`: command lines would take the secret for a flag.
@@ -49,7 +49,7 @@ impl SecretHash {
 }
 
 /// Compares two hexadecimal hashes in constant time.
-pub(super) fn is_same(hash: &str, other: &str) -> bool {
+pub(super) fn hashes_equal(hash: &str, other: &str) -> bool {
     hash.as_bytes().ct_eq(other.as_bytes()).into()
 }
 
@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_random_and_only_its_hash_is_shown_nowhere() {
-        let (one, other) = (draw().unwrap(), draw().unwrap());
+    fn secrets_are_random_and_debug_output_hides_the_hash() {
+        let (one, other) = (generate().unwrap(), generate().unwrap());
         assert!(
             one != other && one.len() == 43 && one.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
         );
         let hash = SecretHash::of(b"abc");
         assert_eq!(hash.hex(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
         assert_eq!(format!("{hash:?}"), "SecretHash");
-        assert!(is_same(&hash.hex(), &hash.hex()) && !is_same(&hash.hex(), &SecretHash::of(b"abd").hex()));
+        assert!(hashes_equal(&hash.hex(), &hash.hex()) && !hashes_equal(&hash.hex(), &SecretHash::of(b"abd").hex()));
     }
 }

@@ -91,7 +91,7 @@ impl SqlValue {
     }
 
     /// Reads an integer as a boolean.
-    pub(super) fn truth(self) -> Option<bool> {
+    pub(super) fn boolean(self) -> Option<bool> {
         self.integer().map(|value| value != 0)
     }
 

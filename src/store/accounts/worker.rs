@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use self::recheck::CredentialRecheck;
 use super::database::AccountsDatabase;
 use super::fairness::FairQueue;
-use super::handle::{AccountAsked, AccountTask, PendingTasks};
+use super::handle::{AccountTask, PendingTasks, QueuedTask};
 use super::ids::{CredentialId, UserId};
 use super::management::ManagementResult;
 use super::question::{AccountAnswer, AccountQuestion, AccountsTold, RegistrationFacts};
@@ -34,20 +34,20 @@ pub(super) struct AccountsWorker<T> {
     database: AccountsDatabase,
     /// Stays locked until the database is closed. `None` with PostgreSQL.
     directory: Option<DataDirectory>,
-    queue: Receiver<AccountAsked>,
+    queue: Receiver<QueuedTask>,
     pending: PendingTasks,
     limits: AccountsLimits,
     metrics: Arc<CoreMetrics>,
     tell: T,
-    look_ups: FairQueue<AccountAsked>,
-    changes: FairQueue<AccountAsked>,
+    lookups: FairQueue<QueuedTask>,
+    changes: FairQueue<QueuedTask>,
     /// The size of the next batch. It is halved after a slow transaction.
     changes_max: usize,
     /// The newest revocation at each of the last two polls. `None` until the database has been reached.
     revocations: Option<[i64; 2]>,
     recheck: CredentialRecheck,
     /// When to poll for revocations next.
-    look_at: Instant,
+    poll_at: Instant,
     /// A failure was logged, and no recovery yet.
     is_failing: bool,
     /// Set when shutdown was requested.
@@ -72,12 +72,12 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
             limits,
             metrics,
             tell,
-            look_ups: FairQueue::default(),
+            lookups: FairQueue::default(),
             changes: FairQueue::default(),
             changes_max: CHANGES_MAX,
             revocations: revocations.map(|number| [number; 2]),
             recheck: CredentialRecheck::default(),
-            look_at: Instant::now() + limits.look_interval,
+            poll_at: Instant::now() + limits.look_interval,
             is_failing: revocations.is_none(),
             closing: None,
         }
@@ -85,15 +85,15 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
 
     /// Runs until the thread is closed or all handles are dropped, and every task has its result.
     pub(super) fn run(mut self) {
-        while self.gather() {
-            self.look_up();
-            self.change();
-            if self.look_at <= Instant::now() {
-                self.look();
+        while self.receive_tasks() {
+            self.run_lookups();
+            self.run_changes();
+            if self.poll_at <= Instant::now() {
+                self.poll();
             }
             match self.recheck.step(&mut self.database) {
-                Ok(invalid) => self.tell_revoked(invalid),
-                Err(error) => self.fail(&error),
+                Ok(invalid) => self.report_revoked(invalid),
+                Err(error) => self.record_failure(&error),
             }
         }
         if let Err(error) = self.database.close() {
@@ -102,41 +102,41 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     }
 
     /// Takes all new tasks, waiting for one if there is no work. Returns false if the thread should end.
-    fn gather(&mut self) -> bool {
-        let has_tasks = !self.changes.is_empty() || !self.look_ups.is_empty();
+    fn receive_tasks(&mut self) -> bool {
+        let has_tasks = !self.changes.is_empty() || !self.lookups.is_empty();
         if self.closing.is_some() {
             return has_tasks;
         }
-        let until = if has_tasks || self.recheck.is_running() { Instant::now() } else { self.look_at };
+        let until = if has_tasks || self.recheck.is_running() { Instant::now() } else { self.poll_at };
         match self.queue.recv_deadline(until) {
-            Ok(asked) => self.take(asked),
+            Ok(queued) => self.enqueue(queued),
             Err(RecvTimeoutError::Timeout) => return true,
             Err(RecvTimeoutError::Disconnected) => return has_tasks,
         }
-        while let Ok(asked) = self.queue.try_recv() {
-            self.take(asked);
+        while let Ok(queued) = self.queue.try_recv() {
+            self.enqueue(queued);
         }
         self.metrics.account_questions.set(self.pending.total());
         true
     }
 
-    fn take(&mut self, asked: AccountAsked) {
-        if let AccountTask::Close(closing) = asked.task {
+    fn enqueue(&mut self, queued: QueuedTask) {
+        if let AccountTask::Close(closing) = queued.task {
             self.closing = Some(closing);
-        } else if asked.question().is_none_or(AccountQuestion::is_change) {
-            self.changes.push(asked.slot.tenant, asked, 1);
+        } else if queued.question().is_none_or(AccountQuestion::is_change) {
+            self.changes.push(queued.slot.tenant, queued, 1);
         } else {
-            self.look_ups.push(asked.slot.tenant, asked, 1);
+            self.lookups.push(queued.slot.tenant, queued, 1);
         }
     }
 
     /// Runs lookups for up to a tenth of the validation time, so that changes and new tasks are not starved.
-    fn look_up(&mut self) {
+    fn run_lookups(&mut self) {
         let began = Instant::now();
-        while let Some(asked) = self.look_ups.pop() {
-            match self.ready(&asked).and_then(|()| perform(&mut self.database, &asked.task)) {
-                Ok(result) => self.finish(asked, result),
-                Err(error) => self.refuse(asked, &error),
+        while let Some(queued) = self.lookups.pop() {
+            match self.check_ready(&queued).and_then(|()| perform(&mut self.database, &queued.task)) {
+                Ok(result) => self.finish(queued, result),
+                Err(error) => self.refuse(queued, &error),
             }
             if began.elapsed() > self.limits.validation_time / 10 {
                 break;
@@ -145,63 +145,63 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     }
 
     /// Makes the next batch of changes.
-    fn change(&mut self) {
-        let mut together = Vec::new();
+    fn run_changes(&mut self) {
+        let mut batch = Vec::new();
         // `AllOffline` must not overtake any account's presence changes.
-        let is_ordinary = |asked: &AccountAsked| asked.question() != Some(&AccountQuestion::AllOffline);
-        while let Some(asked) = self.changes.pop_ready(is_ordinary).or_else(|| self.changes.pop()) {
-            let is_long = matches!(asked.question(), Some(AccountQuestion::Devices(_)));
-            match self.ready(&asked) {
-                Ok(()) => together.push(asked),
-                Err(error) => self.refuse(asked, &error),
+        let is_ordinary = |queued: &QueuedTask| queued.question() != Some(&AccountQuestion::AllOffline);
+        while let Some(queued) = self.changes.pop_ready(is_ordinary).or_else(|| self.changes.pop()) {
+            let is_long = matches!(queued.question(), Some(AccountQuestion::Devices(_)));
+            match self.check_ready(&queued) {
+                Ok(()) => batch.push(queued),
+                Err(error) => self.refuse(queued, &error),
             }
             // A device list may have megabytes and take as long as a whole batch, so it ends the batch.
-            if together.len() >= self.changes_max || is_long {
+            if batch.len() >= self.changes_max || is_long {
                 break;
             }
         }
-        if !together.is_empty() {
-            self.change_together(together);
+        if !batch.is_empty() {
+            self.commit_batch(batch);
         }
     }
 
-    fn change_together(&mut self, changes: Vec<AccountAsked>) {
+    fn commit_batch(&mut self, changes: Vec<QueuedTask>) {
         let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check);
         let kept = kept.map_err(|error| SqlError::Failed(error.to_string()));
         let began = Instant::now();
         let perform_all = |database: &mut AccountsDatabase| -> SqlResult<Vec<_>> {
-            changes.iter().map(|asked| Ok((perform(database, &asked.task)?, database.take_revoked()))).collect()
+            changes.iter().map(|queued| Ok((perform(database, &queued.task)?, database.take_revoked()))).collect()
         };
         match kept.and_then(|()| self.database.transaction(perform_all)) {
             Ok(results) => {
                 // Lookups wait while a transaction runs.
                 let is_slow = began.elapsed() > self.limits.validation_time / 10;
                 self.changes_max = if is_slow { changes.len() / 2 } else { self.changes_max + 1 }.clamp(1, CHANGES_MAX);
-                for (asked, (result, revoked)) in changes.into_iter().zip(results) {
+                for (queued, (result, revoked)) in changes.into_iter().zip(results) {
                     // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
-                    if matches!(asked.question(), Some(AccountQuestion::ForgetDevice { .. })) {
-                        self.finish(asked, result);
-                        self.tell_revoked(revoked);
+                    if matches!(queued.question(), Some(AccountQuestion::ForgetDevice { .. })) {
+                        self.finish(queued, result);
+                        self.report_revoked(revoked);
                     } else {
-                        self.tell_revoked(revoked);
-                        self.finish(asked, result);
+                        self.report_revoked(revoked);
+                        self.finish(queued, result);
                     }
                 }
             }
             // A single change may have made the whole batch fail.
             Err(SqlError::Failed(_)) if changes.len() > 1 => {
-                changes.into_iter().for_each(|asked| self.change_together(vec![asked]));
+                changes.into_iter().for_each(|queued| self.commit_batch(vec![queued]));
             }
             Err(error) => {
                 self.changes_max = (changes.len() / 2).max(1);
-                changes.into_iter().for_each(|asked| self.refuse(asked, &error));
+                changes.into_iter().for_each(|queued| self.refuse(queued, &error));
             }
         }
     }
 
     /// Fails if the task has timed out or the database cannot be initialized.
-    fn ready(&mut self, asked: &AccountAsked) -> SqlResult<()> {
-        if asked.at.elapsed() > self.limits.validation_time {
+    fn check_ready(&mut self, queued: &QueuedTask) -> SqlResult<()> {
+        if queued.at.elapsed() > self.limits.validation_time {
             return Err(SqlError::Unreachable("a query timed out in the queue; the database is too slow".to_owned()));
         }
         self.begin()
@@ -215,11 +215,11 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     }
 
     /// Releases the task's slot and delivers its result.
-    fn finish(&mut self, asked: AccountAsked, result: TaskResult) {
-        self.pending.release(asked.slot);
+    fn finish(&mut self, queued: QueuedTask, result: TaskResult) {
+        self.pending.release(queued.slot);
         self.metrics.account_questions.set(self.pending.total());
-        self.metrics.account_question_seconds.observe(asked.at.elapsed());
-        match (asked.task, result) {
+        self.metrics.account_question_seconds.observe(queued.at.elapsed());
+        match (queued.task, result) {
             (AccountTask::Question(core, token, question, _), TaskResult::Answer(answer)) => {
                 if let AccountQuestion::Registration { credential, .. } = question
                     && let AccountAnswer::Registration(RegistrationFacts { found: Ok((true, Some(device))), .. }) =
@@ -234,13 +234,13 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
         }
     }
 
-    fn refuse(&mut self, asked: AccountAsked, error: &SqlError) {
-        self.fail(error);
-        let refusal = asked.question().map(|question| self.database.refusal(question, error.fault()));
-        self.finish(asked, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
+    fn refuse(&mut self, queued: QueuedTask, error: &SqlError) {
+        self.record_failure(error);
+        let refusal = queued.question().map(|question| self.database.refusal(question, error.fault()));
+        self.finish(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
     }
 
-    fn fail(&mut self, error: &SqlError) {
+    fn record_failure(&mut self, error: &SqlError) {
         self.metrics.account_failures.increment();
         if !self.is_failing {
             self.is_failing = true;
@@ -249,7 +249,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
     }
 
     /// Polls for revocations by other processes, and starts rechecking the credentials in use.
-    fn look(&mut self) {
+    fn poll(&mut self) {
         match self.poll_revocations() {
             Ok(()) => {
                 self.recheck.start();
@@ -257,9 +257,9 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
                     info!("the account database is available again");
                 }
             }
-            Err(error) => self.fail(&error),
+            Err(error) => self.record_failure(&error),
         }
-        self.look_at = Instant::now() + self.limits.look_interval;
+        self.poll_at = Instant::now() + self.limits.look_interval;
     }
 
     /// Reports each revocation at two consecutive polls: a device may have been registering during the first.
@@ -273,13 +273,13 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
         let [before_last, last] = self.revocations.unwrap_or_default();
         for (number, user, credential) in self.database.revoked_after(before_last)? {
             newest = newest.max(number);
-            self.tell_revoked([(user, credential)]);
+            self.report_revoked([(user, credential)]);
         }
         self.revocations = Some([last.min(newest), newest]);
         Ok(())
     }
 
-    fn tell_revoked(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
+    fn report_revoked(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
         for (user, credential) in revoked {
             self.recheck.unwatch(user, credential);
             (self.tell)(AccountsTold::Revoked(user, credential));

@@ -10,7 +10,7 @@ use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::management::{CredentialRow, ListRange};
 use crate::store::accounts::rows::{Bearer, Scopes, is_keepable};
-use crate::store::accounts::secret::{SecretHash, draw, is_same};
+use crate::store::accounts::secret::{SecretHash, generate, hashes_equal};
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
@@ -35,7 +35,7 @@ pub(super) fn issue(
 ) -> SqlResult<(CredentialRow, String)> {
     let now = now_ms();
     let epoch = prepare_issue(db, user, now)?;
-    let secret = draw().map_err(|error| SqlError::Failed(error.to_string()))?;
+    let secret = generate().map_err(|error| SqlError::Failed(error.to_string()))?;
     let (id, hash) = (Uuid::new_v4(), SecretHash::of(secret.as_bytes()).hex());
     let expiry = lifetime.map(|lifetime| now + lifetime.as_millis() as i64);
     let (is_token, scopes) = (scopes.is_none(), scopes.unwrap_or(Scopes::ALL));
@@ -118,12 +118,12 @@ pub(super) fn log_out(db: &mut AccountsDatabase, credential: CredentialId) -> Sq
 pub(super) fn bearer(db: &mut AccountsDatabase, hash: &SecretHash) -> SqlResult<Option<Bearer>> {
     let hash = hash.hex();
     for mut row in db.sql.run(statements::BEARER, values![hash_start(&hash), now_ms()])? {
-        if is_same(&row.next(SqlValue::text)?, &hash) {
+        if hashes_equal(&row.next(SqlValue::text)?, &hash) {
             return Ok(Some(Bearer {
                 user: UserId(row.next(SqlValue::uuid)?),
                 credential: CredentialId(row.next(SqlValue::uuid)?),
                 scopes: scopes(&mut row)?,
-                is_signed_in: row.next(SqlValue::truth)?,
+                is_signed_in: row.next(SqlValue::boolean)?,
             }));
         }
     }
@@ -174,7 +174,7 @@ pub(super) fn revoke_kind(db: &mut AccountsDatabase, credential: CredentialId, i
 /// Revokes a credential. Returns whether it existed.
 pub(super) fn revoke(db: &mut AccountsDatabase, credential: CredentialId) -> SqlResult<bool> {
     let Some(mut ended) = db.row(statements::END_CREDENTIAL, values![credential.0])? else { return Ok(false) };
-    let (user, is_token) = (ended.next(SqlValue::uuid)?, ended.next(SqlValue::truth)?);
+    let (user, is_token) = (ended.next(SqlValue::uuid)?, ended.next(SqlValue::boolean)?);
     if is_token {
         db.sql.run(statements::DROP_TOKEN_USES, values![credential.0])?;
         // Any phone whose token is not known may have held this one.
@@ -211,7 +211,11 @@ fn advance_log(db: &mut AccountsDatabase, count: i64) -> SqlResult<i64> {
 }
 
 fn scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
-    Ok(Scopes { rpc: row.next(SqlValue::truth)?, read: row.next(SqlValue::truth)?, write: row.next(SqlValue::truth)? })
+    Ok(Scopes {
+        rpc: row.next(SqlValue::boolean)?,
+        read: row.next(SqlValue::boolean)?,
+        write: row.next(SqlValue::boolean)?,
+    })
 }
 
 fn hash_start(hash: &str) -> &str {

@@ -17,7 +17,7 @@ pub(super) fn registration(
 ) -> SqlResult<(bool, Option<DeviceRow>)> {
     let found = db.row(statements::REGISTRATION, values![device.map(|device| device.0), credential.0, now_ms()])?;
     let Some(mut row) = found else { return Ok((false, None)) };
-    let predates_deletion = row.next(|value| Some(value.truth()))?;
+    let predates_deletion = row.next(|value| Some(value.boolean()))?;
     let mut device = if row.is_null() { None } else { Some(device_row(&mut row)?) };
     if let Some(device) = &mut device {
         device.forgotten |= predates_deletion == Some(true);
@@ -157,9 +157,9 @@ pub(super) fn device_row(row: &mut SqlRow) -> SqlResult<DeviceRow> {
         user: UserId(row.next(SqlValue::uuid)?),
         kind: row.next(|value| DeviceKind::of_word(&value.text()?))?,
         name: row.next(SqlValue::text)?,
-        relay_enabled: row.next(SqlValue::truth)?,
-        forgotten: row.next(SqlValue::truth)?,
-        visible: row.next(SqlValue::truth)?,
+        relay_enabled: row.next(SqlValue::boolean)?,
+        forgotten: row.next(SqlValue::boolean)?,
+        visible: row.next(SqlValue::boolean)?,
         project_directory: row.next(|value| Some(value.text()))?,
         presence: row.next(|value| Presence::of_word(&value.text()?))?,
         last_seen_at_ms: row.next(|value| Some(value.integer().map(i64::cast_unsigned)))?,

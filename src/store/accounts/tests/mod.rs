@@ -21,14 +21,14 @@ mod speed;
 mod thread;
 
 /// A temporary database for one test.
-struct Site {
+struct TestDatabase {
     config: AccountsConfig,
     scratch: Scratch,
     /// With PostgreSQL, the URL and schema.
     schema: Option<(String, String)>,
 }
 
-impl Site {
+impl TestDatabase {
     fn sqlite() -> Self {
         let scratch = Scratch::new();
         let data_dir = scratch.path().to_owned();
@@ -45,14 +45,14 @@ impl Site {
         };
         let schema = format!("aep_{}_{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
         run_all(&url, &format!("CREATE SCHEMA {schema}"));
-        let mut site = Self::sqlite();
-        site.config.database_url = Some(format!("{url}?options=-csearch_path%3D{schema}"));
-        site.schema = Some((url, schema));
-        Some(site)
+        let mut db = Self::sqlite();
+        db.config.database_url = Some(format!("{url}?options=-csearch_path%3D{schema}"));
+        db.schema = Some((url, schema));
+        Some(db)
     }
 
     /// Returns the settings with other limits.
-    fn bounded(&self, limits: AccountsLimits) -> AccountsConfig {
+    fn with_limits(&self, limits: AccountsLimits) -> AccountsConfig {
         AccountsConfig { limits, ..self.config.clone() }
     }
 
@@ -71,7 +71,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for TestDatabase {
     fn drop(&mut self) {
         if let Some((url, schema)) = &self.schema {
             run_all(url, &format!("DROP SCHEMA {schema} CASCADE"));
@@ -89,13 +89,13 @@ macro_rules! on_every_database {
         mod on_sqlite {
             $(#[test]
             fn $name() {
-                super::$name(&super::Site::sqlite());
+                super::$name(&super::TestDatabase::sqlite());
             })+
         }
         mod on_postgres {
             $(#[test]
             fn $name() {
-                super::Site::postgres().iter().for_each(super::$name);
+                super::TestDatabase::postgres().iter().for_each(super::$name);
             })+
         }
     };
@@ -103,7 +103,7 @@ macro_rules! on_every_database {
 use on_every_database;
 
 /// A running accounts thread.
-struct Running {
+struct RunningAccounts {
     handle: AccountsHandle,
     told: Receiver<AccountsTold>,
     thread: JoinHandle<()>,
@@ -111,7 +111,7 @@ struct Running {
 
 const CORE: CoreId = CoreId(3);
 
-impl Running {
+impl RunningAccounts {
     fn start(accounts: OpenAccounts) -> Self {
         let (sender, told) = unbounded();
         let handle = accounts.handle();

@@ -3,18 +3,18 @@
 use super::*;
 
 on_every_database! {
-    a_secret_opens_its_account_until_it_is_revoked
+    a_secret_authenticates_until_it_is_revoked
     a_name_belongs_to_one_account
     a_device_has_one_owner_and_one_type
-    an_account_has_no_more_devices_than_it_may
-    a_forgotten_device_is_none_until_it_is_saved_again
-    only_what_is_given_of_a_device_is_changed
-    a_registration_is_judged_by_its_credential_and_its_device
+    devices_above_the_limit_are_refused
+    a_deleted_device_is_not_found_until_it_is_saved_again
+    a_device_update_changes_only_the_given_fields
+    a_registration_looks_up_its_credential_and_device
     a_push_token_belongs_to_the_last_phone_that_named_it
     the_newest_presences_of_a_device_are_kept
-    text_is_text_whatever_is_in_it
-    revocations_are_numbered_in_the_order_in_which_they_can_be_seen
-    many_may_open_an_empty_database_at_once
+    special_characters_are_stored_and_nul_is_replaced
+    revocations_are_numbered_in_commit_order
+    concurrent_migrations_of_an_empty_database_succeed
     a_newer_schema_is_refused_and_left_alone
 }
 
@@ -22,13 +22,13 @@ fn account(accounts: &mut AccountsDatabase, name: &str) -> UserId {
     accounts.add_account(name).unwrap().unwrap()
 }
 
-fn a_secret_opens_its_account_until_it_is_revoked(site: &Site) {
-    let mut accounts = site.administer();
+fn a_secret_authenticates_until_it_is_revoked(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let (ada, bob) = (account(&mut accounts, "ada"), account(&mut accounts, "bob"));
     let read_only = Scopes { read: true, ..Scopes::default() };
     let (token, token_secret) = accounts.issue(ada, None).unwrap();
     let (key, key_secret) = accounts.issue(bob, Some(read_only)).unwrap();
-    let of = |secret: &str| match site.administer().answer(&bearer(secret)).unwrap() {
+    let of = |secret: &str| match db.administer().answer(&bearer(secret)).unwrap() {
         AccountAnswer::Bearer(bearer) => bearer.map(|b| (b.user, b.credential, b.scopes, b.is_signed_in)),
         other => panic!("{other:?}"),
     };
@@ -44,16 +44,16 @@ fn a_secret_opens_its_account_until_it_is_revoked(site: &Site) {
     assert_eq!(accounts.revoked_after(1), Ok(vec![(2, bob, key)]));
 }
 
-fn a_name_belongs_to_one_account(site: &Site) {
-    let mut accounts = site.administer();
+fn a_name_belongs_to_one_account(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let ada = account(&mut accounts, "ada");
     assert_eq!(accounts.add_account("ada"), Ok(None));
     assert_eq!(accounts.account("ada"), Ok(Some(ada)));
     assert_eq!(accounts.account("Ada"), Ok(None));
 }
 
-fn a_device_has_one_owner_and_one_type(site: &Site) {
-    let mut accounts = site.administer();
+fn a_device_has_one_owner_and_one_type(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let (ada, bob) = (account(&mut accounts, "ada"), account(&mut accounts, "bob"));
     let mut saved = |user, kind, name| accounts.answer(&save(user, 1, kind, name)).unwrap();
     let mut row = fresh(ada, 1, DeviceKind::Desktop, "büro");
@@ -65,9 +65,9 @@ fn a_device_has_one_owner_and_one_type(site: &Site) {
     assert_eq!((accounts.devices(ada), accounts.devices(bob)), (Ok(vec![row]), Ok(Vec::new())));
 }
 
-fn an_account_has_no_more_devices_than_it_may(site: &Site) {
+fn devices_above_the_limit_are_refused(db: &TestDatabase) {
     let limits = AccountsLimits { devices_max: 2, ..AccountsLimits::default() };
-    let mut accounts = site.bounded(limits).administer().unwrap();
+    let mut accounts = db.with_limits(limits).administer().unwrap();
     let (ada, bob) = (account(&mut accounts, "ada"), account(&mut accounts, "bob"));
     let mut is_saved = |user, number| match accounts.answer(&save(user, number, DeviceKind::Phone, "")).unwrap() {
         AccountAnswer::Saved(..) => true,
@@ -76,12 +76,12 @@ fn an_account_has_no_more_devices_than_it_may(site: &Site) {
     };
     assert!(is_saved(ada, 1) && is_saved(ada, 2) && !is_saved(ada, 3) && is_saved(ada, 2) && is_saved(bob, 4));
     let forget = AccountQuestion::ForgetDevice { user: ada, device: device(1) };
-    assert_eq!(site.administer().answer(&forget), Ok(AccountAnswer::Found(true)));
+    assert_eq!(db.administer().answer(&forget), Ok(AccountAnswer::Found(true)));
     assert!(is_saved(ada, 3) && !is_saved(ada, 1), "one that comes back counts");
 }
 
-fn a_forgotten_device_is_none_until_it_is_saved_again(site: &Site) {
-    let mut accounts = site.administer();
+fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let ada = account(&mut accounts, "ada");
     let id = device(1);
     let token = PushToken { platform: Platform::Ios, token: "t".to_owned() };
@@ -110,8 +110,8 @@ fn a_forgotten_device_is_none_until_it_is_saved_again(site: &Site) {
     assert_eq!(accounts.answer(&AccountQuestion::PushTokens(ada)), Ok(AccountAnswer::PushTokens(Vec::new())));
 }
 
-fn only_what_is_given_of_a_device_is_changed(site: &Site) {
-    let mut accounts = site.administer();
+fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let (ada, bob) = (account(&mut accounts, "ada"), account(&mut accounts, "bob"));
     accounts.answer(&save(ada, 1, DeviceKind::Desktop, "one")).unwrap();
     let mut change = |user, name: Option<&str>, relay_enabled| {
@@ -145,8 +145,8 @@ fn only_what_is_given_of_a_device_is_changed(site: &Site) {
     assert_eq!(accounts.devices(ada), Ok(vec![row]));
 }
 
-fn a_registration_is_judged_by_its_credential_and_its_device(site: &Site) {
-    let mut accounts = site.administer();
+fn a_registration_looks_up_its_credential_and_device(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let (ada, bob) = (account(&mut accounts, "ada"), account(&mut accounts, "bob"));
     let (credential, _) = accounts.issue(ada, None).unwrap();
     accounts.answer(&save(bob, 1, DeviceKind::Phone, "phone")).unwrap();
@@ -164,8 +164,8 @@ fn a_registration_is_judged_by_its_credential_and_its_device(site: &Site) {
     assert_eq!(found(CredentialId(bob.0), Some(device(1))), (false, Some(row)));
 }
 
-fn a_push_token_belongs_to_the_last_phone_that_named_it(site: &Site) {
-    let mut accounts = site.administer();
+fn a_push_token_belongs_to_the_last_phone_that_named_it(db: &TestDatabase) {
+    let mut accounts = db.administer();
     let (ada, bob) = (account(&mut accounts, "ada"), account(&mut accounts, "bob"));
     for (user, number, kind) in [
         (ada, 1, DeviceKind::Phone),
@@ -190,9 +190,9 @@ fn a_push_token_belongs_to_the_last_phone_that_named_it(site: &Site) {
     assert_eq!(tokens(bob), AccountAnswer::PushTokens(vec![token("a")]));
 }
 
-fn the_newest_presences_of_a_device_are_kept(site: &Site) {
+fn the_newest_presences_of_a_device_are_kept(db: &TestDatabase) {
     let limits = AccountsLimits { history_max: 3, ..AccountsLimits::default() };
-    let mut accounts = site.bounded(limits).administer().unwrap();
+    let mut accounts = db.with_limits(limits).administer().unwrap();
     let ada = account(&mut accounts, "ada");
     for number in [1, 2] {
         accounts.answer(&save(ada, number, DeviceKind::Desktop, "")).unwrap();
@@ -201,12 +201,12 @@ fn the_newest_presences_of_a_device_are_kept(site: &Site) {
             accounts.answer(&AccountQuestion::Note { user: ada, device: device(number), note }).unwrap();
         }
     }
-    assert_eq!(site.count("SELECT count(*) FROM presence_history"), 6);
-    assert_eq!(site.count("SELECT min(at_ms) FROM presence_history"), 3);
+    assert_eq!(db.count("SELECT count(*) FROM presence_history"), 6);
+    assert_eq!(db.count("SELECT min(at_ms) FROM presence_history"), 3);
 }
 
-fn text_is_text_whatever_is_in_it(site: &Site) {
-    let mut accounts = site.administer();
+fn special_characters_are_stored_and_nul_is_replaced(db: &TestDatabase) {
+    let mut accounts = db.administer();
     for (name, number) in ["'; DROP TABLE device; --", "\"$1\" \\ %_?", "𝄞\u{202e}\n\t", ""].into_iter().zip(1..) {
         let user = account(&mut accounts, name);
         assert_eq!(accounts.account(name), Ok(Some(user)));
@@ -218,14 +218,14 @@ fn text_is_text_whatever_is_in_it(site: &Site) {
     assert_eq!(accounts.devices(user).unwrap().remove(0).name, "a\u{fffd}b", "PostgreSQL knows no NUL");
 }
 
-fn revocations_are_numbered_in_the_order_in_which_they_can_be_seen(site: &Site) {
+fn revocations_are_numbered_in_commit_order(db: &TestDatabase) {
     const EACH: i64 = 20;
-    let mut accounts = site.administer();
+    let mut accounts = db.administer();
     let ada = account(&mut accounts, "ada");
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let mut accounts = site.administer();
+                let mut accounts = db.administer();
                 for _ in 0..EACH {
                     let (credential, _) = accounts.issue(ada, None).unwrap();
                     assert!(accounts.end(credential, true).unwrap());
@@ -243,21 +243,21 @@ fn revocations_are_numbered_in_the_order_in_which_they_can_be_seen(site: &Site) 
     });
 }
 
-fn many_may_open_an_empty_database_at_once(site: &Site) {
+fn concurrent_migrations_of_an_empty_database_succeed(db: &TestDatabase) {
     std::thread::scope(|scope| {
         for number in 0..8 {
-            scope.spawn(move || site.administer().add_account(&number.to_string()).unwrap().unwrap());
+            scope.spawn(move || db.administer().add_account(&number.to_string()).unwrap().unwrap());
         }
     });
-    assert_eq!(site.count("SELECT count(*) FROM account"), 8);
+    assert_eq!(db.count("SELECT count(*) FROM account"), 8);
 }
 
-fn a_newer_schema_is_refused_and_left_alone(site: &Site) {
-    site.administer();
-    site.run("INSERT INTO accounts_schema VALUES (99)");
+fn a_newer_schema_is_refused_and_left_alone(db: &TestDatabase) {
+    db.administer();
+    db.run("INSERT INTO accounts_schema VALUES (99)");
     let newer = "cannot use the account database: cannot create or upgrade the tables: the database has schema 4, but \
                  this version supports only up to 3; upgrade aep-relay";
-    assert_eq!(site.config.administer().unwrap_err().to_string(), newer);
-    assert_eq!(OpenAccounts::open(&site.config).unwrap_err().to_string(), newer);
-    assert_eq!(site.count("SELECT count(*) FROM accounts_schema"), 4);
+    assert_eq!(db.config.administer().unwrap_err().to_string(), newer);
+    assert_eq!(OpenAccounts::open(&db.config).unwrap_err().to_string(), newer);
+    assert_eq!(db.count("SELECT count(*) FROM accounts_schema"), 4);
 }

@@ -12,17 +12,17 @@ const EACH: u64 = 20;
 #[test]
 #[ignore = "a measurement"]
 fn registrations_on_sqlite() {
-    measure(&Site::sqlite());
+    measure(&TestDatabase::sqlite());
 }
 
 #[test]
 #[ignore = "a measurement"]
 fn registrations_on_postgres() {
-    Site::postgres().iter().for_each(measure);
+    TestDatabase::postgres().iter().for_each(measure);
 }
 
 /// Authenticates, validates and saves the presence of each device, 400 at a time.
-fn measure(site: &Site) {
+fn measure(site: &TestDatabase) {
     let mut accounts = site.administer();
     let users: Vec<(UserId, CredentialId, String)> = (0..DEVICES / EACH)
         .map(|number| {
@@ -37,7 +37,7 @@ fn measure(site: &Site) {
     all.chunks(1000).for_each(|some| {
         drop(accounts.transaction(|db| some.iter().map(|one| db.answer(one)).collect::<SqlResult<Vec<_>>>()).unwrap())
     });
-    let running = Running::of(&site.config);
+    let running = RunningAccounts::of(&site.config);
     let begun = Instant::now();
     let ask = |number: u64, question| assert!(running.handle.ask(CORE, number, question));
     let begin = |number| ask(number, bearer(&of(number).2));

@@ -17,11 +17,11 @@ use crate::store::accounts::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlVal
 use crate::store::accounts::sqlite::SqliteEngine;
 use crate::store::accounts::{AccountsLimits, OpenAccounts};
 
-type ToldSink = Box<dyn FnMut(AccountsTold)>;
+type MessageSink = Box<dyn FnMut(AccountsTold)>;
 
 /// Runs the real operations on in-memory SQLite, without a thread. The test decides when queries run and fail.
 pub(crate) struct SteppedAccounts {
-    worker: AccountsWorker<ToldSink>,
+    worker: AccountsWorker<MessageSink>,
     handle: AccountsHandle,
     told: Receiver<AccountsTold>,
     fault: Arc<Mutex<Option<AccountFault>>>,
@@ -36,7 +36,7 @@ impl SteppedAccounts {
         let database = AccountsDatabase::new(Box::new(sql), VersionPolicy::default(), limits);
         let accounts = OpenAccounts::begin(database, None, limits).unwrap();
         let (handle, (sink, told)) = (accounts.handle(), unbounded());
-        let tell = Box::new(move |one| sink.send(one).unwrap()) as ToldSink;
+        let tell = Box::new(move |one| sink.send(one).unwrap()) as MessageSink;
         Self { worker: AccountsWorker::new(accounts, Arc::default(), tell), handle, told, fault }
     }
 
@@ -51,19 +51,19 @@ impl SteppedAccounts {
 
     /// Runs up to `questions` queued queries. Returns the resulting messages.
     pub(crate) fn step(&mut self, questions: usize) -> Vec<AccountsTold> {
-        for asked in self.worker.queue.clone().try_iter().take(questions) {
-            self.worker.take(asked);
+        for queued in self.worker.queue.clone().try_iter().take(questions) {
+            self.worker.enqueue(queued);
         }
-        self.worker.look_up();
+        self.worker.run_lookups();
         while !self.worker.changes.is_empty() {
-            self.worker.change();
+            self.worker.run_changes();
         }
         self.told.try_iter().collect()
     }
 
     /// Polls for revocations. Returns the resulting messages.
-    pub(crate) fn look(&mut self) -> Vec<AccountsTold> {
-        self.worker.look();
+    pub(crate) fn poll(&mut self) -> Vec<AccountsTold> {
+        self.worker.poll();
         self.told.try_iter().collect()
     }
 
@@ -146,20 +146,20 @@ mod tests {
     use crate::store::accounts::secret::SecretHash;
 
     #[test]
-    fn lists_are_answered_one_by_one_and_look_ups_between_them() {
+    fn each_device_list_ends_its_batch() {
         let mut accounts = SteppedAccounts::new();
         let user = accounts.add_user("ada");
         let handle = accounts.handle();
         assert!((0..3).all(|token| handle.ask(CoreId(0), token, AccountQuestion::Devices(user))));
-        accounts.worker.queue.clone().try_iter().for_each(|asked| accounts.worker.take(asked));
+        accounts.worker.queue.clone().try_iter().for_each(|queued| accounts.worker.enqueue(queued));
         for _ in 0..3 {
-            accounts.worker.change();
+            accounts.worker.run_changes();
             assert_eq!(accounts.told.try_iter().count(), 1);
         }
     }
 
     #[test]
-    fn it_answers_and_fails_when_it_is_told_to() {
+    fn queries_run_and_fail_on_request() {
         let mut accounts = SteppedAccounts::new();
         let user = accounts.add_user("ada");
         let (credential, secret) = accounts.issue(user, None);
@@ -176,7 +176,7 @@ mod tests {
         accounts.fail(None);
         accounts.end(credential, true);
         assert!(accounts.is_idle() && accounts.step(9).is_empty());
-        assert_eq!(accounts.look(), [AccountsTold::Revoked(user, credential)]);
+        assert_eq!(accounts.poll(), [AccountsTold::Revoked(user, credential)]);
         let device = DeviceId(user.0);
         accounts.add_device(user, device, DeviceKind::Phone);
         assert_eq!(accounts.device(device).unwrap().kind, DeviceKind::Phone);

@@ -109,7 +109,7 @@ fn no_notification_has_more_tokens_than_the_server_sends() {
 }
 
 #[test]
-fn what_is_refused_is_not_tried_again() {
+fn a_refused_push_is_not_retried() {
     let stub = Stub::new([Reply::Status(400), Reply::Status(404)]);
     let mut stepped = Stepped::new(&stub, LIMITS);
     stepped.send(&["a", "b", "c"]);
@@ -119,8 +119,8 @@ fn what_is_refused_is_not_tried_again() {
 }
 
 #[test]
-fn what_fails_is_tried_again_behind_those_whose_turn_it_is() {
-    let stub = Stub::new([Reply::Status(503), Reply::Cut, Reply::Status(302)]);
+fn a_failed_push_is_retried_after_the_queued_ones() {
+    let stub = Stub::new([Reply::Status(503), Reply::Close, Reply::Status(302)]);
     let mut stepped = Stepped::new(&stub, LIMITS);
     stepped.send(&["a", "b", "c", "d"]);
     stepped.finish();
@@ -129,7 +129,7 @@ fn what_fails_is_tried_again_behind_those_whose_turn_it_is() {
 }
 
 #[test]
-fn a_server_that_never_answers_is_left_and_found_again_when_it_does() {
+fn a_push_is_retried_after_a_response_timeout() {
     let stub = Stub::new([Reply::Nothing, Reply::Half]);
     let mut stepped = Stepped::new(&stub, PushLimits { patience: Duration::from_millis(500), ..LIMITS });
     stepped.send(&["a", "b", "c"]);
@@ -149,7 +149,7 @@ fn a_push_is_given_up_when_it_was_tried_for_too_long() {
 }
 
 #[test]
-fn the_oldest_leave_when_more_phones_wait_than_may() {
+fn a_full_queue_drops_the_oldest_pushes() {
     let stub = Stub::new([Reply::Status(500), Reply::Status(500)]);
     let mut stepped = Stepped::new(&stub, PushLimits { phones_max: 3, ..LIMITS });
     // Eviction from the inbox.
@@ -166,7 +166,7 @@ fn the_oldest_leave_when_more_phones_wait_than_may() {
 }
 
 #[test]
-fn what_waits_at_the_end_is_tried_once_more() {
+fn queued_pushes_are_tried_once_more_at_shutdown() {
     let stub = Stub::new([Reply::Status(500), Reply::Status(500)]);
     let limits = PushLimits { pause_min: Duration::from_secs(3600), ..LIMITS };
     let (handle, thread) = start(&stub.url, limits, Arc::default()).unwrap();
@@ -215,7 +215,7 @@ fn requests_are_concurrent_and_neither_silent_pushes_nor_one_account_take_all_se
 }
 
 #[test]
-fn the_end_does_not_wait_for_a_server_that_never_answers() {
+fn shutdown_does_not_wait_for_an_unresponsive_server() {
     let stub = Stub::new([const { Reply::Nothing }; 100]);
     let short = Duration::from_millis(10);
     let (handle, thread) =
@@ -226,7 +226,7 @@ fn the_end_does_not_wait_for_a_server_that_never_answers() {
 }
 
 #[test]
-fn nobody_can_read_a_push_in_a_log() {
+fn debug_output_hides_tokens_and_alert_text() {
     let push = alert("headline", &["address"]);
     let shown = format!("{push:?} {:?} {:?}", push.content, push.to);
     assert!(!["headline", "address", "text"].iter().any(|secret| shown.contains(secret)), "{shown}");

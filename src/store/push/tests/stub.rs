@@ -10,7 +10,7 @@ use serde_json::Value;
 pub(super) enum Reply {
     Status(u16),
     /// Closes the connection.
-    Cut,
+    Close,
     Nothing,
     /// Sends an incomplete response.
     Half,
@@ -78,7 +78,7 @@ fn serve(
                 // The client may have timed out.
                 let _sent = write!(socket, "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
             }
-            Reply::Cut => return None,
+            Reply::Close => return None,
             Reply::Nothing => return Some(reader.into_inner()),
             Reply::Half => {
                 let _sent = write!(socket, "HTTP/1.1 200");

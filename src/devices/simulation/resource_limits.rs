@@ -1,0 +1,269 @@
+//! Tests of resource limits, on one core with a simulated clock.
+
+use serde_json::{Value, json};
+
+use super::timeouts::{DESKTOP, DeviceScenario, OBSERVER, PHONE};
+use crate::engine::service::CoreId;
+use crate::protocol::simulation::machine::At;
+use crate::store::accounts::ids::{CredentialId, DeviceId};
+use crate::store::accounts::question::{AccountFault, AccountQuestion};
+use crate::store::accounts::secret::SecretHash;
+
+fn event(kind: &str, payload: Value) -> Value {
+    json!({"type": "event", "eventType": kind, "payload": payload})
+}
+
+fn directory(name: &str) -> Value {
+    event("project-directory-updated", json!({"projectDirectory": name}))
+}
+
+/// Returns the project directories that a device has received.
+fn directories(scenario: &mut DeviceScenario, at: At) -> Vec<String> {
+    let told = scenario
+        .receive(at)
+        .into_iter()
+        .filter_map(|frame| frame["payload"]["projectDirectory"].as_str().map(str::to_owned));
+    told.collect()
+}
+
+/// Sends a project directory while the database is stalled.
+fn send_while_database_stalls(scenario: &mut DeviceScenario, at: At, name: &str) {
+    scenario.machine.socket(at).unwrap().inbox.push_back(directory(name).to_string().into_bytes());
+    (0..8).for_each(|_| scenario.turn());
+}
+
+#[test]
+fn an_oversized_state_change_is_rejected() {
+    let mut scenario = DeviceScenario::new();
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let mut frame = directory("/");
+    frame["more"] = "x".repeat(64 << 10).into();
+    scenario.send(phone, &frame);
+    assert_eq!(scenario.receive(phone)[0]["code"], "invalidPayload");
+}
+
+#[test]
+fn repeated_failed_saves_are_retried_once_a_second() {
+    let mut scenario = DeviceScenario::new();
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    scenario.accounts.fail(Some(AccountFault::Query));
+    (0..20).for_each(|number| scenario.send(phone, &directory(&number.to_string())));
+    let (before, now) = (scenario.db_messages, scenario.now());
+    while scenario.now() < now + 10_000 {
+        scenario.step();
+    }
+    assert!((8..=11).contains(&(scenario.db_messages - before)), "{}", scenario.db_messages - before);
+    scenario.accounts.fail(None);
+    scenario.advance_to(now + 20_000);
+    let saved = scenario.accounts.device(DeviceId(uuid::Uuid::from_u128(PHONE))).unwrap();
+    assert_eq!(saved.project_directory.as_deref(), Some("19"));
+}
+
+#[test]
+fn a_value_that_could_not_be_saved_at_once_is_not_followed_by_an_older_one() {
+    let mut scenario = DeviceScenario::new();
+    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    send_while_database_stalls(&mut scenario, phone, "older");
+    let handle = scenario.accounts.handle();
+    let anybody = || AccountQuestion::Bearer(SecretHash::of(uuid::Uuid::new_v4().as_bytes()));
+    while handle.ask(CoreId(0), 0, anybody()) {}
+    send_while_database_stalls(&mut scenario, phone, "newer");
+    assert_eq!(directories(&mut scenario, observer), ["newer"]);
+    scenario.settle();
+    assert_eq!(directories(&mut scenario, observer), [""; 0]);
+}
+
+#[test]
+fn changes_are_broadcast_at_once_after_a_database_timeout() {
+    let mut scenario = DeviceScenario::new();
+    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    send_while_database_stalls(&mut scenario, phone, "first");
+    assert_eq!(directories(&mut scenario, observer), [""; 0], "it is not saved yet");
+    scenario.machine.cores[0].out.pass(5_000);
+    scenario.turn();
+    assert_eq!(directories(&mut scenario, observer), ["first"]);
+    send_while_database_stalls(&mut scenario, phone, "second");
+    assert_eq!(directories(&mut scenario, observer), ["second"]);
+    scenario.advance_to(scenario.now() + 2_000);
+    assert_eq!(directories(&mut scenario, observer), [""; 0]);
+    let saved = scenario.accounts.device(DeviceId(uuid::Uuid::from_u128(PHONE))).unwrap();
+    assert_eq!(saved.project_directory.as_deref(), Some("second"));
+}
+
+#[test]
+fn changes_cannot_take_the_slots_for_logins() {
+    let scenario = DeviceScenario::new();
+    let handle = scenario.accounts.handle();
+    let change = || AccountQuestion::Revoke(CredentialId(uuid::Uuid::new_v4()));
+    while handle.ask(CoreId(0), 0, change()) {}
+    assert!(handle.ask(CoreId(0), 0, AccountQuestion::Bearer(SecretHash::of(b"anybody"))));
+}
+
+#[test]
+fn a_phone_named_as_target_receives_no_calls_or_leases() {
+    let mut scenario = DeviceScenario::new();
+    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
+    let (phone, _) = scenario.connect_to(OBSERVER, PHONE, None);
+    scenario.take_lease(phone);
+    scenario.send(phone, &json!({"type": "rpc.request", "id": 1, "method": "m"}));
+    assert_eq!(scenario.receive(phone)[0]["error"]["code"], -32010);
+    assert_eq!(scenario.receive(observer), [Value::Null; 0]);
+}
+
+#[test]
+fn a_large_frame_does_not_wait_for_a_larger_one() {
+    let mut scenario = DeviceScenario::new();
+    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
+    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    scenario.receive(observer);
+    for (from, bytes) in [(desktop, 24 << 20), (phone, 300 << 10)] {
+        let text = event("any", json!("x".repeat(bytes))).to_string();
+        scenario.machine.socket(from).unwrap().inbox.push_back(text.into_bytes());
+    }
+    let mut first = Vec::new();
+    while first.is_empty() {
+        scenario.turn();
+        first = std::mem::take(&mut scenario.machine.socket(observer).unwrap().received);
+    }
+    assert!(first.len() < 1 << 20, "{}", first.len());
+}
+
+#[test]
+fn an_update_waits_if_its_header_would_overflow_the_queue() {
+    const FRAME: usize = 100_000;
+    let mut scenario = DeviceScenario::with(|limits| limits.frame_bytes_max = FRAME);
+    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    scenario.take_lease(phone);
+    let authorization = scenario.receive(desktop).pop().unwrap()["payload"]["authorizationGeneration"].clone();
+    scenario.receive(phone);
+    scenario.machine.socket(phone).unwrap().window = 0;
+    let payload = json!({"appSessionId": "s", "threadId": null, "authorizationGeneration": authorization,
+                         "settlementEpoch": 0, "revision": 1, "snapshot": "x".repeat(90_000)});
+    let update = event("chat:timeline-updated", payload);
+    let left = update.to_string().len() - authorization.to_string().len() - r#""authorizationGeneration":,"#.len();
+    // Leave space for the update's text, but not for its WebSocket header.
+    let room = FRAME + (64 << 10) - left;
+    let filler = |bytes: usize| event("any", json!("x".repeat(bytes - event("any", json!("")).to_string().len() - 10)));
+    scenario.send(desktop, &filler(room));
+    assert_eq!(scenario.machine.socket(phone).unwrap().queued, room);
+    scenario.send(desktop, &update);
+    scenario.advance_to(scenario.now() + 2_000);
+    let socket = scenario.machine.socket(phone).unwrap();
+    assert!(!socket.is_closing());
+    socket.window = usize::MAX;
+    (0..2).for_each(|_| scenario.advance_to(scenario.now() + 1_000));
+    assert_eq!(scenario.count_frames(phone), 2);
+}
+
+#[test]
+fn a_deleted_device_is_removed_from_memory() {
+    let mut scenario = DeviceScenario::new();
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    scenario.delete_device(PHONE);
+    assert!(scenario.machine.socket(phone).unwrap().is_closing());
+    let _unseen = scenario.machine.disconnect(phone);
+    scenario.settle();
+    assert_eq!(scenario.machine.cores[0].protocol.owner.device_count(), 0);
+}
+
+#[test]
+fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
+    let mut scenario = DeviceScenario::with(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (100, 1_000));
+    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
+    let phones = [PHONE, OBSERVER].map(|phone| scenario.connect_to(DESKTOP, phone, None).0);
+    phones.iter().for_each(|phone| scenario.take_lease(*phone));
+    let told = scenario.receive(desktop).pop().unwrap();
+    phones.iter().for_each(|phone| drop(scenario.receive(*phone)));
+    // Together these updates exceed `waiting_bytes_max`.
+    for revision in 1..=3 {
+        let payload = json!({"appSessionId": "s", "threadId": null, "settlementEpoch": 0, "revision": revision,
+                             "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(250)});
+        scenario
+            .machine
+            .socket(desktop)
+            .unwrap()
+            .inbox
+            .push_back(event("chat:timeline-updated", payload).to_string().into());
+    }
+    scenario.settle();
+    scenario.advance_to(scenario.now() + 1_000);
+    for phone in phones {
+        assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 3);
+    }
+    assert_eq!(scenario.machine.cores[0].protocol.shared.waiting_bytes.get(), 0);
+}
+
+/// Sends 16 updates of different threads to a phone that does not read, and returns the phone's connection.
+fn flood_stalled_phone(scenario: &mut DeviceScenario) -> At {
+    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    scenario.take_lease(phone);
+    let told = scenario.receive(desktop).pop().unwrap();
+    scenario.machine.socket(phone).unwrap().window = 0;
+    for thread in 0..16 {
+        let payload = json!({"appSessionId": "s", "threadId": thread.to_string(), "settlementEpoch": 0, "revision": 1,
+                             "authorizationGeneration": told["payload"]["authorizationGeneration"], "snapshot": "x".repeat(850)});
+        scenario.send(desktop, &event("chat:timeline-updated", payload));
+    }
+    phone
+}
+
+#[test]
+fn one_account_cannot_fill_the_memory_for_queued_updates() {
+    let mut scenario = DeviceScenario::with(|limits| limits.waiting_bytes_max = 10_000);
+    flood_stalled_phone(&mut scenario);
+    let queued = scenario.machine.cores[0].protocol.shared.waiting_bytes.get();
+    assert!((7_000..=8_500).contains(&queued), "{queued}");
+}
+
+#[test]
+fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
+    // The first size reaches the account's share of the memory, and the second reaches the phone's share.
+    for event_bytes in [100_000, 2_000] {
+        let mut scenario =
+            DeviceScenario::with(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (event_bytes, 10_000));
+        let phone = flood_stalled_phone(&mut scenario);
+        scenario.machine.socket(phone).unwrap().window = usize::MAX;
+        (0..40).for_each(|_| scenario.advance_to(scenario.now() + 250));
+        let frames = scenario.receive(phone);
+        let delivered = frames.iter().filter(|frame| frame["eventType"] == "chat:timeline-updated").count() as u64;
+        let dropped = scenario.machine.cores[0].protocol.shared.metrics.sum(|core| core.device_updates_dropped.value());
+        assert!(dropped > 0);
+        assert_eq!(delivered + dropped, 16);
+    }
+}
+
+#[test]
+fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
+    let mut scenario = DeviceScenario::with(|limits| limits.call_time = std::time::Duration::from_secs(10));
+    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    scenario.send(phone, &json!({"type": "rpc.request", "id": 1, "method": "m"}));
+    let called_at = scenario.now();
+    for (delay_ms, forwarded) in [(9_000, 1), (11_000, 0)] {
+        scenario.advance_to(called_at + delay_ms);
+        scenario.send(desktop, &json!({"type": "rpc.response", "id": 1, "final": false}));
+        assert_eq!(scenario.receive(phone).len(), forwarded, "after {delay_ms} ms");
+    }
+}
+
+#[test]
+fn a_desktop_disconnect_fails_only_calls_that_have_not_timed_out() {
+    let mut scenario = DeviceScenario::with(|limits| limits.call_time = std::time::Duration::from_secs(10));
+    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    for id in [1, 2] {
+        scenario.send(phone, &json!({"type": "rpc.request", "id": id, "method": "m"}));
+        scenario.advance_to(scenario.now() + 6_000);
+    }
+    let _unseen = scenario.machine.disconnect(desktop);
+    scenario.settle();
+    let frames = scenario.receive(phone);
+    let failed: Vec<_> =
+        frames.iter().filter(|frame| frame["type"] == "rpc.response").map(|frame| &frame["id"]).collect();
+    assert_eq!(failed, [2]);
+}
