@@ -137,15 +137,15 @@ impl ClusterNode {
             let has_room = node.cores.has_room();
             let has_queries = node.view.has_all_claims && !node.queries.is_empty();
             tokio::select! {
-                           _ = requests.recv_many(&mut asked, REQUESTS_PER_STEP) => {}
-                           1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
-                           () = dispatch::pause(), if !has_room => {}
-                           () = tokio::task::yield_now(), if has_queries => {}
-                           _ = ticks.tick() => {
-            node.on_tick();
-            node.refuse_oversized().await;
+                _ = requests.recv_many(&mut asked, REQUESTS_PER_STEP) => {}
+                1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
+                () = dispatch::pause(), if !has_room => {}
+                () = tokio::task::yield_now(), if has_queries => {}
+                _ = ticks.tick() => {
+                    node.on_tick();
+                    node.refuse_oversized().await;
+                }
             }
-                       }
             for (core, request) in asked.drain(..) {
                 node.on_request(core, request);
             }
