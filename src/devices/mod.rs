@@ -299,6 +299,37 @@ impl Devices {
         self.questions.ask_with(out.now(), pending, login.question, login.jwt);
     }
 
+    /// Handles a request. `login` is the database query that identifies its caller.
+    fn serve(
+        &mut self,
+        out: &mut dyn Post<DeviceMail>,
+        conn: ConnId,
+        endpoint: DeviceEndpoint,
+        request: &Request<'_>,
+        login: DeviceLogin,
+    ) -> Verdict {
+        if endpoint == DeviceEndpoint::Socket {
+            return self.upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
+        }
+        let unchecked = UncheckedRequest::new(endpoint, request);
+        if !endpoint.has_body() {
+            self.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, unchecked));
+            return Verdict::Later;
+        }
+        let bytes_max = DEVICE_BODY_BYTES_MAX;
+        match BodyKind::of(request.head, bytes_max) {
+            Ok(BodyKind::Single) => {
+                self.bodies.insert(conn, (login, unchecked));
+                Verdict::ReadBody { tag: 0, bytes_max }
+            }
+            Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
+                let rule = "send an uncompressed body with Content-Type: application/json";
+                Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
+            }
+            Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
+        }
+    }
+
     fn upgrade(
         &mut self,
         out: &mut dyn Outbox,
@@ -332,37 +363,6 @@ fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
     }
 }
 
-/// Handles a request. `login` is the database query that identifies its caller.
-fn serve(
-    devices: &mut Devices,
-    out: &mut dyn Post<DeviceMail>,
-    conn: ConnId,
-    endpoint: DeviceEndpoint,
-    request: &Request<'_>,
-    login: DeviceLogin,
-) -> Verdict {
-    if endpoint == DeviceEndpoint::Socket {
-        return devices.upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
-    }
-    let unchecked = UncheckedRequest::new(endpoint, request);
-    if !endpoint.has_body() {
-        devices.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, unchecked));
-        return Verdict::Later;
-    }
-    let bytes_max = DEVICE_BODY_BYTES_MAX;
-    match BodyKind::of(request.head, bytes_max) {
-        Ok(BodyKind::Single) => {
-            devices.bodies.insert(conn, (login, unchecked));
-            Verdict::ReadBody { tag: 0, bytes_max }
-        }
-        Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
-            let rule = "send an uncompressed body with Content-Type: application/json";
-            Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
-        }
-        Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
-    }
-}
-
 impl Protocol for Devices {
     type Mail = DeviceMail;
     type Endpoint = DeviceEndpoint;
@@ -385,7 +385,7 @@ impl Protocol for Devices {
             return Verdict::Respond(api::unauthorized());
         };
         let question = AccountQuestion::Bearer(SecretHash::of(token));
-        serve(self, out, conn, endpoint, request, DeviceLogin { question, jwt: JwtDetails::default() })
+        self.serve(out, conn, endpoint, request, DeviceLogin { question, jwt: JwtDetails::default() })
     }
 
     fn on_scoped_request(
@@ -401,7 +401,7 @@ impl Protocol for Devices {
         let question =
             AccountQuestion::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
         let jwt = JwtDetails { issued_ms: account.issued_ms, id: account.jwt_id.clone() };
-        serve(self, out, conn, endpoint, request, DeviceLogin { question, jwt })
+        self.serve(out, conn, endpoint, request, DeviceLogin { question, jwt })
     }
 
     fn refusal(&self, refused: Refused) -> Response {

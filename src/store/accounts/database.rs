@@ -16,7 +16,7 @@ use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 
 mod commands;
-pub(super) mod credentials;
+mod credentials;
 mod devices;
 
 /// Builds a statement's parameters.
@@ -128,17 +128,17 @@ impl AccountsDatabase {
     /// Runs a query. `jwt` describes the token of an [`AccountQuestion::SignIn`].
     pub(super) fn answer_with(&mut self, question: &AccountQuestion, jwt: &JwtDetails) -> SqlResult<AccountAnswer> {
         Ok(match question {
-            AccountQuestion::Bearer(hash) => AccountAnswer::Bearer(credentials::bearer(self, hash)?),
+            AccountQuestion::Bearer(hash) => AccountAnswer::Bearer(self.authenticate(hash)?),
             AccountQuestion::Registration { credential, device } => {
-                let found = Ok(devices::registration(self, *credential, *device)?);
+                let found = Ok(self.look_up_registration(*credential, *device)?);
                 AccountAnswer::Registration(RegistrationFacts { floor: self.policy.floor(), found })
             }
             AccountQuestion::SignIn { account, credential, expires_ms } => {
-                AccountAnswer::Bearer(credentials::sign_in(self, account, *credential, *expires_ms, jwt)?)
+                AccountAnswer::Bearer(self.sign_in(account, *credential, *expires_ms, jwt)?)
             }
             AccountQuestion::Devices(user) => AccountAnswer::Devices(self.devices(*user)?),
             AccountQuestion::SaveDevice { user, device, kind, name } => {
-                devices::save(self, *user, *device, *kind, name)?
+                self.save_device(*user, *device, *kind, name)?
             }
             AccountQuestion::ChangeDevice { user, device, name, relay_enabled } => {
                 let values = values![name.as_deref(), *relay_enabled, device.0, user.0];
@@ -146,16 +146,14 @@ impl AccountsDatabase {
                 AccountAnswer::Changed(changed.map(|mut row| devices::device_row(&mut row)).transpose()?)
             }
             AccountQuestion::ForgetDevice { user, device } => {
-                AccountAnswer::Found(devices::forget(self, *user, *device, None)?)
+                AccountAnswer::Found(self.delete_device(*user, *device, None)?)
             }
             AccountQuestion::SavePushToken { user, device, token } => {
-                AccountAnswer::Found(devices::save_push_token(self, *user, *device, token)?)
+                AccountAnswer::Found(self.save_push_token(*user, *device, token)?)
             }
-            AccountQuestion::PushTokens(user) => AccountAnswer::PushTokens(devices::push_tokens(self, *user)?),
-            AccountQuestion::Note { user, device, note } => {
-                AccountAnswer::Found(devices::note(self, *user, *device, note)?)
-            }
-            AccountQuestion::Revoke(credential) => AccountAnswer::Found(credentials::log_out(self, *credential)?),
+            AccountQuestion::PushTokens(user) => AccountAnswer::PushTokens(self.push_tokens(*user)?),
+            AccountQuestion::Note { user, device, note } => AccountAnswer::Found(self.save_note(*user, *device, note)?),
+            AccountQuestion::Revoke(credential) => AccountAnswer::Found(self.log_out(*credential)?),
             AccountQuestion::AllOffline => {
                 self.sql.run(statements::ALL_OFFLINE, &[])?;
                 AccountAnswer::Found(true)
@@ -168,7 +166,7 @@ impl AccountsDatabase {
     fn answer_for(&mut self, credential: CredentialId, question: &AccountQuestion) -> SqlResult<AccountAnswer> {
         let device = match question {
             AccountQuestion::ForgetDevice { user, device } => {
-                return devices::forget(self, *user, *device, Some(credential)).map(AccountAnswer::Found);
+                return self.delete_device(*user, *device, Some(credential)).map(AccountAnswer::Found);
             }
             AccountQuestion::SaveDevice { device, .. } | AccountQuestion::SavePushToken { device, .. } => {
                 let found = self.row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;

@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use super::{AccountsDatabase, credentials, devices, values};
+use super::{AccountsDatabase, values};
 use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::management::{Management, ManagementResult};
 use crate::store::accounts::rows::Scopes;
@@ -16,7 +16,7 @@ impl AccountsDatabase {
     /// # Errors
     /// The query failed.
     pub fn add_account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
-        self.transaction(|db| add_account(db, name))
+        self.transaction(|db| db.insert_account(name))
     }
 
     /// Finds an account by name.
@@ -33,7 +33,7 @@ impl AccountsDatabase {
     /// # Errors
     /// The account does not exist, or the query or the random source failed.
     pub fn issue(&mut self, user: UserId, scopes: Option<Scopes>) -> Result<(CredentialId, String), SqlError> {
-        let (credential, secret) = self.transaction(|db| credentials::issue(db, user, scopes, None))?;
+        let (credential, secret) = self.transaction(|db| db.issue_credential(user, scopes, None))?;
         Ok((credential.id, secret))
     }
 
@@ -42,7 +42,7 @@ impl AccountsDatabase {
     /// # Errors
     /// The query failed.
     pub fn end(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
-        self.transaction(|db| credentials::revoke_kind(db, credential, is_token))
+        self.transaction(|db| db.revoke_kind(credential, is_token))
     }
 
     /// Runs an operation in a separate transaction.
@@ -54,7 +54,7 @@ impl AccountsDatabase {
     pub(in crate::store::accounts) fn apply(&mut self, operation: &Management) -> SqlResult<ManagementResult> {
         match operation {
             Management::AddAccount(name) => {
-                let added = add_account(self, name)?;
+                let added = self.insert_account(name)?;
                 Ok(added.map_or(ManagementResult::NameTaken, |user| ManagementResult::Account(user, name.clone())))
             }
             Management::ListAccounts(range) => {
@@ -62,30 +62,30 @@ impl AccountsDatabase {
                 let account = |mut row: SqlRow| Ok((UserId(row.next(SqlValue::uuid)?), row.next(SqlValue::text)?));
                 rows.into_iter().map(account).collect::<SqlResult<_>>().map(ManagementResult::Accounts)
             }
-            Management::DeleteAccount(account) => with_account(self, account, |db, user| {
-                credentials::cut_off_jwts(db, account)?;
-                credentials::revoke_all(db, user)?;
+            Management::DeleteAccount(account) => self.with_account(account, |db, user| {
+                db.cut_off_jwts(account)?;
+                db.revoke_all(user)?;
                 for statement in statements::DELETE_ACCOUNT {
                     db.sql.run(statement, values![user.0])?;
                 }
                 Ok(ManagementResult::Done)
             }),
-            Management::Issue { account, scopes, lifetime } => with_account(self, account, |db, user| {
-                let (credential, secret) = credentials::issue(db, user, *scopes, *lifetime)?;
+            Management::Issue { account, scopes, lifetime } => self.with_account(account, |db, user| {
+                let (credential, secret) = db.issue_credential(user, *scopes, *lifetime)?;
                 Ok(ManagementResult::Issued(credential, secret))
             }),
-            Management::ListCredentials { account, is_token, range } => with_account(self, account, |db, user| {
-                credentials::list(db, user, *is_token, range).map(ManagementResult::Credentials)
+            Management::ListCredentials { account, is_token, range } => self.with_account(account, |db, user| {
+                db.list_credentials(user, *is_token, range).map(ManagementResult::Credentials)
             }),
             Management::Revoke { credential, is_token } => {
-                let found = credentials::revoke_kind(self, *credential, *is_token)?;
+                let found = self.revoke_kind(*credential, *is_token)?;
                 Ok(if found { ManagementResult::Done } else { ManagementResult::NoSuchCredential })
             }
-            Management::RevokeAll(account) => with_account(self, account, |db, user| {
-                credentials::cut_off_jwts(db, account)?;
-                credentials::revoke_all(db, user).map(ManagementResult::Revoked)
+            Management::RevokeAll(account) => self.with_account(account, |db, user| {
+                db.cut_off_jwts(account)?;
+                db.revoke_all(user).map(ManagementResult::Revoked)
             }),
-            Management::ListPushTokens(user) => devices::push_tokens(self, *user).map(ManagementResult::PushTokens),
+            Management::ListPushTokens(user) => self.push_tokens(*user).map(ManagementResult::PushTokens),
             Management::DropPushTokens(tokens) => {
                 for token in tokens {
                     let hash = SecretHash::of(token.token.as_bytes()).hex();
@@ -95,17 +95,17 @@ impl AccountsDatabase {
             }
         }
     }
-}
 
-fn add_account(db: &mut AccountsDatabase, name: &str) -> SqlResult<Option<UserId>> {
-    let user = Uuid::new_v4();
-    Ok(db.row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
-}
+    fn insert_account(&mut self, name: &str) -> SqlResult<Option<UserId>> {
+        let user = Uuid::new_v4();
+        Ok(self.row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
+    }
 
-fn with_account(
-    db: &mut AccountsDatabase,
-    name: &str,
-    work: impl FnOnce(&mut AccountsDatabase, UserId) -> SqlResult<ManagementResult>,
-) -> SqlResult<ManagementResult> {
-    db.account(name)?.map_or(Ok(ManagementResult::NoSuchAccount), |user| work(db, user))
+    fn with_account(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(&mut Self, UserId) -> SqlResult<ManagementResult>,
+    ) -> SqlResult<ManagementResult> {
+        self.account(name)?.map_or(Ok(ManagementResult::NoSuchAccount), |user| work(self, user))
+    }
 }

@@ -1,6 +1,6 @@
 //! Stores devices, their state and their push tokens.
 
-use super::{AccountsDatabase, credentials, now_ms, values};
+use super::{AccountsDatabase, now_ms, values};
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::question::AccountAnswer;
 use crate::store::accounts::rows::{DeviceKind, DeviceNote, DeviceRow, Platform, Presence, PushToken};
@@ -8,146 +8,138 @@ use crate::store::accounts::secret::SecretHash;
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
-/// Returns whether the credential is valid, and the device. A device stays deleted for every credential that was issued
-/// before its deletion, even after it was added again.
-pub(super) fn registration(
-    db: &mut AccountsDatabase,
-    credential: CredentialId,
-    device: Option<DeviceId>,
-) -> SqlResult<(bool, Option<DeviceRow>)> {
-    let found = db.row(statements::REGISTRATION, values![device.map(|device| device.0), credential.0, now_ms()])?;
-    let Some(mut row) = found else { return Ok((false, None)) };
-    let predates_deletion = row.next(|value| Some(value.boolean()))?;
-    let mut device = if row.is_null() { None } else { Some(device_row(&mut row)?) };
-    if let Some(device) = &mut device {
-        device.forgotten |= predates_deletion == Some(true);
-    }
-    Ok((predates_deletion.is_some(), device))
-}
-
-/// Adds, renames or restores a device. The id of a device that another account has deleted is free to use.
-pub(super) fn save(
-    db: &mut AccountsDatabase,
-    user: UserId,
-    device: DeviceId,
-    kind: DeviceKind,
-    name: &str,
-) -> SqlResult<AccountAnswer> {
-    let mut known = db.device(device)?;
-    let foreign = known.take_if(|known| known.user != user);
-    if foreign.as_ref().is_some_and(|foreign| !foreign.forgotten) {
-        return Ok(AccountAnswer::Conflict(
-            "this device id belongs to another account; delete the device from that account or use a new id",
-        ));
-    }
-    if known.as_ref().is_some_and(|known| known.kind != kind) {
-        return Ok(AccountAnswer::Conflict(
-            "this device id already exists with the other type (desktop or mobile); use a new id",
-        ));
-    }
-    let is_one_more = known.as_ref().is_none_or(|known| known.forgotten);
-    if is_one_more && db.number(statements::COUNT_DEVICES, values![user.0])? >= db.limits.devices_max as i64 {
-        return Ok(AccountAnswer::Conflict("the account has too many devices; delete one first"));
-    }
-    if foreign.is_some() {
-        for statement in statements::ERASE_DEVICE {
-            db.sql.run(statement, values![device.0])?;
+impl AccountsDatabase {
+    /// Returns whether the credential is valid, and the device. A device stays deleted for every credential that was issued
+    /// before its deletion, even after it was added again.
+    pub(super) fn look_up_registration(
+        &mut self,
+        credential: CredentialId,
+        device: Option<DeviceId>,
+    ) -> SqlResult<(bool, Option<DeviceRow>)> {
+        let found =
+            self.row(statements::REGISTRATION, values![device.map(|device| device.0), credential.0, now_ms()])?;
+        let Some(mut row) = found else { return Ok((false, None)) };
+        let predates_deletion = row.next(|value| Some(value.boolean()))?;
+        let mut device = if row.is_null() { None } else { Some(device_row(&mut row)?) };
+        if let Some(device) = &mut device {
+            device.forgotten |= predates_deletion == Some(true);
         }
+        Ok((predates_deletion.is_some(), device))
     }
-    let saved = match known {
-        Some(_) => db.row(statements::SAVE_DEVICE, values![name, device.0, user.0])?,
-        None => db.row(statements::ADD_DEVICE, values![device.0, user.0, kind.word(), name])?,
-    };
-    let mut saved =
-        saved.ok_or_else(|| SqlError::Failed("another process changed the device at the same time".to_owned()))?;
-    Ok(AccountAnswer::Saved(device_row(&mut saved)?, known.is_none()))
-}
 
-/// Deletes a device and revokes the user tokens that no other device has used. The caller's own token stays valid:
-/// it is evidently not lost with the device. Returns whether the device existed.
-pub(super) fn forget(
-    db: &mut AccountsDatabase,
-    user: UserId,
-    device: DeviceId,
-    caller: Option<CredentialId>,
-) -> SqlResult<bool> {
-    if db.row(statements::FORGET_DEVICE, values![device.0, user.0])?.is_none() {
-        return Ok(false);
-    }
-    let epoch = db.number(statements::NEXT_EPOCH, values![user.0])?;
-    db.sql.run(statements::ADD_DELETION, values![user.0, device.0, epoch, now_ms()])?;
-    db.sql.run(statements::DROP_PUSH_TOKEN, values![device.0])?;
-    for mut row in db.sql.run(statements::EXCLUSIVE_TOKENS, values![device.0])? {
-        let token = CredentialId(row.next(SqlValue::uuid)?);
-        if Some(token) != caller {
-            credentials::revoke(db, token)?;
+    /// Adds, renames or restores a device. The id of a device that another account has deleted is free to use.
+    pub(super) fn save_device(
+        &mut self,
+        user: UserId,
+        device: DeviceId,
+        kind: DeviceKind,
+        name: &str,
+    ) -> SqlResult<AccountAnswer> {
+        let mut known = self.device(device)?;
+        let foreign = known.take_if(|known| known.user != user);
+        if foreign.as_ref().is_some_and(|foreign| !foreign.forgotten) {
+            return Ok(AccountAnswer::Conflict(
+                "this device id belongs to another account; delete the device from that account or use a new id",
+            ));
         }
-    }
-    db.sql.run(statements::DROP_DEVICE_USES, values![device.0])?;
-    Ok(true)
-}
-
-/// Stores a phone's push token, taking it from any other phone. Returns whether the phone exists.
-pub(super) fn save_push_token(
-    db: &mut AccountsDatabase,
-    user: UserId,
-    device: DeviceId,
-    token: &PushToken,
-) -> SqlResult<bool> {
-    if db.row(statements::PHONE, values![device.0, user.0])?.is_none() {
-        return Ok(false);
-    }
-    // The token itself may be too long for a PostgreSQL index.
-    let hash = SecretHash::of(token.token.as_bytes()).hex();
-    db.sql.run(statements::DROP_PUSH_TOKENS, values![device.0, &*hash])?;
-    let values = values![device.0, &*hash, token.platform.word(), &*token.token];
-    db.sql.run(statements::ADD_PUSH_TOKEN, values)?;
-    Ok(true)
-}
-
-/// Returns the push tokens of the phones that are enabled and signed in. The expiry of a JWT does not sign a phone
-/// out, because a sleeping phone cannot present a new one.
-pub(super) fn push_tokens(db: &mut AccountsDatabase, user: UserId) -> SqlResult<Vec<PushToken>> {
-    let mut tokens = Vec::new();
-    for mut row in db.sql.run(statements::PUSH_TOKENS, values![user.0, now_ms()])? {
-        let platform = row.next(|value| Platform::of_word(&value.text()?))?;
-        let token = row.next(SqlValue::text)?;
-        let (jwt_account, jwt_id) = (row.next(|value| Some(value.text()))?, row.next(|value| Some(value.text()))?);
-        if jwt_account.is_none_or(|account| (db.jwt_check)(&account, jwt_id.as_deref())) {
-            tokens.push(PushToken { platform, token });
+        if known.as_ref().is_some_and(|known| known.kind != kind) {
+            return Ok(AccountAnswer::Conflict(
+                "this device id already exists with the other type (desktop or mobile); use a new id",
+            ));
         }
+        let is_one_more = known.as_ref().is_none_or(|known| known.forgotten);
+        if is_one_more && self.number(statements::COUNT_DEVICES, values![user.0])? >= self.limits.devices_max as i64 {
+            return Ok(AccountAnswer::Conflict("the account has too many devices; delete one first"));
+        }
+        if foreign.is_some() {
+            for statement in statements::ERASE_DEVICE {
+                self.sql.run(statement, values![device.0])?;
+            }
+        }
+        let saved = match known {
+            Some(_) => self.row(statements::SAVE_DEVICE, values![name, device.0, user.0])?,
+            None => self.row(statements::ADD_DEVICE, values![device.0, user.0, kind.word(), name])?,
+        };
+        let mut saved =
+            saved.ok_or_else(|| SqlError::Failed("another process changed the device at the same time".to_owned()))?;
+        Ok(AccountAnswer::Saved(device_row(&mut saved)?, known.is_none()))
     }
-    Ok(tokens)
-}
 
-/// Stores a change of a device's state. Returns whether the device exists.
-pub(super) fn note(db: &mut AccountsDatabase, user: UserId, device: DeviceId, note: &DeviceNote) -> SqlResult<bool> {
-    let (statement, value) = match note {
-        DeviceNote::Visible(visible) => (statements::SAVE_VISIBLE, (*visible).into()),
-        DeviceNote::ProjectDirectory(directory) => (statements::SAVE_DIRECTORY, directory.as_deref().into()),
-        DeviceNote::Presence(presence, at_ms) => return note_presence(db, user, device, *presence, *at_ms),
-    };
-    Ok(db.row(statement, &[value, device.0.into(), user.0.into()])?.is_some())
-}
+    /// Deletes a device and revokes the user tokens that no other device has used. The caller's own token stays valid:
+    /// it is evidently not lost with the device. Returns whether the device existed.
+    pub(super) fn delete_device(
+        &mut self,
+        user: UserId,
+        device: DeviceId,
+        caller: Option<CredentialId>,
+    ) -> SqlResult<bool> {
+        if self.row(statements::FORGET_DEVICE, values![device.0, user.0])?.is_none() {
+            return Ok(false);
+        }
+        let epoch = self.number(statements::NEXT_EPOCH, values![user.0])?;
+        self.sql.run(statements::ADD_DELETION, values![user.0, device.0, epoch, now_ms()])?;
+        self.sql.run(statements::DROP_PUSH_TOKEN, values![device.0])?;
+        for mut row in self.sql.run(statements::EXCLUSIVE_TOKENS, values![device.0])? {
+            let token = CredentialId(row.next(SqlValue::uuid)?);
+            if Some(token) != caller {
+                self.revoke(token)?;
+            }
+        }
+        self.sql.run(statements::DROP_DEVICE_USES, values![device.0])?;
+        Ok(true)
+    }
 
-fn note_presence(
-    db: &mut AccountsDatabase,
-    user: UserId,
-    device: DeviceId,
-    presence: Presence,
-    at_ms: u64,
-) -> SqlResult<bool> {
-    let (word, at_ms) = (presence.word(), at_ms.cast_signed());
-    let number = db.number(statements::SAVE_PRESENCE, values![word, at_ms, device.0, user.0])?;
-    if number == 0 {
-        return Ok(false);
+    /// Stores a phone's push token, taking it from any other phone. Returns whether the phone exists.
+    pub(super) fn save_push_token(&mut self, user: UserId, device: DeviceId, token: &PushToken) -> SqlResult<bool> {
+        if self.row(statements::PHONE, values![device.0, user.0])?.is_none() {
+            return Ok(false);
+        }
+        // The token itself may be too long for a PostgreSQL index.
+        let hash = SecretHash::of(token.token.as_bytes()).hex();
+        self.sql.run(statements::DROP_PUSH_TOKENS, values![device.0, &*hash])?;
+        let values = values![device.0, &*hash, token.platform.word(), &*token.token];
+        self.sql.run(statements::ADD_PUSH_TOKEN, values)?;
+        Ok(true)
     }
-    db.sql.run(statements::ADD_PRESENCE, values![device.0, number, at_ms, word])?;
-    let oldest = number - db.limits.history_max as i64;
-    if oldest > 0 {
-        db.sql.run(statements::DROP_PRESENCES, values![device.0, oldest])?;
+
+    /// Returns the push tokens of the phones that are enabled and signed in. The expiry of a JWT does not sign a phone
+    /// out, because a sleeping phone cannot present a new one.
+    pub(super) fn push_tokens(&mut self, user: UserId) -> SqlResult<Vec<PushToken>> {
+        let mut tokens = Vec::new();
+        for mut row in self.sql.run(statements::PUSH_TOKENS, values![user.0, now_ms()])? {
+            let platform = row.next(|value| Platform::of_word(&value.text()?))?;
+            let token = row.next(SqlValue::text)?;
+            let (jwt_account, jwt_id) = (row.next(|value| Some(value.text()))?, row.next(|value| Some(value.text()))?);
+            if jwt_account.is_none_or(|account| (self.jwt_check)(&account, jwt_id.as_deref())) {
+                tokens.push(PushToken { platform, token });
+            }
+        }
+        Ok(tokens)
     }
-    Ok(true)
+
+    /// Stores a change of a device's state. Returns whether the device exists.
+    pub(super) fn save_note(&mut self, user: UserId, device: DeviceId, note: &DeviceNote) -> SqlResult<bool> {
+        let (statement, value) = match note {
+            DeviceNote::Visible(visible) => (statements::SAVE_VISIBLE, (*visible).into()),
+            DeviceNote::ProjectDirectory(directory) => (statements::SAVE_DIRECTORY, directory.as_deref().into()),
+            DeviceNote::Presence(presence, at_ms) => return self.save_presence(user, device, *presence, *at_ms),
+        };
+        Ok(self.row(statement, &[value, device.0.into(), user.0.into()])?.is_some())
+    }
+
+    fn save_presence(&mut self, user: UserId, device: DeviceId, presence: Presence, at_ms: u64) -> SqlResult<bool> {
+        let (word, at_ms) = (presence.word(), at_ms.cast_signed());
+        let number = self.number(statements::SAVE_PRESENCE, values![word, at_ms, device.0, user.0])?;
+        if number == 0 {
+            return Ok(false);
+        }
+        self.sql.run(statements::ADD_PRESENCE, values![device.0, number, at_ms, word])?;
+        let oldest = number - self.limits.history_max as i64;
+        if oldest > 0 {
+            self.sql.run(statements::DROP_PRESENCES, values![device.0, oldest])?;
+        }
+        Ok(true)
+    }
 }
 
 /// Reads a device from the remaining columns of a row.
