@@ -98,7 +98,7 @@ impl Devices {
         }
     }
 
-    /// Passes a frame to the account's owner, or holds it under backpressure. Small frames pass for longer.
+    /// Passes a frame to the account's owner, or holds it under backpressure, which affects large frames first.
     fn forward_to_owner(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, frame: ParsedFrame) -> Flow {
         let Some(Sender { user, device, .. }) = self.sockets.sender(conn) else { return Flow::Continue };
         let owner = self.shared.owners.owner_of(user.0.as_bytes());

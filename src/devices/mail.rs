@@ -40,7 +40,7 @@ pub struct Address {
 pub struct Registration {
     /// The connection.
     pub at: Address,
-    /// The authenticated caller.
+    /// The caller, or [`Bearer::UNKNOWN`] if the lookup failed.
     pub bearer: Bearer,
     /// The declared client type.
     pub kind: DeviceKind,

@@ -1,7 +1,7 @@
 //! Tracks one core's queries to the account database (*questions*) and their timeouts.
 //!
-//! A query fails if it times out or the queue is full. Late results are dropped, except for HTTP requests: their change
-//! may have been committed, so the owner must still act on it.
+//! A query fails if it times out or the queue is full. Late results are dropped, except for a
+//! [`PendingQuestion::Request`]: its change may have been committed, so the owner must still act on it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Tracks an account's open calls (`docs/protocol-devices.md` §4).
 //!
 //! - A desktop has at most one open call per id. Both maps hold the same calls.
-//! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`ACCOUNT_CALLS_FACTOR`] times that many,
-//!   each new call evicts its phone's oldest other call.
+//! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`ACCOUNT_CALLS_FACTOR`] times
+//!   that many, each new call evicts its phone's oldest other call.
 //! - A call that has timed out counts as absent until a sweep removes it.
 
 use std::collections::BTreeMap;
@@ -14,8 +14,7 @@ use crate::store::accounts::ids::DeviceId;
 use super::super::frame::CallId;
 use super::super::mail::Address;
 
-/// Limits an account's calls to this multiple of `calls_max`, because a desktop's disconnect fails its calls all at
-/// once.
+/// An account's soft limit, as a multiple of `calls_max`. A desktop's disconnect fails all its calls at once.
 const ACCOUNT_CALLS_FACTOR: usize = 16;
 
 /// The desktop and the call's id.

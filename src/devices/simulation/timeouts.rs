@@ -225,7 +225,7 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
     scenario.update(desktop, &authorization, 1);
     scenario.advance_to(expires_at - 500);
     assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 1);
-    // An update that is still queued when the lease expires is dropped.
+    // Revision 3 arrives after the lease has expired, so it must not be sent.
     scenario.update(desktop, &authorization, 2);
     scenario.advance_to(expires_at + 1_000);
     scenario.update(desktop, &authorization, 3);

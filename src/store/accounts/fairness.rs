@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 /// Returns whether a tenant that holds `held` units of a resource may take more while `free` units are left.
 ///
-/// A single tenant can take four fifths. Each further busy tenant lowers the limit for all of them, so room remains
-/// for tenants that hold little.
+/// A single tenant can take four fifths. Each further busy tenant lowers the limit for all of them, so capacity
+/// remains for tenants that hold little.
 pub(crate) const fn is_within_share(held: usize, free: usize) -> bool {
     held < free.saturating_mul(4)
 }

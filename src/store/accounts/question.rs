@@ -45,8 +45,8 @@ pub enum AccountQuestion {
         /// Whether it may register.
         relay_enabled: Option<bool>,
     },
-    /// Marks a device as deleted, removes its push token, and revokes the user tokens that only it has used:
-    /// [`AccountAnswer::Found`].
+    /// Marks a device as deleted and removes its push token: [`AccountAnswer::Found`]. Also revokes the user tokens
+    /// that only this device has used, except the caller's.
     ForgetDevice {
         /// The account.
         user: UserId,
@@ -185,6 +185,6 @@ pub enum PolicyFault {
 pub enum AccountsTold {
     /// A query's core, token and result.
     Answer(CoreId, u64, AccountAnswer),
-    /// A credential was revoked, by any process, or has expired. May be sent more than once.
+    /// A credential was revoked by any process, or one other than a JWT has expired. May be sent more than once.
     Revoked(UserId, CredentialId),
 }

@@ -105,7 +105,8 @@ impl AccountsDatabase {
 
     /// Revokes the caller's own token. Returns whether it existed.
     ///
-    /// An app refreshes its JWT without telling the relay, so it may log out with a newer JWT than its pushes depend on.
+    /// An app refreshes its JWT without telling the relay, so it may log out with a newer JWT than its pushes depend
+    /// on.
     pub(super) fn log_out(&mut self, credential: CredentialId) -> SqlResult<bool> {
         self.sql.run(statements::SUSPEND_PUSH_TOKENS_OF_EARLIER_JWTS, values![credential.0])?;
         self.revoke(credential)

@@ -9,8 +9,8 @@ use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
 impl AccountsDatabase {
-    /// Returns whether the credential is valid, and the device. A device stays deleted for every credential that was issued
-    /// before its deletion, even after it was added again.
+    /// Returns whether the credential is valid, and the device. A device stays deleted for every credential that was
+    /// issued before its deletion, even after it was added again.
     pub(super) fn look_up_registration(
         &mut self,
         credential: CredentialId,
