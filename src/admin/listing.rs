@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_goes_on_where_the_last_one_stopped() {
+    fn next_page_continues_after_the_previous_one() {
         let mut first = listing("/connections?limit=3");
         assert_eq!(asked(first.first()), Some((0, 0, 3)));
         let slice = Report { rows: vec![entry(0, "1")], next: Some(4096) };
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn of_all_cores_those_with_most_waiting_come_first() {
+    fn sorting_by_queue_merges_all_cores_largest_first() {
         let mut top = listing("/connections?sort=queue&limit=2");
         let all = vec![entry(5, "5"), entry(9, "9"), entry(7, "7")];
         assert_eq!(asked(top.take(0, Report { rows: all, next: None }).unwrap()), Some((1, 0, ENTRIES_MAX)));
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_does_not_answer_is_passed_over_and_named() {
+    fn unresponsive_core_is_skipped_and_reported() {
         let mut page = listing("/connections");
         assert_eq!(asked(page.go_on_without()), Some((1, 0, ENTRIES)));
         assert!(page.take(0, Report { rows: vec![entry(0, "late")], next: None }).is_none());
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_asked_for_at_its_core_alone() {
+    fn lookup_by_id_queries_only_that_core() {
         let mut one = CoreList::connection("1-44-2", 3).unwrap();
         assert_eq!(asked(one.first()), Some((1, 44, 1)));
         assert_eq!(asked(one.take(0, Report { rows: Vec::new(), next: Some(4140) }).unwrap()), None);
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_name() {
+    fn invalid_parameter_is_named_in_the_error() {
         for (query, rule) in [
             ("limit=0", "limit"),
             ("limit=1001", "limit"),

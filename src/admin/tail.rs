@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_whole_wherever_the_stream_is_cut() {
+    fn messages_are_whole_however_the_input_is_split() {
         let stream =
             b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n: open\n\nid: a\nevent: b\ndata: {}\n\n";
         let expected = vec![Some(": open\n\n".to_owned()), Some("id: a\nevent: b\ndata: {}\n\n".to_owned())];
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_too_large_is_counted_and_no_other() {
+    fn only_the_oversized_message_is_dropped() {
         let large = format!("data: {}\n\n", "x".repeat(3 * WAITING_BYTES_MAX));
         let stream = format!("HTTP/1.1 200 OK\r\n\r\ndata: 1\n\n{large}data: 2\n\n");
         let expected = vec![Some("data: 1\n\n".to_owned()), None, Some("data: 2\n\n".to_owned())];

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_known_only_where_they_are_served() {
+    fn metrics_route_exists_only_if_enabled() {
         assert!(find("/metrics", "GET", false).is_none() && label("/metrics", false).is_none());
         assert!(find("/metrics", "GET", true).is_some() && label("/metrics", true).is_some());
         assert!(find("/healthz", "GET", false).is_some());

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_goes_on_when_all_have_acknowledged_what_came_before_it() {
+    fn waiter_is_released_once_earlier_items_are_acknowledged() {
         let mut barrier = Barrier::new(2);
         barrier.hand_over(0);
         barrier.hand_over(1);
@@ -102,14 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_nothing_goes_on_at_once() {
+    fn waiter_is_released_at_once_if_nothing_is_outstanding() {
         let mut barrier = Barrier::new(1);
         barrier.wait('a');
         assert_eq!(barrier.take(), Some('a'));
     }
 
     #[test]
-    fn a_stream_of_small_things_neither_piles_up_nor_puts_off_the_first() {
+    fn merged_waiters_neither_accumulate_nor_delay_the_first() {
         let mut barrier = Barrier::new(2);
         barrier.hand_over(0);
         for more in 1..=100 {

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_whole_in_every_binding_and_bears_id_and_kind_on_event_streams_alone() {
+    fn every_framing_writes_a_whole_message_and_only_sse_has_id_and_kind() {
         let id = EventId { text: "a", numbers: &[1, 2] };
         for (binding, expected) in [
             (Binding::Stream(StreamFraming::Chunked), &b"1d\r\nid: a:1:2\nevent: k\ndata: {}\n\n\r\n"[..]),

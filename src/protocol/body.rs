@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_in_order_and_a_single_value_is_one() {
+    fn ndjson_splits_into_lines_and_json_is_one_line() {
         let text = |number, text: &str| (number, text.to_owned());
         assert_eq!(lines(BodyKind::Lines, "a\n\nb"), [text(1, "a"), text(2, ""), text(3, "b")]);
         assert_eq!(lines(BodyKind::Lines, "a\n"), [text(1, "a")]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_with_text_are_counted_once_whatever_the_budgets() {
+    fn non_blank_lines_are_counted_once_with_any_budget() {
         for budget in [1, 7, 1000] {
             let mut lines = BodyLines::new(BodyKind::Lines, b"a\n \nb\nc\n".to_vec());
             let counted = loop {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_come_back_as_their_kind() {
+    fn body_kind_round_trips_through_its_tag() {
         assert_eq!(
             [BodyKind::Single, BodyKind::Lines].map(|kind| BodyKind::of_tag(kind.tag())),
             [BodyKind::Single, BodyKind::Lines]

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_core_is_asked_as_often_as_it_takes() {
+    fn response_is_complete_after_all_cores_answer_all_rounds() {
         let mut gatherings = Gatherings::default();
         gatherings.push(conn(7), sum(2));
         assert_eq!(gatherings.begin(3), Some(2));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn one_gathering_is_under_way_and_who_is_gone_is_passed_over() {
+    fn gatherings_run_one_at_a_time_and_skip_closed_connections() {
         let mut gatherings = Gatherings::default();
         (1..=3).for_each(|slot| gatherings.push(conn(slot), sum(1)));
         let answered = |gatherings: &mut Gatherings<Sum>| {

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_large_begins_a_turn_and_ends_it() {
+    fn large_message_gets_its_own_iteration() {
         let mut inflow = Inflow::new(PACE);
         for bytes in [1, PACE.large_bytes, 1] {
             inflow.push(CoreId(0), Letter(bytes));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_begun_goes_on_where_it_stopped() {
+    fn partly_processed_message_resumes_at_its_next_item() {
         let mut inflow = Inflow::<Letter>::new(PACE);
         let slice = &mut inflow.slice;
         assert_eq!(slice.next_item(3), Some(0));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_back_or_paused_comes_first_again() {
+    fn requeued_or_paused_message_is_taken_first() {
         let mut inflow = Inflow::new(PACE);
         (1..=2).for_each(|bytes| inflow.push(CoreId(0), Letter(bytes)));
         let taken = |inflow: &mut Inflow<Letter>| inflow.take().map(|(from, mail, _)| (from, mail));
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(taken(&mut inflow).map(|(_, mail)| mail.0), Some(2));
     }
     #[test]
-    fn mail_is_counted_off_with_the_weight_it_was_counted_with() {
+    fn dequeuing_subtracts_the_size_recorded_when_queued() {
         /// A message that reports a larger size on each call.
         #[derive(Debug, Default)]
         struct Growing(AtomicUsize);

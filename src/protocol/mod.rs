@@ -72,7 +72,7 @@
 //!
 //! - SSE messages are chunked for HTTP/1.1 clients and unchunked for HTTP/1.0 clients. Store each client's framing as a
 //!   [`binding::Binding`], and serialize an event once for each framing in use.
-//!   `binding::a_message_is_whole_in_every_binding_and_bears_id_and_kind_on_event_streams_alone`.
+//!   `binding::every_framing_writes_a_whole_message_and_only_sse_has_id_and_kind`.
 //! - Queue only whole WebSocket frames or whole SSE messages, so that the engine can discard a slow client's queue
 //!   without splitting a message. Messages are sent in the order in which they were queued, each completely or not at
 //!   all. `write_queue::a_cut_leaves_whole_messages_only`,
@@ -121,7 +121,7 @@
 //! - Each protocol has its own backpressure group, so its slow consumers and unprocessed messages pause only its own
 //!   publishers. A protocol passes its group when it opens a connection ([`EventStreamOpen`], [`WebSocketUpgrade`]),
 //!   accepts events ([`Outbox::admits`], [`Outbox::admitted`]) or sends a message to another core ([`Mail::group`]).
-//!   `shares::a_lane_of_another_is_refused`,
+//!   `shares::lane_outside_the_share_panics`,
 //!   `engine/pacing::a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another`,
 //!   `engine/pacing::a_slow_reader_that_slows_nobody_is_cut_and_no_publisher_waits`,
 //!   `engine/pacing::who_waits_for_room_is_woken_by_who_makes_it_and_no_core_looks_meanwhile`.

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_core_has_its_share_and_all_agree_on_it() {
+    fn names_are_spread_evenly_and_consistently_over_cores() {
         for cores in [1, 2, 3, 7, CORES_MAX] {
             let owners = Owners::new(cores);
             let same = owners;
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_decide() {
+    fn assignment_depends_on_the_hash_keys() {
         let names: Vec<String> = (0..100).map(|number| format!("name-{number}")).collect();
         let owned = |keys| -> Vec<CoreId> {
             let owners = Owners::with_keys(64, keys);

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn one_page_is_outstanding_and_the_next_waits_for_the_socket() {
+    fn next_page_waits_for_the_previous_page_and_an_empty_queue() {
         let mut paging = Paging::new([(ONE, 'a')]);
         assert!(!paging.drained(), "nothing was waited for");
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'a'));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_is_at_hand_while_it_is_not_away() {
+    fn cursor_is_accessible_unless_its_page_is_outstanding() {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
         *paging.cursor_mut(TWO).unwrap() = 'y';
         *paging.cursor_mut(ONE).unwrap() = 'b';
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
     #[should_panic(expected = "a page was asked for")]
-    fn no_page_comes_that_was_not_asked_for() {
+    fn unrequested_page_panics() {
         Paging::new([(ONE, 'a')]).on_page(None);
     }
 }

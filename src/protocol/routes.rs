@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_row_that_matches_counts() {
+    fn first_matching_route_wins() {
         assert_eq!(to("/a/b", "GET"), Some((None, Auth::Open, 1)));
         assert_eq!(to("/a/x", "GET"), Some((Some("x".to_owned()), Auth::Token, 2)));
         assert_eq!(to("/a/x", "DELETE"), Some((Some("x".to_owned()), Auth::TokenOrForbidden, 3)));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_segment_is_one_segment_as_it_came() {
+    fn variable_segment_matches_one_undecoded_segment() {
         assert_eq!(to("/a/%2Fx%20", "GET"), Some((Some("%2Fx%20".to_owned()), Auth::Token, 2)));
         for path in ["/a/", "/a/x/", "/a/x/y", "/a//c", "/A/x", "/a", "", "/a/x/c/"] {
             assert_eq!(find(PATHS, path, "GET"), None, "{path}");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_among_others_keeps_what_it_found() {
+    fn mapping_an_endpoint_keeps_segment_and_auth() {
         let found = find(PATHS, "/a/x", "GET").unwrap().map(|endpoint| u32::from(endpoint) + 100);
         assert_eq!(found, Match { segment: Some("x"), route: Route::To(Auth::Token, 102) });
     }

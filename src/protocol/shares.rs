@@ -56,14 +56,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_has_its_lanes_and_no_other() {
+    fn lane_numbers_are_offset_by_the_first_lane() {
         let share = Share { group: Group(1), first_lane: 12, lanes: 2 };
         assert_eq!((share.lane(0), share.lane(1)), (Lane(12), Lane(13)));
     }
 
     #[test]
     #[should_panic(expected = "a lane of its own")]
-    fn a_lane_of_another_is_refused() {
+    fn lane_outside_the_share_panics() {
         let _ = Share { group: Group(1), first_lane: 12, lanes: 2 }.lane(2);
     }
 }

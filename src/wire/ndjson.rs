@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn blank_lines_are_none_wherever_the_walk_is_cut() {
+    fn blank_lines_are_not_counted_with_any_budget() {
         for (body, lines) in [
             (&b""[..], 0),
             (b" \t\r", 0),

@@ -92,7 +92,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn date_times() {
+    fn only_valid_date_times_are_accepted() {
         for good in [
             "2026-07-03T10:00:00Z",
             "2026-07-03t10:00:00z",
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn moments() {
+    fn date_times_convert_to_unix_milliseconds() {
         for (text, ms) in [
             ("1970-01-01T00:00:00Z", 0),
             ("1969-12-31T23:59:59.999Z", -1),
@@ -161,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_moment_is_read_back(ms in 0..253_402_300_800_000_u64) {
+        fn formatted_times_round_trip(ms in 0..253_402_300_800_000_u64) {
             let text = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
             prop_assert_eq!(unix_ms(&text), i64::try_from(ms).ok());
         }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_that_could_not_come_back_is_left_out() {
+    fn id_that_cannot_round_trip_is_omitted() {
         for session in ["a\rb", "a\nevent: x", "a\0", "\n", "a\u{1}b", "\u{1f}", "\u{7f}", "a\u{b}", " a", "\ta", " "] {
             for numbers in [&[][..], &[1, 2]] {
                 let id = EventId { text: session, numbers };

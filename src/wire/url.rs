@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_stays_with_its_parameter() {
+    fn decoding_error_affects_only_its_parameter() {
         let faulty = |fault| Pair { name: Ok("a".into()), value: Err(fault) };
         for (query, fault) in [
             ("a=%", QueryFault::Escape),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_repeated_name_the_first_pair_counts() {
+    fn first_of_repeated_parameters_wins() {
         let target = Target { path: "/", query: "%zz=0&b=&%61=1+2&a=3&c=%" };
         assert_eq!(target.first("a"), Some(Ok("1 2".into())));
         assert_eq!(target.first("b"), Some(Ok("".into())));

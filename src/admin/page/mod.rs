@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_small_and_asks_nobody_else_for_anything() {
+    fn page_is_small_and_has_no_external_urls() {
         let (html, css, js) = (MARKUP, STYLE, SCRIPT);
         assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {

@@ -161,7 +161,7 @@ fn pushes<const N: usize>(pushes: [(&str, u64); N]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn every_member_takes_the_frames_of_a_turn_with_one_push() {
+fn adjacent_frames_are_queued_with_one_push_per_member() {
     let (mut out, mut group) = (Queues::default(), group(&[7, 8, 9]));
     for (turn, mark) in [["one", "2", "iii"], ["4", "five", "vi"]].into_iter().zip([7, 14]) {
         for frame in turn {
@@ -180,7 +180,7 @@ fn every_member_takes_the_frames_of_a_turn_with_one_push() {
 }
 
 #[test]
-fn frames_that_do_not_lie_together_are_pushed_in_the_order_they_were_added() {
+fn non_adjacent_frames_are_pushed_in_order() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     for (lane, frame) in [(0, "a"), (1, "b"), (0, "c"), (0, "d"), (1, "e")] {
         let run = out.write(lane, frame);
@@ -191,7 +191,7 @@ fn frames_that_do_not_lie_together_are_pushed_in_the_order_they_were_added() {
 }
 
 #[test]
-fn the_stream_is_what_was_added() {
+fn stream_offsets_follow_the_added_frames() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     let run = out.write(0, "one");
     assert_eq!((group.add(run, Room::Whole), group.pushed(), group.bytes()), (0..3, 0, 3));
@@ -205,7 +205,7 @@ fn the_stream_is_what_was_added() {
 }
 
 #[test]
-fn who_has_no_room_is_told_and_the_others_take_everything() {
+fn full_members_are_reported_and_others_get_every_frame() {
     let (mut out, mut group) = (Queues::default(), group(&[6, 7, 8, 9]));
     out.queue(7).queued = UNRESERVED - 4;
     out.queue(9).queued = UNRESERVED;
@@ -229,7 +229,7 @@ fn who_has_no_room_is_told_and_the_others_take_everything() {
 }
 
 #[test]
-fn a_piece_fills_as_much_of_a_queue_as_it_may() {
+fn frame_uses_the_queue_reserve_only_if_allowed() {
     let (mut out, mut group) = (Queues::default(), group(&[7, 8]));
     out.queue(7).queued = UNRESERVED - 3;
     out.queue(8).queued = UNRESERVED - 2;
@@ -245,7 +245,7 @@ fn a_piece_fills_as_much_of_a_queue_as_it_may() {
 }
 
 #[test]
-fn who_has_no_room_is_told_with_what_it_took_of_runs_that_do_not_join() {
+fn full_member_is_reported_with_its_progress_across_separate_runs() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     for (lane, frame) in [(0, "aa"), (0, "aa"), (1, "bb"), (1, "bb"), (1, "bb")] {
         let run = out.write(lane, frame);
@@ -257,7 +257,7 @@ fn who_has_no_room_is_told_with_what_it_took_of_runs_that_do_not_join() {
 }
 
 #[test]
-fn who_is_gone_is_pushed_nothing_more_and_not_told() {
+fn closed_member_is_skipped_and_not_reported() {
     let (mut out, mut group) = (Queues::default(), group(&[7, 8, 9]));
     out.queue(7).refusals = [Pushed::Gone].into();
     out.queue(8).refusals = [Pushed::Full, Pushed::Gone].into();
@@ -272,7 +272,7 @@ fn who_is_gone_is_pushed_nothing_more_and_not_told() {
 }
 
 #[test]
-fn who_joins_in_the_middle_of_a_turn_takes_what_comes_behind_and_who_leaves_what_came_before() {
+fn member_gets_only_frames_added_between_joining_and_leaving() {
     let (mut out, mut group) = (Queues::default(), group(&[6, 7, 8]));
     let run = out.write(0, "one");
     group.add(run, Room::Unreserved);
@@ -292,7 +292,7 @@ fn who_joins_in_the_middle_of_a_turn_takes_what_comes_behind_and_who_leaves_what
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 #[should_panic(expected = "who joins while pieces are pending")]
-fn nobody_joins_while_pieces_are_pending() {
+fn joining_with_pending_frames_panics() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     let run = out.write(0, "x");
     group.add(run, Room::Unreserved);
@@ -302,7 +302,7 @@ fn nobody_joins_while_pieces_are_pending() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 #[should_panic(expected = "who leaves while pieces are pending")]
-fn nobody_leaves_while_pieces_are_pending() {
+fn leaving_with_pending_frames_panics() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     let run = out.write(0, "x");
     group.add(run, Room::Unreserved);

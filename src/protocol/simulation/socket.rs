@@ -61,7 +61,12 @@ pub(crate) enum Kind {
 pub(crate) enum Exchange {
     Idle,
     /// The body is being read.
-    Body { tag: u32, bytes_max: usize, bytes: Vec<u8>, to_come: VecDeque<Vec<u8>> },
+    Body {
+        tag: u32,
+        bytes_max: usize,
+        bytes: Vec<u8>,
+        to_come: VecDeque<Vec<u8>>,
+    },
     /// The protocol has yet to respond.
     Answer,
 }

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_json_answer_keeps_the_fields_it_is_given_and_says_what_it_is() {
+    fn json_response_appends_content_type_to_the_headers() {
         let answer = json_response(200, vec![("vary", "origin".into())], &b"{}"[..]);
         assert_eq!(answer.fields, [("vary", "origin".into()), ("content-type", "application/json".into())]);
         assert_eq!((answer.status, &*answer.body, answer.close), (200, &b"{}"[..], false));

@@ -51,13 +51,22 @@ enum BodyState {
     /// The remaining bytes of a fixed-length body, at least 1.
     Length(u64),
     /// A chunk size's next digit, or its terminator.
-    Size { size: u64, digits: u8 },
+    Size {
+        size: u64,
+        digits: u8,
+    },
     /// Whitespace before an extension's semicolon.
-    BeforeExtension { size: u64 },
+    BeforeExtension {
+        size: u64,
+    },
     /// The rest of a chunk's extensions.
-    Extension { size: u64 },
+    Extension {
+        size: u64,
+    },
     /// The LF of a size line.
-    SizeLf { size: u64 },
+    SizeLf {
+        size: u64,
+    },
     /// The remaining bytes of a chunk's content, at least 1.
     Content(u64),
     ContentCr,
@@ -276,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_of_a_length_ends_there() {
+    fn fixed_length_body_ends_at_its_length() {
         assert_eq!(decode(Framing::Length(5), "helloPOST"), done("hello", 5));
         assert_eq!(decode(Framing::Length(5), "hell"), Ok(None));
         assert_eq!(decode(Framing::None, "GET"), done("", 0));
@@ -284,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunked_body_ends_behind_its_trailers() {
+    fn chunked_body_ends_after_its_trailers() {
         // RFC 9112 §7.1
         for (bytes, content) in [
             ("0\r\n\r\n", ""),
@@ -342,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn content_is_bounded_as_soon_as_its_size_is_known() {
+    fn oversized_body_fails_as_soon_as_its_size_is_declared() {
         assert!(matches!(decode(Framing::Length(64), [b'x'; 64]), Ok(Some(_))), "at the bound");
         assert_eq!(decode(Framing::Length(65), ""), Err(BodyFault::TooLarge), "over it, before any byte");
         assert_eq!(decode(Framing::Length(u64::MAX), ""), Err(BodyFault::TooLarge));
@@ -367,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_along_with_content_is_bounded() {
+    fn chunk_extensions_and_trailers_are_size_limited() {
         let extended = |bytes: usize| format!("1;{}\r\nx\r\n", "e".repeat(bytes - 1));
         let (half, max) = (usize::from(EXTENSION_BYTES_MAX) / 2, usize::from(TRAILER_BYTES_MAX));
         let whole = |bytes: &str| in_pieces(Framing::Chunked, bytes.as_bytes(), [], BYTES_MAX);
@@ -401,7 +410,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic_and_no_cutting_matters(bytes in "(0|1|5|[0-9a-f]{1,3}|\r\n|\r\n|\r\n|\n|;|X: y|[ -~]{0,5}|\\PC){0,12}") {
+        fn any_input_decodes_the_same_however_it_is_split(bytes in "(0|1|5|[0-9a-f]{1,3}|\r\n|\r\n|\r\n|\n|;|X: y|[ -~]{0,5}|\\PC){0,12}") {
             let _ = chunked(bytes);
         }
     }

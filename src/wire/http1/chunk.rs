@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_until_close_is_its_messages_alone() {
+    fn unchunked_stream_adds_no_framing() {
         let mut out = Vec::new();
         StreamFraming::UntilClose.encode(&mut out, b": open\n\n");
         out.extend_from_slice(StreamFraming::UntilClose.last());
@@ -144,7 +144,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             let whole = chunk_len(&bytes);
             prop_assert!(whole.is_none_or(|len| len >= LAST_CHUNK.len()));
         }

@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_told_as_imf_fixdate() {
+    fn time_is_formatted_as_imf_fixdate() {
         // RFC 9110 §5.6.7
         assert_eq!(told(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(told(951_782_400), "Tue, 29 Feb 2000 00:00:00 GMT");
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_set_wrong_panics_nobody() {
+    fn out_of_range_time_is_clamped() {
         assert_eq!(told(LAST), "Fri, 31 Dec 9999 23:59:59 GMT");
         assert_eq!(told(LAST + 1), told(LAST));
         assert_eq!(Date::at(UNIX_EPOCH - Duration::from_secs(1)), Date::at(UNIX_EPOCH));

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_hops_could_frame_differently_is_malformed() {
+    fn ambiguous_framing_is_rejected() {
         for (rfc9112, lines) in [
             ("6.1", "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n"),
             ("6.1", "Transfer-Encoding: chunked\r\nContent-Length: 0\r\n"),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn expectations_are_told_apart_and_ignored_in_http_1_0() {
+    fn expect_is_parsed_in_http_1_1_and_ignored_in_http_1_0() {
         // RFC 9110 §10.1.1
         for (version, lines, expected) in [
             ("1.1", "", (false, false)),

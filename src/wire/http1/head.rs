@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn one_search_reads_head_after_head() {
+    fn one_decoder_reads_consecutive_heads() {
         let mut search = HeadSearch::default();
         let bytes = b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\nGET /2 HTTP/1.1\r\nHost: a\r\n\r\n";
         let Decoded::Done { value, consumed } = search.decode(bytes, &LIMITS) else { panic!("no head") };
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_are_told_apart_from_nonsense() {
+    fn unsupported_version_has_its_own_error() {
         for version in ["HTTP/0.9", "HTTP/1.2", "HTTP/2.0", "HTTP/2", "HTTP/3", "HTTP/11.1"] {
             assert_eq!(
                 decode(format!("GET / {version}\r\nHost: a\r\n\r\n")),
@@ -562,7 +562,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic_and_no_cutting_matters(pieces in proptest::collection::vec(piece(), 0..10)) {
+        fn any_input_decodes_the_same_however_it_is_split(pieces in proptest::collection::vec(piece(), 0..10)) {
             decode(pieces.concat());
         }
     }

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_tells_its_length() {
+    fn response_has_content_length() {
         assert_eq!(
             response(KEPT, 202, &[JSON], br#"{"accepted":1}"#),
             "HTTP/1.1 202 Accepted\r\nContent-Type: application/json\r\nContent-Length: 14\r\n\r\n{\"accepted\":1}"
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_to_head_keeps_its_content_back() {
+    fn response_to_head_omits_the_body() {
         // RFC 9110 §9.3.2
         assert_eq!(
             response(ReplyTo { head: true, ..KEPT }, 200, &[], b"0123456789"),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_tells_what_the_version_does_not() {
+    fn connection_header_is_sent_only_when_needed() {
         // RFC 9112 §9.3, RFC 9110 §7.8
         let upgrade: Field = ("Upgrade", "websocket".into());
         for (version, keep_alive, fields, expected) in [
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_brings_fields_of_its_own() {
+    fn header_value_cannot_inject_headers() {
         let hostile: Field = ("Allow", "GET\r\nX-Injected: 1\0\n\r\n".into());
         assert_eq!(
             response(KEPT, 405, &[hostile], b""),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn interim_response_and_switch_end_with_their_fields() {
+    fn statuses_100_and_101_have_no_body() {
         assert_eq!(written(encode_interim_continue), "HTTP/1.1 100 Continue\r\n\r\n");
         assert_eq!(
             dated(|out| encode_switch_to_websocket(out, b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", date(), &[("X", "y".into())])),

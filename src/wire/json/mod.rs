@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_gives_its_inside() {
+    fn raw_string_returns_the_content_between_the_quotes() {
         assert_eq!(scan(b"\"a\\n\"").unwrap().root.raw_string(), Some("a\\n"));
         assert_eq!(scan(b"\"\"").unwrap().root.raw_string(), Some(""));
         assert_eq!(scan(b"1").unwrap().root.raw_string(), None);

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_one_object() {
+    fn object_writer_produces_one_valid_object() {
         assert_eq!(ObjectWriter::default().finish(), b"{}");
         let mut object = ObjectWriter::with_capacity(8);
         object.string("s", "a\"\n");

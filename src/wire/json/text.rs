@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn lone_surrogates_are_no_text() {
+    fn lone_surrogates_fail_to_unescape() {
         for raw in [r"\ud800", r"\udc00", r"\ud800\ud800", r"\ud800x", r"\ud800\n", r"\udc00\ud800", r"\ud800\u0041"] {
             assert_eq!(unescape(raw), Err(LoneSurrogate), "{raw}");
         }
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_are_exact_or_nothing() {
+    fn integer_parses_only_exact_i64_values() {
         assert_eq!(integer("9007199254740993"), Some(9_007_199_254_740_993));
         assert_eq!(integer("9223372036854775807"), Some(i64::MAX));
         assert_eq!(integer("-9223372036854775808"), Some(i64::MIN));
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn only_white_space_between_tokens_goes() {
+    fn compact_removes_only_whitespace_between_tokens() {
         let mut out = Vec::new();
         compact(b" {\r\n \"a b\" :\t[ 1 , \" \\\" \" ] ,\r\"c\": { } }\n", &mut out);
         assert_eq!(out, b"{\"a b\":[1,\" \\\" \"],\"c\":{}}");

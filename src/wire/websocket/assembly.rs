@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_follows_what_came_not_what_was_announced() {
+    fn memory_grows_with_received_bytes_not_declared_length() {
         let mut assembly = Assembly::new();
         assembly.push(b"a", 16 << 20).unwrap();
         assert_eq!(assembly.held_bytes(), GROWTH_MIN);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_ends_at_the_limit() {
+    fn memory_never_exceeds_the_message_limit() {
         let mut assembly = Assembly::new();
         for _ in 0..1_000 {
             assembly.push(b"a", 1_000).unwrap();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn text_fails_with_the_byte_that_cannot_be_mended() {
+    fn invalid_utf8_fails_at_the_first_invalid_byte() {
         let cases: [(&[u8], usize); 8] = [
             (b"\xed\xa0\x80", 2),
             (b"\xf4\x90\x80\x80", 2),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_cut_inside_a_character_is_not_whole() {
+    fn text_ending_within_a_character_is_rejected() {
         let mut assembly = Assembly::new();
         assembly.push(b"\xe2\x82", 100).unwrap();
         assert_eq!(assembly.finish().unwrap_err(), NOT_UTF8);

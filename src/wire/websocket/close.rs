@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exactly_the_codes_that_may_travel() {
+    fn only_sendable_close_codes_are_accepted() {
         let allowed = |code: u16| matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999);
         for code in 0..=u16::MAX {
             assert_eq!(CloseCode::from_wire(code).map(CloseCode::value), allowed(code).then_some(code));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_of_close_frames() {
+    fn close_body_yields_its_code_or_an_error() {
         let code = |number| Ok(CloseCode::from_wire(number));
         let fault = |number| Err(CloseCode::from_wire(number));
         for (body, expected) in [

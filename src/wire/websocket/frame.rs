@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn every_illegal_head_with_its_rule_and_the_byte_that_shows_it() {
+    fn invalid_header_fails_at_the_earliest_byte() {
         let cases: [(&str, &[u8], &str); 17] = [
             ("5.2 RSV1", b"\xc1", "reserved bit set"),
             ("5.2 RSV2", b"\xa1", "reserved bit set"),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_admitted_is_found_by_its_opcode_or_its_length_and_not_by_its_mask() {
+    fn refused_opcode_or_length_fails_before_the_mask() {
         let few = |opcode, bytes| {
             let refused = opcode == Opcode::Binary || bytes > 300;
             if refused { Err(Fault::too_big("refused")) } else { Ok(()) }
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_of_every_length_form() {
+    fn headers_decode_in_every_length_form() {
         let cases: [(&[u8], u64); 7] = [
             (b"\x81\x80", 0),
             (b"\x81\xfd", 125),
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn control_frames_as_bytes() {
+    fn control_frames_encode_to_the_expected_bytes() {
         let encoded = |encode: &dyn Fn(&mut Vec<u8>)| {
             let mut out = Vec::new();
             encode(&mut out);

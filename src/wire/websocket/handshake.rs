@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_rfc() {
+    fn matches_the_rfc_example() {
         assert_eq!(judged(GOOD), Handshake::Accept(*b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
     }
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_ask_for_a_websocket() {
+    fn request_without_a_valid_upgrade_is_refused() {
         for (from, to) in [
             ("GET", "POST"),
             ("HTTP/1.1", "HTTP/1.0"),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_than_13() {
+    fn version_other_than_13_is_refused() {
         for to in ["Sec-WebSocket-Version: 8", "Sec-WebSocket-Version: 013", "Sec-WebSocket-Version: 13, 8", "X: y"] {
             assert_eq!(with("Sec-WebSocket-Version: 13", to), Handshake::BadVersion, "{to}");
         }
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_none() {
+    fn invalid_keys_are_refused() {
         for key in [
             "",
             "dGhlIHNhbXBsZSBub25jZQ",
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_left_over_behind_the_sixteenth_byte_are_forgiven() {
+    fn key_with_nonzero_trailing_bits_is_accepted() {
         let key = "dGhlIHNhbXBsZSBub25jZZ==";
         let expected = tungstenite::handshake::derive_accept_key(key.as_bytes());
         let Handshake::Accept(accept) = with("dGhlIHNhbXBsZSBub25jZQ==", key) else { panic!("refused") };

@@ -201,7 +201,7 @@ impl Peer {
 }
 
 #[test]
-fn sockets_and_mail_from_outside_keep_the_rules_of_the_floor() {
+fn websockets_and_background_messages_follow_the_protocol_rules() {
     run_seeds(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS).for_each(|_| world.step());

@@ -221,7 +221,7 @@ impl Peer {
 }
 
 #[test]
-fn streams_bodies_alarms_and_deadlines_keep_the_rules_of_the_floor() {
+fn streams_bodies_and_timers_follow_the_protocol_rules() {
     run_seeds(SEEDS, |seed| {
         let mut world = World::new(seed);
         (0..STEPS).for_each(|_| world.step());

@@ -8,7 +8,7 @@ fn kind(text: &[u8]) -> JsonFaultKind {
 }
 
 #[test]
-fn takes_what_the_grammar_allows() {
+fn accepts_valid_json() {
     for text in [
         "{}",
         "[]",
@@ -36,7 +36,7 @@ fn takes_what_the_grammar_allows() {
 }
 
 #[test]
-fn names_the_rule_and_the_place() {
+fn error_gives_its_cause_and_offset() {
     for (text, message) in [
         (&b""[..], "no JSON value"),
         (b" \r\n", "no JSON value"),
@@ -64,7 +64,7 @@ fn names_the_rule_and_the_place() {
 }
 
 #[test]
-fn refuses_what_lenient_parsers_take() {
+fn rejects_what_lenient_parsers_accept() {
     for text in [
         "{\"a\":1,}",
         "[1,]",
@@ -138,7 +138,7 @@ fn closing_brackets_match_their_own_at_every_depth() {
 }
 
 #[test]
-fn tells_of_outermost_members_only() {
+fn reports_only_top_level_members() {
     let text = br#" { "a\n" : {"x":1} , "b":"\t", "b":"c","d":[{"e":2}] } "#;
     let mut told = Vec::new();
     let document = scan_members(text, |member| told.push(member)).unwrap();
@@ -157,7 +157,7 @@ fn tells_of_outermost_members_only() {
 }
 
 #[test]
-fn every_cut_of_a_document_is_refused() {
+fn every_truncated_document_is_rejected() {
     let text = "{\"a\":[1,-2.5e3,\"x\\u00e9\\n€\",{\"b\":null}],\"c\":true}".as_bytes();
     assert!(scan(text).is_ok());
     for end in 0..text.len() {
@@ -184,7 +184,7 @@ proptest! {
     }
 
     #[test]
-    fn slices_come_to_the_same(text in noise(), budget in 1_usize..9) {
+    fn sliced_scan_matches_one_pass_scan(text in noise(), budget in 1_usize..9) {
         let mut members = Vec::new();
         let whole = scan_members(&text, |member| members.push(member));
         let mut scan = SlicedScan::default();
@@ -201,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(text in prop::collection::vec(any::<u8>(), 0..64)) {
+    fn arbitrary_input_does_not_panic(text in prop::collection::vec(any::<u8>(), 0..64)) {
         if let Ok(document) = scan(&text) {
             prop_assert!(std::str::from_utf8(&text).is_ok());
             prop_assert!(document.root.range().end <= text.len());

@@ -122,7 +122,7 @@ fn mixed_stream() -> (Vec<u8>, Vec<Heard>) {
 }
 
 #[test]
-fn a_mixed_stream_cut_at_every_byte() {
+fn mixed_stream_decodes_when_split_at_any_byte() {
     let (stream, expected) = mixed_stream();
     assert_eq!(decoded(&stream), expected);
     for cut in 0..stream.len() {
@@ -135,7 +135,7 @@ fn a_mixed_stream_cut_at_every_byte() {
 }
 
 #[test]
-fn frames_of_every_length_form_cut_anywhere_in_their_head() {
+fn every_length_form_decodes_when_its_header_is_split() {
     for len in [0, 1, 125, 126, 65_535, 65_536, 200_000] {
         let message = "a".repeat(len);
         let stream = client_frame(FIN | TEXT, message.as_bytes());
@@ -147,7 +147,7 @@ fn frames_of_every_length_form_cut_anywhere_in_their_head() {
 }
 
 #[test]
-fn illegal_frames_and_the_code_the_rfc_gives() {
+fn invalid_frames_get_the_rfc_close_code() {
     let start = client_frame(TEXT, b"a");
     let cases: [(&str, Vec<Vec<u8>>, u16); 24] = [
         ("5.2 RSV1", vec![client_frame(FIN | 0x40 | TEXT, b"a")], 1002),
@@ -297,7 +297,7 @@ fn a_message_over_the_limit_is_refused_by_its_head() {
 }
 
 #[test]
-fn what_cannot_be_taken_is_refused_before_its_mask_has_come() {
+fn unacceptable_frame_fails_before_its_mask_arrives() {
     for (bytes, code) in [
         (&b"\x02"[..], 1003),
         (b"\x82", 1003),
@@ -312,7 +312,7 @@ fn what_cannot_be_taken_is_refused_before_its_mask_has_come() {
 }
 
 #[test]
-fn a_first_message_over_its_own_bound_is_told_at_once_and_read_past() {
+fn oversized_first_message_is_reported_at_once_and_discarded() {
     let first = |frames: &[Vec<u8>], size: usize, held_max: usize| {
         let (mut decoder, mut all) = (MessageDecoder::new(1_000, 300, 10), Vec::new());
         for piece in frames.concat().chunks(size) {
@@ -349,7 +349,7 @@ fn a_first_message_over_its_own_bound_is_told_at_once_and_read_past() {
 }
 
 #[test]
-fn announced_bytes_are_not_memory() {
+fn declared_length_allocates_no_memory() {
     let mut decoder = MessageDecoder::new(16 << 20, 16 << 20, 10);
     let mut all = Vec::new();
     let mut head = b"\x81\xff\0\0\0\0\x01\0\0\0".to_vec();
@@ -394,7 +394,7 @@ fn a_decoder_between_messages_holds_nothing() {
 }
 
 #[test]
-fn a_client_we_did_not_write_is_understood() {
+fn frames_from_a_third_party_client_decode() {
     let mut client = WebSocket::from_raw_socket(Wire::default(), Role::Client, None);
     let long = "ä".repeat(70_000);
     client.send(Message::text("hello")).unwrap();
@@ -410,7 +410,7 @@ fn a_client_we_did_not_write_is_understood() {
 }
 
 #[test]
-fn our_frames_are_understood_by_a_client_we_did_not_write() {
+fn third_party_client_decodes_our_frames() {
     let long = "ä".repeat(70_000);
     let mut received = Vec::new();
     frame::encode_text(&mut received, b"hello");
@@ -482,7 +482,7 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn outcomes_do_not_depend_on_cuts(stream in frames(), sizes in prop::collection::vec(1_usize..40, 1..20)) {
+    fn outcome_does_not_depend_on_how_input_is_split(stream in frames(), sizes in prop::collection::vec(1_usize..40, 1..20)) {
         let whole = decoded(&stream);
         let mut pieces = Vec::new();
         let mut rest = stream.as_slice();
