@@ -113,9 +113,9 @@ impl AccountCall {
             let response = result.map_or_else(busy, |result| respond(route, limit, result));
             if let Some(change) = change {
                 let outcome = if response.status < 300 { AdminOutcome::Done } else { AdminOutcome::Refused };
-                watched.note_action(AdminAction::Account, &change, outcome);
+                watched.record_action(AdminAction::Account, &change, outcome);
             }
-            watched.teller()(AdminMail::Answer(conn, response));
+            watched.sender()(AdminMail::Answer(conn, response));
         };
         if accounts.manage(operation, reply) { Ok(()) } else { Err(busy()) }
     }

@@ -98,12 +98,12 @@ impl Action {
             }
             ActionKind::Drain => {
                 let spread = seconds(members, "spread_s", 0..=86_400)?.map(Duration::from_secs);
-                watched.note_action(AdminAction::Drain, "the process", AdminOutcome::Done);
+                watched.record_action(AdminAction::Drain, "the process", AdminOutcome::Done);
                 watched.steering.drain(spread);
                 Ok(ActionStep::Answer(json_response(202, Vec::new(), &b"{\"draining\":true}"[..])))
             }
             ActionKind::Reload => Ok(ActionStep::Reload),
-            ActionKind::Log => log_for_a_while(members, watched),
+            ActionKind::Log => set_temporary_log_filter(members, watched),
             ActionKind::Ready => {
                 let ready = match members.member("ready").map(|ready| ready.kind) {
                     Some(Kind::True) => true,
@@ -111,11 +111,11 @@ impl Action {
                     _ => return Err(refused("ready: must be true or false")),
                 };
                 if watched.vitals.phase() == LifePhase::Draining && ready {
-                    watched.note_action(AdminAction::Ready, "true, during shutdown", AdminOutcome::Refused);
+                    watched.record_action(AdminAction::Ready, "true, during shutdown", AdminOutcome::Refused);
                     return Err(json_response(409, Vec::new(), &b"{\"error\":\"draining\"}"[..]));
                 }
                 watched.vitals.want(ready);
-                watched.note_action(AdminAction::Ready, if ready { "true" } else { "false" }, AdminOutcome::Done);
+                watched.record_action(AdminAction::Ready, if ready { "true" } else { "false" }, AdminOutcome::Done);
                 let body = format!("{{\"ready\":{}}}", watched.vitals.is_ready());
                 Ok(ActionStep::Answer(json_response(200, Vec::new(), body.into_bytes())))
             }
@@ -132,11 +132,11 @@ fn seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> Result
 }
 
 /// Sets a temporary log filter. It lasts at most an hour, so that verbose logging cannot be left on by mistake.
-fn log_for_a_while(members: Value<'_>, watched: &WatchedRelay) -> Result<ActionStep, Response> {
+fn set_temporary_log_filter(members: Value<'_>, watched: &WatchedRelay) -> Result<ActionStep, Response> {
     let filter = members.member("filter").and_then(Value::string).filter(|filter| log::is_filter(filter));
     let filter = filter.ok_or_else(|| refused(format!("filter: must be {}", log::FILTER_ACCEPTED)))?;
     let seconds = seconds(members, "for_s", 1..=LOG_SECONDS_MAX)?.unwrap_or(LOG_SECONDS);
-    watched.note_action(AdminAction::Log, &filter, AdminOutcome::Done);
+    watched.record_action(AdminAction::Log, &filter, AdminOutcome::Done);
     watched.steering.log_through(Some(&filter));
     let mut body = ObjectWriter::default();
     body.string("filter", &filter);

@@ -14,13 +14,13 @@ use crate::wire::json::{ObjectWriter, array};
 use crate::wire::url::{Target, form_decode};
 
 /// The default page size.
-const ENTRIES: usize = 100;
+const DEFAULT_ENTRIES: usize = 100;
 const ENTRIES_MAX: usize = 1000;
 /// A page ends once its entries reach this size.
 const BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum ListStep {
     /// Send this numbered query to this core.
     Ask(CoreId, u64, About),
     /// The list is complete.
@@ -42,7 +42,7 @@ enum ListKind {
     /// The most recent forced disconnects.
     Slow,
     /// Connections to disconnect. With `is_named`, one connection or 404.
-    Ended { is_named: bool },
+    Disconnect { is_named: bool },
 }
 
 impl ListKind {
@@ -100,7 +100,7 @@ impl CoreList {
 
     /// `GET /connections/{id}`
     pub(super) fn connection(id: &str, cores: usize) -> Result<Self, Response> {
-        Self::new(ListKind::One, Selection::default(), 1, cores).of(id)
+        Self::new(ListKind::One, Selection::default(), 1, cores).restrict_to(id)
     }
 
     /// `GET /sessions/{name}`, where `name` is percent-encoded.
@@ -123,16 +123,16 @@ impl CoreList {
 
     /// `POST /disconnect`
     pub(super) fn disconnecting(which: Selection, limit: usize, cores: usize) -> Self {
-        Self::new(ListKind::Ended { is_named: false }, which, limit, cores)
+        Self::new(ListKind::Disconnect { is_named: false }, which, limit, cores)
     }
 
     /// `POST /connections/{id}/disconnect`
     pub(super) fn disconnecting_one(id: &str, cores: usize) -> Result<Self, Response> {
-        Self::new(ListKind::Ended { is_named: true }, Selection::default(), 1, cores).of(id)
+        Self::new(ListKind::Disconnect { is_named: true }, Selection::default(), 1, cores).restrict_to(id)
     }
 
     /// Restricts the list to the connection `id`, so that only its core is queried.
-    fn of(mut self, id: &str) -> Result<Self, Response> {
+    fn restrict_to(mut self, id: &str) -> Result<Self, Response> {
         let mut parts = id.split('-').map(|part| part.parse::<u32>().ok());
         let (Some(Some(core)), Some(Some(slot)), Some(Some(generation)), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -147,13 +147,13 @@ impl CoreList {
         Ok(self)
     }
 
-    pub(super) fn first(&self) -> Step {
+    pub(super) fn first(&self) -> ListStep {
         self.ask()
     }
 
-    fn ask(&self) -> Step {
+    fn ask(&self) -> ListStep {
         if self.core >= self.cores {
-            return Step::Done;
+            return ListStep::Done;
         }
         let limit = match self.kind {
             // Rows arrive in slot order, so the highest may come last.
@@ -166,15 +166,15 @@ impl CoreList {
             ListKind::Sessions => About::Sessions { text: self.which.text.clone(), limit },
             ListKind::Slow => About::Cuts { text: self.which.text.clone(), limit },
             _ => {
-                let end = matches!(self.kind, ListKind::Ended { .. });
+                let end = matches!(self.kind, ListKind::Disconnect { .. });
                 About::Connections { which: self.which.clone(), from: self.from, limit, end }
             }
         };
-        Step::Ask(CoreId(self.core), self.number, about)
+        ListStep::Ask(CoreId(self.core), self.number, about)
     }
 
     /// Adds a core's reply, and returns the next step. Returns `None` for a reply to an earlier query.
-    pub(super) fn take(&mut self, number: u64, answer: Report) -> Option<Step> {
+    pub(super) fn take(&mut self, number: u64, answer: Report) -> Option<ListStep> {
         if number != self.number {
             return None;
         }
@@ -187,35 +187,35 @@ impl CoreList {
         }
         match answer.next.filter(|_| self.kind != ListKind::One) {
             Some(next) => self.from = next,
-            None => self.pass_on(),
+            None => self.next_core(),
         }
         self.number += 1;
         let is_full = !self.kind.is_ranked() && (self.entries.len() >= self.limit || self.bytes >= BYTES_MAX);
-        Some(if is_full { Step::Done } else { self.ask() })
+        Some(if is_full { ListStep::Done } else { self.ask() })
     }
 
     /// Skips the current core after a timeout.
-    pub(super) fn go_on_without(&mut self) -> Step {
+    pub(super) fn skip_core(&mut self) -> ListStep {
         self.unanswered.push(self.core);
-        self.pass_on();
+        self.next_core();
         self.number += 1;
         self.ask()
     }
 
-    fn pass_on(&mut self) {
+    fn next_core(&mut self) {
         self.core += 1;
         self.from = 0;
     }
 
     /// Returns the number of connections disconnected, or `None` if this is only a list.
-    pub(super) fn ended(&self) -> Option<usize> {
-        matches!(self.kind, ListKind::Ended { .. }).then_some(self.entries.len())
+    pub(super) fn disconnected_count(&self) -> Option<usize> {
+        matches!(self.kind, ListKind::Disconnect { .. }).then_some(self.entries.len())
     }
 
     pub(super) fn response(mut self) -> Response {
         let mut body = ObjectWriter::with_capacity(64 + self.bytes);
         match self.kind {
-            ListKind::One | ListKind::Session | ListKind::Ended { is_named: true }
+            ListKind::One | ListKind::Session | ListKind::Disconnect { is_named: true }
                 if self.entries.is_empty() && self.unanswered.is_empty() =>
             {
                 return unknown(if self.kind == ListKind::Session { "session" } else { "connection" });
@@ -223,7 +223,7 @@ impl CoreList {
             ListKind::One | ListKind::Session if !self.entries.is_empty() => {
                 return json_response(200, Vec::new(), self.entries.remove(0).json);
             }
-            ListKind::Ended { .. } => body.number("disconnected", self.entries.len() as u64),
+            ListKind::Disconnect { .. } => body.number("disconnected", self.entries.len() as u64),
             _ => {
                 let name = match self.kind {
                     ListKind::Session | ListKind::Sessions => "sessions",
@@ -239,7 +239,7 @@ impl CoreList {
         if !self.unanswered.is_empty() {
             body.raw("unanswered", &array(self.unanswered.iter().map(u16::to_string)));
         }
-        json_response(if self.ended().is_some() { 202 } else { 200 }, Vec::new(), body.finish())
+        json_response(if self.disconnected_count().is_some() { 202 } else { 200 }, Vec::new(), body.finish())
     }
 }
 
@@ -268,7 +268,7 @@ pub(super) fn text(target: Target<'_>, name: &'static str) -> Result<Option<Stri
 
 /// Returns the requested page size, which is at least 1.
 pub(super) fn limit(target: Target<'_>) -> Result<usize, Response> {
-    let Some(limit) = text(target, "limit")? else { return Ok(ENTRIES) };
+    let Some(limit) = text(target, "limit")? else { return Ok(DEFAULT_ENTRIES) };
     let limit = limit.parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
     limit.ok_or_else(|| refused(format!("limit: must be an integer from 1 to {ENTRIES_MAX}")))
 }
@@ -295,11 +295,11 @@ mod tests {
     }
 
     /// Returns a query's core, first slot and limit, or `None` if the list is complete.
-    fn asked(step: Step) -> Option<(u16, u32, usize)> {
+    fn asked(step: ListStep) -> Option<(u16, u32, usize)> {
         match step {
-            Step::Ask(core, _, About::Connections { from, limit, .. }) => Some((core.0, from, limit)),
-            Step::Ask(..) => panic!("a question about sessions"),
-            Step::Done => None,
+            ListStep::Ask(core, _, About::Connections { from, limit, .. }) => Some((core.0, from, limit)),
+            ListStep::Ask(..) => panic!("a question about sessions"),
+            ListStep::Done => None,
         }
     }
 
@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(asked(first.take(2, last).unwrap()), None);
         assert_eq!(body(first), r#"{"connections":[1,2,3],"next":"1-7"}"#);
         let mut second = listing("/connections?after=1-7");
-        assert_eq!(asked(second.first()), Some((1, 7, ENTRIES)));
+        assert_eq!(asked(second.first()), Some((1, 7, DEFAULT_ENTRIES)));
         assert_eq!(asked(second.take(0, Report::default()).unwrap()), None);
         assert_eq!(body(second), r#"{"connections":[]}"#);
     }
@@ -336,7 +336,7 @@ mod tests {
     #[test]
     fn unresponsive_core_is_skipped_and_reported() {
         let mut page = listing("/connections");
-        assert_eq!(asked(page.go_on_without()), Some((1, 0, ENTRIES)));
+        assert_eq!(asked(page.skip_core()), Some((1, 0, DEFAULT_ENTRIES)));
         assert!(page.take(0, Report { rows: vec![entry(0, "late")], next: None }).is_none());
         assert_eq!(asked(page.take(1, Report::default()).unwrap()), None);
         assert_eq!(body(page), r#"{"connections":[],"unanswered":[0]}"#);

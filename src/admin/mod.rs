@@ -41,19 +41,19 @@ use accounts::AccountCall;
 use action::Action;
 use endpoints::{AccountRoute, AdminEndpoint, PATHS};
 use history::History;
-use listing::{CoreList, Step};
+use listing::{CoreList, ListStep};
 use tail::Tail;
 use watched::WatchedRelay;
 
 /// The timeout for a core's reply, after which the core is skipped.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const CORE_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 4 << 10;
 /// The heartbeat interval of SSE streams.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 /// The limit on concurrent `/tail` streams, each of which needs a thread.
 const TAILS_MAX: usize = 8;
 /// A stream with queued output is disconnected after this long without activity.
-const QUIET_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message from another thread to the admin listener.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ pub struct AdminListener {
     account_calls: ByConn<AccountCall>,
     history: History,
     /// The `/live` streams.
-    viewers: Vec<(ConnId, StreamFraming)>,
+    live_streams: Vec<(ConnId, StreamFraming)>,
     tails: ByConn<Tail>,
     next_second: Deadline,
     /// When the temporary log filter expires, if one is set.
@@ -114,7 +114,7 @@ impl AdminListener {
             accounts: None,
             account_calls: ByConn::default(),
             history,
-            viewers: Vec::new(),
+            live_streams: Vec::new(),
             tails: ByConn::default(),
             next_second: Deadline(0),
             log_until: None,
@@ -136,17 +136,17 @@ impl AdminListener {
     }
 
     /// Sends a list's next query, or responds if the list is complete.
-    fn go_on(&mut self, out: &mut dyn Outbox, conn: ConnId, step: Step) {
+    fn advance_list(&mut self, out: &mut dyn Outbox, conn: ConnId, step: ListStep) {
         match step {
-            Step::Ask(core, number, about) => {
-                out.arm(conn, out.now().after(ANSWER_TIME));
+            ListStep::Ask(core, number, about) => {
+                out.arm(conn, out.now().after(CORE_REPLY_TIMEOUT));
                 self.watched.ask(core, about, conn, number);
             }
-            Step::Done => {
+            ListStep::Done => {
                 let Some(listing) = self.listings.remove(conn) else { return };
                 out.disarm(conn);
-                if let Some(ended) = listing.ended() {
-                    self.watched.note_action(
+                if let Some(ended) = listing.disconnected_count() {
+                    self.watched.record_action(
                         AdminAction::Disconnect,
                         &format!("{ended} connections"),
                         AdminOutcome::Done,
@@ -160,7 +160,7 @@ impl AdminListener {
     fn list(&mut self, out: &mut dyn Outbox, conn: ConnId, listing: CoreList) {
         let step = listing.first();
         self.listings.insert(conn, listing);
-        self.go_on(out, conn, step);
+        self.advance_list(out, conn, step);
     }
 
     /// Performs an action whose body has arrived.
@@ -178,12 +178,12 @@ impl AdminListener {
 
     /// Reloads the settings on a separate thread, because reading files blocks.
     fn reload(&self, out: &mut dyn Outbox, conn: ConnId) {
-        let (watched, tell) = (Arc::clone(&self.watched), self.watched.teller());
+        let (watched, send) = (Arc::clone(&self.watched), self.watched.sender());
         let work = move || {
             let outcome = watched.steering.reload();
             let done = if outcome.is_ok() { AdminOutcome::Done } else { AdminOutcome::Refused };
-            watched.note_action(AdminAction::Reload, "the settings", done);
-            tell(AdminMail::Answer(conn, action::reloaded(outcome)));
+            watched.record_action(AdminAction::Reload, "the settings", done);
+            send(AdminMail::Answer(conn, action::reloaded(outcome)));
         };
         if spawn("admin-reload", work).is_err() {
             let refusal = Refusal::new(HttpCode::Busy, "cannot start a thread; retry later");
@@ -196,7 +196,7 @@ impl AdminListener {
         let mut first = Vec::new();
         framing.encode(&mut first, &self.history.message());
         out.push_always(conn, &first, 0);
-        self.viewers.push((conn, framing));
+        self.live_streams.push((conn, framing));
     }
 
     fn open_tail(&mut self, out: &mut dyn Outbox, conn: ConnId, request: &Request<'_>) -> Result<(), Response> {
@@ -223,7 +223,7 @@ impl AdminListener {
         let mut message = b"event: second\ndata: ".to_vec();
         message.extend_from_slice(second);
         message.extend_from_slice(b"\n\n");
-        for (conn, framing) in &self.viewers {
+        for (conn, framing) in &self.live_streams {
             let mut framed = Vec::new();
             framing.encode(&mut framed, &message);
             // A client whose queue is full misses this sample, as documented.
@@ -231,9 +231,9 @@ impl AdminListener {
         }
         let is_quiet = |conn: &ConnId| {
             let facts = out.survey().and_then(|survey| survey.facts(*conn));
-            facts.is_some_and(|facts| facts.queued_bytes > 0 && facts.quiet > QUIET_MAX)
+            facts.is_some_and(|facts| facts.queued_bytes > 0 && facts.quiet > STALL_TIMEOUT)
         };
-        let streams = self.viewers.iter().map(|(conn, _)| *conn).chain(self.tails.iter().map(|(conn, _)| conn));
+        let streams = self.live_streams.iter().map(|(conn, _)| *conn).chain(self.tails.iter().map(|(conn, _)| conn));
         let quiet: Vec<ConnId> = streams.filter(is_quiet).collect();
         for conn in quiet {
             out.cut(conn, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
@@ -332,8 +332,8 @@ impl Protocol for AdminListener {
 
     /// Skips a core whose reply has timed out.
     fn on_alarm(&mut self, out: &mut dyn Post<AdminMail>, conn: ConnId) {
-        if let Some(step) = self.listings.get_mut(conn).map(CoreList::go_on_without) {
-            self.go_on(out.outbox(), conn, step);
+        if let Some(step) = self.listings.get_mut(conn).map(CoreList::skip_core) {
+            self.advance_list(out.outbox(), conn, step);
         }
     }
 
@@ -346,7 +346,7 @@ impl Protocol for AdminListener {
             AdminMail::Report(conn, number, answer) => {
                 let step = self.listings.get_mut(conn).and_then(|listing| listing.take(number, answer));
                 if let Some(step) = step {
-                    self.go_on(out.outbox(), conn, step);
+                    self.advance_list(out.outbox(), conn, step);
                 }
             }
             AdminMail::Answer(conn, response) => out.outbox().respond(conn, response),
@@ -376,13 +376,13 @@ impl Protocol for AdminListener {
         self.actions.remove(conn);
         self.account_calls.remove(conn);
         self.tails.remove(conn);
-        self.viewers.retain(|(viewer, _)| *viewer != conn);
+        self.live_streams.retain(|(viewer, _)| *viewer != conn);
     }
 
     /// Responds with partial lists, so that waiting for a core does not delay the shutdown.
     fn on_drain(&mut self, out: &mut dyn Post<AdminMail>) {
         let waiting: Vec<ConnId> = self.listings.iter().map(|(conn, _)| conn).collect();
-        waiting.into_iter().for_each(|conn| self.go_on(out.outbox(), conn, Step::Done));
+        waiting.into_iter().for_each(|conn| self.advance_list(out.outbox(), conn, ListStep::Done));
     }
 
     fn is_quiescent(&self) -> bool {
@@ -390,7 +390,7 @@ impl Protocol for AdminListener {
     }
 
     fn on_goodbye(&mut self, out: &mut dyn Post<AdminMail>) -> Work {
-        for (conn, _) in self.viewers.drain(..) {
+        for (conn, _) in self.live_streams.drain(..) {
             out.outbox().end_event_stream(conn, b": shutting-down\n\n");
         }
         Work::Idle

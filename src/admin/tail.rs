@@ -27,15 +27,15 @@ use super::watched::WatchedRelay;
 /// are dropped.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 /// The connect and read timeout, and so the longest time until the thread notices that its viewer has left.
-const LOOK: Duration = Duration::from_secs(1);
+const IO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The capture levels, from least to most sensitive.
 const LEVELS: [&str; 4] = ["none", "metadata", "redacted", "full"];
 
 /// The state that the subscriber thread shares with the listener.
 #[derive(Debug, Default)]
-struct Between {
+struct TailState {
     /// Whether the viewer has disconnected.
-    over: AtomicBool,
+    is_closed: AtomicBool,
     /// Bytes forwarded by the thread that the listener has not handled yet.
     waiting: AtomicUsize,
     /// The number of dropped events not yet reported to the viewer.
@@ -46,7 +46,7 @@ struct Between {
 #[derive(Debug)]
 pub(super) struct Tail {
     framing: StreamFraming,
-    between: Arc<Between>,
+    state: Arc<TailState>,
 }
 
 impl Tail {
@@ -67,39 +67,39 @@ impl Tail {
             head.extend(["Authorization: ", &authorization, "\r\n"]);
         }
         head.push_str("\r\n");
-        let between = Arc::<Between>::default();
-        let (tell, address, shared) = (watched.teller(), watched.address.clone(), Arc::clone(&between));
+        let state = Arc::<TailState>::default();
+        let (send, address, shared) = (watched.sender(), watched.address.clone(), Arc::clone(&state));
         let engine = watched.engine.clone();
         spawn("admin-tail", move || {
-            let hand_on = |messages: Vec<u8>| {
+            let forward = |messages: Vec<u8>| {
                 shared.waiting.fetch_add(messages.len(), Ordering::Relaxed);
-                tell(AdminMail::Tail(conn, Some(messages)));
+                send(AdminMail::Tail(conn, Some(messages)));
             };
             // The viewer's stream ends the same way after an error as after a normal close.
-            let _ended = connect(&engine, &address).and_then(|stream| follow(stream, &head, sample, &shared, hand_on));
-            tell(AdminMail::Tail(conn, None));
+            let _ended = connect(&engine, &address).and_then(|stream| follow(stream, &head, sample, &shared, forward));
+            send(AdminMail::Tail(conn, None));
         })?;
-        Ok(Self { framing: StreamFraming::of(request.head.version), between })
+        Ok(Self { framing: StreamFraming::of(request.head.version), state })
     }
 
     /// Queues messages for the viewer, after a comment that counts any dropped events.
     pub(super) fn show(&self, out: &mut dyn Outbox, conn: ConnId, messages: &[u8]) {
-        self.between.waiting.fetch_sub(messages.len(), Ordering::Relaxed);
-        let dropped = self.between.dropped.swap(0, Ordering::Relaxed);
+        self.state.waiting.fetch_sub(messages.len(), Ordering::Relaxed);
+        let dropped = self.state.dropped.swap(0, Ordering::Relaxed);
         let mut framed = Vec::with_capacity(messages.len() + 64);
         if dropped > 0 {
             self.framing.encode(&mut framed, format!(": dropped {dropped}\n\n").as_bytes());
         }
         self.framing.encode(&mut framed, messages);
         if out.queued_bytes(conn) > WAITING_BYTES_MAX || out.push(conn, &framed, 0) == Pushed::Full {
-            self.between.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
+            self.state.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for Tail {
     fn drop(&mut self) {
-        self.between.over.store(true, Ordering::Relaxed);
+        self.state.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
@@ -108,7 +108,7 @@ fn connect(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStre
     match address {
         // Bypass TLS, because the certificate may be invalid for a local address.
         _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect()?).into()),
-        ListenAddress::Inet(address) => TcpStream::connect_timeout(&reachable(*address), LOOK),
+        ListenAddress::Inet(address) => TcpStream::connect_timeout(&reachable(*address), IO_TIMEOUT),
         ListenAddress::Unix(path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
     }
 }
@@ -128,15 +128,15 @@ fn follow(
     mut stream: TcpStream,
     head: &str,
     sample: u64,
-    between: &Between,
-    hand_on: impl Fn(Vec<u8>),
+    state: &TailState,
+    forward: impl Fn(Vec<u8>),
 ) -> io::Result<()> {
-    stream.set_read_timeout(Some(LOOK))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(head.as_bytes())?;
-    let mut messages = Messages::default();
+    let mut messages = SseSplitter::default();
     let mut buffer = vec![0; 64 << 10];
     let mut events = 0;
-    while !between.over.load(Ordering::Relaxed) {
+    while !state.is_closed.load(Ordering::Relaxed) {
         let read = match stream.read(&mut buffer) {
             Ok(0) => break,
             Ok(read) => read,
@@ -147,7 +147,7 @@ fn follow(
         };
         for message in messages.take(buffer.get(..read).unwrap_or_default()) {
             let Some(message) = message else {
-                between.dropped.fetch_add(1, Ordering::Relaxed);
+                state.dropped.fetch_add(1, Ordering::Relaxed);
                 continue;
             };
             let is_event = !message.starts_with(b":");
@@ -155,10 +155,10 @@ fn follow(
             if is_event && (events - 1) % sample != 0 {
                 continue;
             }
-            if between.waiting.load(Ordering::Relaxed) > WAITING_BYTES_MAX {
-                between.dropped.fetch_add(u64::from(is_event), Ordering::Relaxed);
+            if state.waiting.load(Ordering::Relaxed) > WAITING_BYTES_MAX {
+                state.dropped.fetch_add(u64::from(is_event), Ordering::Relaxed);
             } else {
-                hand_on(message);
+                forward(message);
             }
         }
     }
@@ -167,32 +167,32 @@ fn follow(
 
 /// Splits an HTTP/1.0 response into SSE messages. Skips the headers, so an error response yields nothing.
 #[derive(Debug, Default)]
-struct Messages {
-    begun: Vec<u8>,
-    is_behind_head: bool,
+struct SseSplitter {
+    partial: Vec<u8>,
+    is_after_head: bool,
     /// Whether the current message exceeds [`WAITING_BYTES_MAX`] and is being discarded.
     is_large: bool,
 }
 
-impl Messages {
+impl SseSplitter {
     /// Returns the messages that `bytes` complete, with `None` in place of each oversized one.
     fn take(&mut self, mut bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
         let mut complete = Vec::new();
         while !bytes.is_empty() {
             let line = memchr::memchr(b'\n', bytes).map_or(bytes.len(), |at| at + 1);
             let (line, rest) = bytes.split_at(line);
-            self.begun.extend_from_slice(line);
+            self.partial.extend_from_slice(line);
             bytes = rest;
-            if self.begun.ends_with(b"\n\n") || self.begun.ends_with(b"\n\r\n") {
-                let message = std::mem::take(&mut self.begun);
-                if !std::mem::replace(&mut self.is_behind_head, true) {
+            if self.partial.ends_with(b"\n\n") || self.partial.ends_with(b"\n\r\n") {
+                let message = std::mem::take(&mut self.partial);
+                if !std::mem::replace(&mut self.is_after_head, true) {
                     continue;
                 }
                 complete.push((!std::mem::take(&mut self.is_large)).then_some(message));
-            } else if self.begun.len() > WAITING_BYTES_MAX {
+            } else if self.partial.len() > WAITING_BYTES_MAX {
                 // Keep two bytes, which may begin the message's terminator.
-                let end = self.begun.split_off(self.begun.len() - 2);
-                self.begun = end;
+                let end = self.partial.split_off(self.partial.len() - 2);
+                self.partial = end;
                 self.is_large = true;
             }
         }
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     fn messages(stream: &[u8], cut: usize) -> Vec<Option<String>> {
-        let mut messages = Messages::default();
+        let mut messages = SseSplitter::default();
         let taken = stream.chunks(cut).flat_map(|bytes| messages.take(bytes)).collect::<Vec<_>>();
         taken.into_iter().map(|message| message.map(|message| String::from_utf8(message).unwrap())).collect()
     }

@@ -78,8 +78,8 @@ impl fmt::Debug for WatchedRelay {
 impl WatchedRelay {
     /// Sends a numbered query to a core on behalf of `conn`. A core that has exited never replies.
     pub(super) fn ask(&self, core: CoreId, about: About, conn: ConnId, number: u64) {
-        let tell = self.teller();
-        let reply = Box::new(move |answer| tell(AdminMail::Report(conn, number, answer)));
+        let send = self.sender();
+        let reply = Box::new(move |answer| send(AdminMail::Report(conn, number, answer)));
         if let Some(questions) = self.questions.get(usize::from(core.0)) {
             let _gone = questions.send(Inquiry { about, reply });
             self.engine.rouse(core);
@@ -87,13 +87,13 @@ impl WatchedRelay {
     }
 
     /// Returns a function with which another thread can send messages to the admin listener.
-    pub(super) fn teller(&self) -> impl Fn(AdminMail) + Send + 'static {
+    pub(super) fn sender(&self) -> impl Fn(AdminMail) + Send + 'static {
         let poster = self.poster.clone();
         move |mail| poster.send_fanout(CoreId(0), OneOf::First(mail))
     }
 
     /// Logs and counts an operator action, whether it was performed or refused.
-    pub(super) fn note_action(&self, action: AdminAction, what: &str, outcome: AdminOutcome) {
+    pub(super) fn record_action(&self, action: AdminAction, what: &str, outcome: AdminOutcome) {
         info!(action = action.word(), what, outcome = outcome.word(), "admin API request");
         self.own_metrics.admin_actions.increment(AdminLabels { action, outcome });
     }

@@ -157,8 +157,8 @@ impl<P: Protocol> Protocol for Option<P> {
         self.iter().for_each(|protocol| protocol.describe(conn, members, in_full));
     }
 
-    fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        self.iter().for_each(|protocol| protocol.sessions(looks, take));
+    fn sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+        self.iter().for_each(|protocol| protocol.sessions(budget, take));
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {

@@ -65,7 +65,7 @@ impl Denial {
 struct GuardedRequest {
     token: Option<Arc<ScopedToken>>,
     /// Whether the request opens a stream or a WebSocket.
-    is_lasting: bool,
+    is_long_lived: bool,
     /// Whether its body, if any, consists of events.
     has_events: bool,
     _permits: Vec<ConnectionPermit>,
@@ -104,7 +104,7 @@ impl ClientGuard {
     }
 
     /// Returns whether a token on a path of the device relay is to be verified as a JWT.
-    pub(super) fn signs_in(&mut self, token: &[u8]) -> bool {
+    pub(super) fn is_sign_in_jwt(&mut self, token: &[u8]) -> bool {
         is_jwt(token) && self.tokens.policy().0.issuers().iter().any(|issuer| issuer.settings.account_prefix.is_some())
     }
 
@@ -131,14 +131,14 @@ impl ClientGuard {
         token: Option<Arc<ScopedToken>>,
     ) -> Result<(), Denial> {
         let has_events = matches!(endpoint, Some(Endpoint::Events | Endpoint::SessionEvents));
-        let is_lasting = head.method == "GET"
+        let is_long_lived = head.method == "GET"
             && matches!(
                 endpoint,
                 Some(Endpoint::Stream | Endpoint::Socket | Endpoint::SessionEvents | Endpoint::DeviceSocket)
             );
         let (limits, mut permits) = (&self.usage.limits, Vec::new());
         let connect = |key, max, detail| self.usage.connect(key, max).ok_or_else(|| Denial::over_limit(detail, 0));
-        if let Some(max) = limits.address_connections.filter(|_| is_lasting)
+        if let Some(max) = limits.address_connections.filter(|_| is_long_lived)
             && let Some(address) =
                 limits.proxies.client(out.peer(conn).map(|peer| peer.ip()), head.fields_named("x-forwarded-for"))
         {
@@ -148,7 +148,7 @@ impl ClientGuard {
                 "AEP_ADDRESS_CONNECTIONS: too many connections from this IP address; close one and retry",
             )?);
         }
-        if let Some(token) = token.as_ref().filter(|_| is_lasting) {
+        if let Some(token) = token.as_ref().filter(|_| is_long_lived) {
             if let Some(max) = limits.principal_connections {
                 let key = ClientKey::Principal(Arc::clone(&token.principal.name));
                 permits.push(connect(
@@ -161,7 +161,7 @@ impl ClientGuard {
             self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
         }
         if token.is_some() || !permits.is_empty() {
-            self.requests.insert(conn, GuardedRequest { token, is_lasting, has_events, _permits: permits });
+            self.requests.insert(conn, GuardedRequest { token, is_long_lived, has_events, _permits: permits });
         }
         Ok(())
     }
@@ -218,7 +218,7 @@ impl ClientGuard {
         let (end, now_ms, mut lapsed) = (first + CHECKS_PER_TURN, milliseconds(out.time_of_day()), Vec::new());
         self.scan = (end < self.requests.slots()).then_some(end);
         for (conn, request) in (first..end).filter_map(|slot| self.requests.in_slot(slot)) {
-            let Some(token) = request.token.as_ref().filter(|_| request.is_lasting) else { continue };
+            let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) else { continue };
             let kind = || Some(out.survey()?.facts(conn)?.kind);
             match policy.check(token, now_ms) {
                 Ok(()) => self.earliest_expiry = self.earliest_expiry.min(token.expires_ms),

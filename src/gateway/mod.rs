@@ -114,7 +114,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Answers the next admin query, if any.
-    fn answer(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
+    fn answer_inquiry(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) -> Work {
         let Some(questions) = &self.questions else { return Work::Idle };
         let Ok(Inquiry { about, reply }) = questions.try_recv() else { return Work::Idle };
         let work = if questions.is_empty() { Work::Idle } else { Work::Left };
@@ -134,7 +134,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     fn is_for_page(&self, head: &RequestHead<'_>, path: &str) -> bool {
-        self.config.page && page::is_meant(head, path)
+        self.config.page && page::is_requested(head, path)
     }
 
     /// Returns the metric label of a request, or `None` for an unknown path.
@@ -148,18 +148,19 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     fn is_authorized(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
         let access = &self.config.access;
         access.permits(head.field("authorization"), None)
-            || (self.takes_query(head, target) && access.permits(None, target.first_lossy("access_token").as_deref()))
+            || (self.accepts_query_token(head, target)
+                && access.permits(None, target.first_lossy("access_token").as_deref()))
     }
 
     /// Returns whether the token may be in the query. Browsers cannot set headers on EventSource and WebSocket, and
     /// the reference relay also allows the query when publishing.
-    fn takes_query(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
+    fn accepts_query_token(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
         (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own
     }
 
     /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
     /// always send that header.
-    fn is_for_us(&self, head: &RequestHead<'_>) -> bool {
+    fn is_allowed_host(&self, head: &RequestHead<'_>) -> bool {
         let Some(hosts) = &self.config.hosts else { return true };
         // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
         let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
@@ -174,7 +175,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         route: Option<Route<HandlerOf<A, B, C>>>,
     ) -> Result<HandlerOf<A, B, C>, Response> {
         let refused = |code, detail: &'static str| Err(Refusal::new(code, detail).response(Vec::new()));
-        if !self.is_for_us(head) {
+        if !self.is_allowed_host(head) {
             return refused(HttpCode::Misdirected, "AEP_HOSTS: the request's Host is not in the allowed list");
         }
         let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
@@ -189,7 +190,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             }
             Some(Route::To(auth, handler)) => match auth {
                 Auth::TokenOrForbidden if !self.config.access.control_enabled() => {
-                    Err(self.answer_to(target.path, Refused::Forbidden))
+                    Err(self.refusal_for_path(target.path, Refused::Forbidden))
                 }
                 Auth::Token | Auth::TokenOrForbidden if !self.is_authorized(head, target) => {
                     let scheme = ("www-authenticate", Cow::Borrowed("Bearer"));
@@ -202,12 +203,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Builds an error response in the format of the path's protocol, with `field` as its first header.
     fn refuse(&self, path: &str, refused: Refused, field: (&'static str, Cow<'static, str>)) -> Response {
-        let mut response = self.answer_to(path, refused);
+        let mut response = self.refusal_for_path(path, refused);
         response.fields.insert(0, field);
         response
     }
 
-    fn answer_to(&self, path: &str, refused: Refused) -> Response {
+    fn refusal_for_path(&self, path: &str, refused: Refused) -> Response {
         self.protocols.refuse(path, refused).unwrap_or_else(|| refusal::refused_response(refused))
     }
 
@@ -317,7 +318,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn refusal(&self, found: HttpFault, conn: Option<ConnId>) -> Response {
-        conn.and_then(|conn| self.protocols.refuse_of(conn, found)).unwrap_or_else(|| refusal::fault_response(found))
+        conn.and_then(|conn| self.protocols.refuse_connection(conn, found))
+            .unwrap_or_else(|| refusal::fault_response(found))
     }
 
     fn on_message(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -348,7 +350,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         if self.guard.is_some() {
             self.run_guard(out);
         }
-        let work = self.answer(out);
+        let work = self.answer_inquiry(out);
         self.protocols.on_turn(out).and(work)
     }
 

@@ -65,7 +65,7 @@ pub(super) enum AnyEndpoint<E> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Which {
+enum ProtocolSlot {
     First,
     Second,
     Third,
@@ -77,16 +77,16 @@ pub struct Protocols<A, B, C> {
     first: A,
     second: B,
     third: C,
-    belongs: ByConn<Which>,
+    slot_of: ByConn<ProtocolSlot>,
 }
 
 /// Adapts the combined [`Post`] to one protocol by wrapping that protocol's messages.
-struct Wrapping<'a, M, W> {
+struct WrappingPost<'a, M, W> {
     post: &'a mut dyn Post<W>,
     wrap: fn(M) -> W,
 }
 
-impl<M, W> Post<M> for Wrapping<'_, M, W> {
+impl<M, W> Post<M> for WrappingPost<'_, M, W> {
     fn outbox(&mut self) -> &mut dyn Outbox {
         self.post.outbox()
     }
@@ -123,13 +123,13 @@ impl<M, W> Post<M> for Wrapping<'_, M, W> {
 /// Calls a method of the named or selected protocol, adapting `out` to its message type.
 macro_rules! call {
     ($self:ident.$protocol:ident.$method:ident($out:ident as $wrap:path $(, $argument:expr)*)) => {
-        $self.$protocol.$method(&mut Wrapping { post: $out, wrap: $wrap } $(, $argument)*)
+        $self.$protocol.$method(&mut WrappingPost { post: $out, wrap: $wrap } $(, $argument)*)
     };
     ($self:ident[$which:expr].$method:ident($out:ident $(, $argument:expr)*)) => {
         match $which {
-            Which::First => call!($self.first.$method($out as OneOf::First $(, $argument)*)),
-            Which::Second => call!($self.second.$method($out as OneOf::Second $(, $argument)*)),
-            Which::Third => call!($self.third.$method($out as OneOf::Third $(, $argument)*)),
+            ProtocolSlot::First => call!($self.first.$method($out as OneOf::First $(, $argument)*)),
+            ProtocolSlot::Second => call!($self.second.$method($out as OneOf::Second $(, $argument)*)),
+            ProtocolSlot::Third => call!($self.third.$method($out as OneOf::Third $(, $argument)*)),
         }
     };
 }
@@ -138,7 +138,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     /// Combines three protocols.
     #[must_use]
     pub fn new(first: A, second: B, third: C) -> Self {
-        Self { first, second, third, belongs: ByConn::default() }
+        Self { first, second, third, slot_of: ByConn::default() }
     }
 
     /// Looks up a path and a method in the route tables of all protocols.
@@ -155,29 +155,29 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     /// Returns the protocol that serves a path.
-    fn knowing(&self, path: &str) -> Option<Which> {
-        let first = label(&self.first, path).map(|_| Which::First);
+    fn serving(&self, path: &str) -> Option<ProtocolSlot> {
+        let first = label(&self.first, path).map(|_| ProtocolSlot::First);
         first
-            .or_else(|| label(&self.second, path).map(|_| Which::Second))
-            .or_else(|| label(&self.third, path).map(|_| Which::Third))
+            .or_else(|| label(&self.second, path).map(|_| ProtocolSlot::Second))
+            .or_else(|| label(&self.third, path).map(|_| ProtocolSlot::Third))
     }
 
     /// Builds an error response in the format of the protocol that serves `path`, if any.
     pub(super) fn refuse(&self, path: &str, refused: Refused) -> Option<Response> {
-        self.knowing(path).map(|which| refusal(self, which, refused))
+        self.serving(path).map(|which| refusal(self, which, refused))
     }
 
     /// Builds an error response in the format of the connection's protocol, if any.
-    pub(super) fn refuse_of(&self, conn: ConnId, fault: HttpFault) -> Option<Response> {
-        self.belongs.get(conn).map(|which| refusal(self, *which, Refused::Fault(fault)))
+    pub(super) fn refuse_connection(&self, conn: ConnId, fault: HttpFault) -> Option<Response> {
+        self.slot_of.get(conn).map(|which| refusal(self, *which, Refused::Fault(fault)))
     }
 
     /// Writes a refusal in the format of the protocol that owns the path or, without a path, the connection.
     pub(super) fn refuse_access(&self, conn: ConnId, path: Option<&str>, refused: AccessRefusal) -> Response {
-        match path.map_or_else(|| self.belongs.get(conn).copied(), |path| self.knowing(path)) {
-            Some(Which::First) => self.first.access_refusal(refused),
-            Some(Which::Second) => self.second.access_refusal(refused),
-            Some(Which::Third) => self.third.access_refusal(refused),
+        match path.map_or_else(|| self.slot_of.get(conn).copied(), |path| self.serving(path)) {
+            Some(ProtocolSlot::First) => self.first.access_refusal(refused),
+            Some(ProtocolSlot::Second) => self.second.access_refusal(refused),
+            Some(ProtocolSlot::Third) => self.third.access_refusal(refused),
             None => access_response(refused),
         }
     }
@@ -185,13 +185,13 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     /// Returns whether the input's protocol accepts it during a shutdown's grace period.
     pub(super) fn hears_late(&self, input: LateInput<'_>) -> bool {
         let which = match input {
-            LateInput::Request(head) => self.knowing(Target::parse(head.target).path),
-            LateInput::Message(conn) => self.belongs.get(conn).copied(),
+            LateInput::Request(head) => self.serving(Target::parse(head.target).path),
+            LateInput::Message(conn) => self.slot_of.get(conn).copied(),
         };
         which.is_some_and(|which| match which {
-            Which::First => self.first.hears_late(input),
-            Which::Second => self.second.hears_late(input),
-            Which::Third => self.third.hears_late(input),
+            ProtocolSlot::First => self.first.hears_late(input),
+            ProtocolSlot::Second => self.second.hears_late(input),
+            ProtocolSlot::Third => self.third.hears_late(input),
         })
     }
 
@@ -199,7 +199,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 
     /// Detaches a connection from its protocol, for a request that the gateway answers itself.
     pub(super) fn release(&mut self, conn: ConnId) {
-        self.belongs.remove(conn);
+        self.slot_of.remove(conn);
     }
 
     /// Assigns the connection to the endpoint's protocol, and passes the request to that protocol.
@@ -213,10 +213,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     ) -> Verdict {
         match endpoint {
             OneOf::First(endpoint) => {
-                self.belongs.insert(conn, Which::First);
+                self.slot_of.insert(conn, ProtocolSlot::First);
                 dispatch(
                     &mut self.first,
-                    &mut Wrapping { post: out, wrap: OneOf::First },
+                    &mut WrappingPost { post: out, wrap: OneOf::First },
                     conn,
                     endpoint,
                     request,
@@ -224,10 +224,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
                 )
             }
             OneOf::Second(endpoint) => {
-                self.belongs.insert(conn, Which::Second);
+                self.slot_of.insert(conn, ProtocolSlot::Second);
                 dispatch(
                     &mut self.second,
-                    &mut Wrapping { post: out, wrap: OneOf::Second },
+                    &mut WrappingPost { post: out, wrap: OneOf::Second },
                     conn,
                     endpoint,
                     request,
@@ -235,10 +235,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
                 )
             }
             OneOf::Third(endpoint) => {
-                self.belongs.insert(conn, Which::Third);
+                self.slot_of.insert(conn, ProtocolSlot::Third);
                 dispatch(
                     &mut self.third,
-                    &mut Wrapping { post: out, wrap: OneOf::Third },
+                    &mut WrappingPost { post: out, wrap: OneOf::Third },
                     conn,
                     endpoint,
                     request,
@@ -249,7 +249,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     }
 
     pub(super) fn on_body(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].on_body(out, conn, tag, body));
         }
     }
@@ -260,36 +260,36 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         conn: ConnId,
         message: Message<'_>,
     ) -> Flow {
-        let Some(&which) = self.belongs.get(conn) else { return Flow::Continue };
+        let Some(&which) = self.slot_of.get(conn) else { return Flow::Continue };
         call!(self[which].on_message(out, conn, message))
     }
 
     pub(super) fn on_drained(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].on_drained(out, conn));
         }
     }
 
     pub(super) fn on_overflow(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].on_overflow(out, conn));
         }
     }
 
     pub(super) fn on_alarm(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].on_alarm(out, conn));
         }
     }
 
     pub(super) fn on_closing(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].on_closing(out, conn));
         }
     }
 
     pub(super) fn on_gone(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, ending: Ending) {
-        if let Some(which) = self.belongs.remove(conn) {
+        if let Some(which) = self.slot_of.remove(conn) {
             call!(self[which].on_gone(out, conn, ending));
         }
     }
@@ -305,9 +305,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     /// Passes an extra message to the protocol that has its backpressure group.
     pub(super) fn on_extra_mail(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, from: CoreId, mail: ExtraMail) {
         let which = match mail.group() {
-            group if group == self.first.group() => Which::First,
-            group if group == self.second.group() => Which::Second,
-            _ => Which::Third,
+            group if group == self.first.group() => ProtocolSlot::First,
+            group if group == self.second.group() => ProtocolSlot::Second,
+            _ => ProtocolSlot::Third,
         };
         call!(self[which].on_extra_mail(out, from, mail));
     }
@@ -365,25 +365,25 @@ impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Proto
     }
 
     fn who(&self, conn: ConnId) -> Who {
-        match self.belongs.get(conn) {
-            Some(Which::First) => self.first.who(conn),
-            Some(Which::Second) => self.second.who(conn),
-            Some(Which::Third) => self.third.who(conn),
+        match self.slot_of.get(conn) {
+            Some(ProtocolSlot::First) => self.first.who(conn),
+            Some(ProtocolSlot::Second) => self.second.who(conn),
+            Some(ProtocolSlot::Third) => self.third.who(conn),
             None => Who::default(),
         }
     }
 
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
-        match self.belongs.get(conn) {
-            Some(Which::First) => self.first.describe(conn, members, in_full),
-            Some(Which::Second) => self.second.describe(conn, members, in_full),
-            Some(Which::Third) => self.third.describe(conn, members, in_full),
+        match self.slot_of.get(conn) {
+            Some(ProtocolSlot::First) => self.first.describe(conn, members, in_full),
+            Some(ProtocolSlot::Second) => self.second.describe(conn, members, in_full),
+            Some(ProtocolSlot::Third) => self.third.describe(conn, members, in_full),
             None => {}
         }
     }
 
-    fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        self.first.sessions(looks, take);
+    fn sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+        self.first.sessions(budget, take);
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {
@@ -391,13 +391,13 @@ impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Proto
     }
 
     fn end_access(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId, lapse: TokenLapse) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].on_token_lapse(out, conn, lapse));
         }
     }
 
     fn dismiss(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, conn: ConnId) {
-        if let Some(&which) = self.belongs.get(conn) {
+        if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].dismiss(out, conn));
         }
     }
@@ -431,12 +431,12 @@ fn dispatch<P: Protocol>(
 
 fn refusal<A: Protocol, B: Protocol, C: Protocol>(
     all: &Protocols<A, B, C>,
-    which: Which,
+    which: ProtocolSlot,
     refused: Refused,
 ) -> Response {
     match which {
-        Which::First => all.first.refusal(refused),
-        Which::Second => all.second.refusal(refused),
-        Which::Third => all.third.refusal(refused),
+        ProtocolSlot::First => all.first.refusal(refused),
+        ProtocolSlot::Second => all.second.refusal(refused),
+        ProtocolSlot::Third => all.third.refusal(refused),
     }
 }

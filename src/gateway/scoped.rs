@@ -69,11 +69,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         route: Option<Route<HandlerOf<A, B, C>>>,
     ) -> Result<(HandlerOf<A, B, C>, Option<Arc<ScopedToken>>), Verdict> {
         let (target, label) = (Target::parse(head.target), self.label(head));
-        let takes_query = self.takes_query(head, target) && label != Some(Endpoint::Devices);
-        let query = target.first_lossy("access_token").filter(|_| takes_query);
+        let accepts_query_token = self.accepts_query_token(head, target) && label != Some(Endpoint::Devices);
+        let query = target.first_lossy("access_token").filter(|_| accepts_query_token);
         let scoped = match (&route, presented(head.field("authorization"), query.as_deref())) {
             (Some(Route::To(Auth::Own, handler)), Some(text)) => {
-                guard.signs_in(text).then_some((Auth::Own, *handler, text))
+                guard.is_sign_in_jwt(text).then_some((Auth::Own, *handler, text))
             }
             (Some(Route::To(auth, handler)), Some(text)) if !self.is_authorized(head, target) => {
                 Some((*auth, *handler, text))

@@ -4,7 +4,7 @@
 //! event loop iteration, by calling the query's `reply`.
 //!
 //! Invariants: the core keeps no state between queries. A query takes no longer than a page of a replay
-//! ([`LOOKS_MAX`]), and the caller continues with another query.
+//! ([`QUERY_BUDGET`]), and the caller continues with another query.
 
 use std::fmt;
 
@@ -17,9 +17,9 @@ use crate::protocol::moment::{date_time, milliseconds};
 use crate::protocol::principal::TokenLapse;
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
-/// The work budget of one query. Each slot costs 1, and each entry that is built costs [`LOOKS_OF_ENTRY`] more.
-const LOOKS_MAX: usize = 4096;
-const LOOKS_OF_ENTRY: usize = 8;
+/// The work budget of one query. Each slot costs 1, and each entry that is built costs [`ENTRY_COST`] more.
+const QUERY_BUDGET: usize = 4096;
+const ENTRY_COST: usize = 8;
 
 /// An admin query to one core.
 pub struct Inquiry {
@@ -152,7 +152,7 @@ pub(super) trait Watchable<M> {
     fn health(&self, members: &mut ObjectWriter);
     fn who(&self, conn: ConnId) -> Who;
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool);
-    fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
+    fn sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
     fn session(&self, name: &str) -> Option<Vec<u8>>;
     /// Ends a connection whose scoped token has lapsed.
     fn end_access(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
@@ -181,7 +181,7 @@ pub(super) fn report<M>(
         }
         About::Sessions { text, limit } => {
             let mut rows = Vec::new();
-            watched.sessions(LOOKS_MAX, &mut |rank, name, json| {
+            watched.sessions(QUERY_BUDGET, &mut |rank, name, json| {
                 if text.as_ref().is_none_or(|text| name.contains(text)) {
                     rows.push(ReportRow { rank, json });
                 }
@@ -192,14 +192,15 @@ pub(super) fn report<M>(
         About::Cuts { text, limit } => {
             let out = out.out();
             let cuts = out.survey().into_iter().flat_map(|survey| survey.cuts().iter().rev());
-            let rows = cuts.map(|cut| ReportRow { rank: milliseconds(cut.at), json: entry_of(cut, out.core()) });
+            let rows =
+                cuts.map(|cut| ReportRow { rank: milliseconds(cut.at), json: disconnect_entry(cut, out.core()) });
             let rows = rows.filter(|row| matches_search(&row.json, text.as_ref())).take(limit);
             Report { rows: rows.collect(), next: None }
         }
     }
 }
 
-fn entry_of(cut: &CutConnection, core: CoreId) -> Vec<u8> {
+fn disconnect_entry(cut: &CutConnection, core: CoreId) -> Vec<u8> {
     let mut members = ObjectWriter::with_capacity(384);
     members.string("id", &ConnName(core, cut.conn).to_string());
     members.string("at", &date_time(milliseconds(cut.at)));
@@ -224,16 +225,16 @@ fn connections<M>(
 ) -> (Report, Vec<ConnId>) {
     let (mut report, mut found) = (Report::default(), Vec::new());
     let Some(survey) = out.survey() else { return (report, found) };
-    let mut looks = LOOKS_MAX;
+    let mut budget = QUERY_BUDGET;
     for slot in from..survey.slots() {
-        if looks == 0 || report.rows.len() >= limit {
+        if budget == 0 || report.rows.len() >= limit {
             report.next = Some(slot);
             break;
         }
-        looks -= 1;
+        budget -= 1;
         let Some(conn) = survey.in_slot(slot) else { continue };
         let Some(facts) = survey.facts(conn).filter(|facts| which.includes(conn, facts)) else { continue };
-        looks = looks.saturating_sub(LOOKS_OF_ENTRY);
+        budget = budget.saturating_sub(ENTRY_COST);
         let mut members = ObjectWriter::with_capacity(384);
         members.string("id", &ConnName(out.core(), conn).to_string());
         write_facts(&mut members, survey, conn, &facts);

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 /// Counts the items sent to a fixed set of receivers, and queues the waiters (`W`).
 #[derive(Debug)]
 pub struct Barrier<W> {
-    handed_over: Vec<u64>,
+    sent: Vec<u64>,
     acknowledged: Vec<u64>,
     waiting: VecDeque<Wait<W>>,
 }
@@ -25,42 +25,42 @@ struct Wait<W> {
 impl<W> Barrier<W> {
     /// Creates a barrier whose receivers are numbered from 0.
     #[must_use]
-    pub fn new(takers: usize) -> Self {
-        Self { handed_over: vec![0; takers], acknowledged: vec![0; takers], waiting: VecDeque::new() }
+    pub fn new(receivers: usize) -> Self {
+        Self { sent: vec![0; receivers], acknowledged: vec![0; receivers], waiting: VecDeque::new() }
     }
 
     /// Records an item sent to a receiver.
-    pub fn hand_over(&mut self, taker: usize) {
-        if let Some(count) = self.handed_over.get_mut(taker) {
+    pub fn hand_over(&mut self, receiver: usize) {
+        if let Some(count) = self.sent.get_mut(receiver) {
             *count += 1;
         }
     }
 
     /// Records a receiver's acknowledgement of its oldest outstanding item.
-    pub fn acknowledged(&mut self, taker: usize) {
-        if let Some(count) = self.acknowledged.get_mut(taker) {
+    pub fn acknowledged(&mut self, receiver: usize) {
+        if let Some(count) = self.acknowledged.get_mut(receiver) {
             *count += 1;
-            debug_assert!(self.handed_over.get(taker).is_some_and(|handed| *count <= *handed), "handed over before");
+            debug_assert!(self.sent.get(receiver).is_some_and(|handed| *count <= *handed), "handed over before");
         }
     }
 
     /// Queues `waiter` until everything sent so far is acknowledged.
     pub fn wait(&mut self, waiter: W) {
-        self.waiting.push_back(Wait { until: self.handed_over.clone(), waiter });
+        self.waiting.push_back(Wait { until: self.sent.clone(), waiter });
     }
 
     /// Offers to merge work into the last waiter, so that small items do not pile up. Returns whether it was merged.
     ///
     /// After a merge, that waiter waits for everything sent so far. The first waiter is never extended, because a
     /// steady stream of items would then delay it forever.
-    pub fn join_last(&mut self, takes_in: impl FnOnce(&mut W) -> bool) -> bool {
+    pub fn join_last(&mut self, merge: impl FnOnce(&mut W) -> bool) -> bool {
         let is_first = self.waiting.len() == 1;
         let Some(last) = self.waiting.back_mut().filter(|_| !is_first) else { return false };
-        let taken_in = takes_in(&mut last.waiter);
-        if taken_in {
-            last.until.clone_from(&self.handed_over);
+        let merged = merge(&mut last.waiter);
+        if merged {
+            last.until.clone_from(&self.sent);
         }
-        taken_in
+        merged
     }
 
     /// Removes the first waiter if its wait is over.
@@ -73,7 +73,7 @@ impl<W> Barrier<W> {
     /// Returns whether everything is acknowledged and no waiter is queued.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.handed_over == self.acknowledged
+        self.waiting.is_empty() && self.sent == self.acknowledged
     }
 }
 

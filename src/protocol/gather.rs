@@ -40,7 +40,7 @@ pub enum NextAsk<G: Gathering> {
 
 /// The gathering in progress.
 #[derive(Debug)]
-struct Open<G> {
+struct ActiveGathering<G> {
     conn: ConnId,
     gathering: G,
     /// The number of cores yet to answer the latest query.
@@ -50,7 +50,7 @@ struct Open<G> {
 /// One core's gatherings. Each pauses its connection, so there is at most one per connection.
 #[derive(Debug)]
 pub struct Gatherings<G> {
-    open: Option<Open<G>>,
+    open: Option<ActiveGathering<G>>,
     waiting: ByConn<G>,
     /// The FIFO order of `waiting`. Connections that have been removed from `waiting` are skipped.
     order: VecDeque<ConnId>,
@@ -89,7 +89,7 @@ impl<G: Gathering> Gatherings<G> {
             let conn = self.order.pop_front()?;
             let Some(mut gathering) = self.waiting.remove(conn) else { continue };
             let ask = gathering.begin();
-            self.open = Some(Open { conn, gathering, missing: cores });
+            self.open = Some(ActiveGathering { conn, gathering, missing: cores });
             return Some(ask);
         }
     }

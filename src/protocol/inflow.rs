@@ -68,15 +68,15 @@ pub struct Inflow<M> {
     waiting: VecDeque<WaitingMail<M>>,
     bytes: usize,
     pace: Pace,
-    slice: TurnBudget,
+    budget: TurnBudget,
     had_large: bool,
 }
 
 impl<M: Mail> Inflow<M> {
     #[must_use]
     pub fn new(pace: Pace) -> Self {
-        let slice = TurnBudget { looks: pace.looks_per_turn, item: 0 };
-        Self { waiting: VecDeque::new(), bytes: 0, pace, slice, had_large: false }
+        let budget = TurnBudget { looks: pace.looks_per_turn, item: 0 };
+        Self { waiting: VecDeque::new(), bytes: 0, pace, budget, had_large: false }
     }
 
     #[must_use]
@@ -85,26 +85,26 @@ impl<M: Mail> Inflow<M> {
     }
 
     pub fn push(&mut self, from: CoreId, mail: M) {
-        let waiting = self.weigh(from, mail);
+        let waiting = self.count_bytes(from, mail);
         self.waiting.push_back(waiting);
     }
 
     /// Removes the next message if the budget allows it, and lends the budget for processing it.
     pub fn take(&mut self) -> Option<(CoreId, M, &mut TurnBudget)> {
-        if self.slice.looks == 0 {
+        if self.budget.looks == 0 {
             return None;
         }
         let is_large = self.waiting.front().is_some_and(|waiting| waiting.weight >= self.pace.large_bytes);
-        if is_large && self.slice.looks < self.pace.looks_per_turn {
+        if is_large && self.budget.looks < self.pace.looks_per_turn {
             return None;
         }
         let WaitingMail { from, mail, weight } = self.waiting.pop_front()?;
         self.bytes -= weight;
-        Some((from, mail, &mut self.slice))
+        Some((from, mail, &mut self.budget))
     }
 
     /// Adds a message's size to the queued bytes.
-    fn weigh(&mut self, from: CoreId, mail: M) -> WaitingMail<M> {
+    fn count_bytes(&mut self, from: CoreId, mail: M) -> WaitingMail<M> {
         let weight = mail.weight();
         self.bytes += weight;
         WaitingMail { from, mail, weight }
@@ -112,25 +112,25 @@ impl<M: Mail> Inflow<M> {
 
     /// Returns a partly processed message to the front of the queue.
     pub fn put_back(&mut self, from: CoreId, mail: M) {
-        let waiting = self.weigh(from, mail);
+        let waiting = self.count_bytes(from, mail);
         self.waiting.push_front(waiting);
     }
 
     /// Returns a message that is not ready to the front of the queue, and ends this iteration's work.
     pub fn pause(&mut self, from: CoreId, mail: M) {
         self.put_back(from, mail);
-        self.slice.looks = 0;
+        self.budget.looks = 0;
     }
 
     /// Resets the item index after a message with several items has been fully processed.
     pub fn finish(&mut self) {
-        self.slice.item = 0;
+        self.budget.item = 0;
     }
 
     /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
     pub fn deal(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {
-            self.slice.looks = 0;
+            self.budget.looks = 0;
             self.had_large = true;
         }
     }
@@ -143,7 +143,7 @@ impl<M: Mail> Inflow<M> {
 
     /// Resets the budget for the next iteration.
     pub fn begin_turn(&mut self) {
-        self.slice.looks = self.pace.looks_per_turn;
+        self.budget.looks = self.pace.looks_per_turn;
         self.had_large = false;
     }
 
@@ -183,8 +183,8 @@ mod tests {
             inflow.push(CoreId(0), Letter(bytes));
         }
         let taken = |inflow: &mut Inflow<Letter>| {
-            let (_, mail, slice) = inflow.take()?;
-            slice.spend(1);
+            let (_, mail, budget) = inflow.take()?;
+            budget.spend(1);
             inflow.deal(mail.weight());
             Some(mail.weight() >= PACE.large_bytes)
         };
@@ -199,14 +199,14 @@ mod tests {
     #[test]
     fn partly_processed_message_resumes_at_its_next_item() {
         let mut inflow = Inflow::<Letter>::new(PACE);
-        let slice = &mut inflow.slice;
-        assert_eq!(slice.next_item(3), Some(0));
-        slice.spend(PACE.looks_per_turn);
-        assert_eq!((slice.next_item(3), slice.is_through(3)), (None, false));
+        let budget = &mut inflow.budget;
+        assert_eq!(budget.next_item(3), Some(0));
+        budget.spend(PACE.looks_per_turn);
+        assert_eq!((budget.next_item(3), budget.is_through(3)), (None, false));
         inflow.begin_turn();
-        let slice = &mut inflow.slice;
-        assert_eq!((slice.next_item(3), slice.next_item(3), slice.next_item(3)), (Some(1), Some(2), None));
-        assert!(slice.is_through(3));
+        let budget = &mut inflow.budget;
+        assert_eq!((budget.next_item(3), budget.next_item(3), budget.next_item(3)), (Some(1), Some(2), None));
+        assert!(budget.is_through(3));
     }
 
     #[test]

@@ -29,12 +29,12 @@ pub struct Paging<C> {
     /// The unfinished cores. The first is being read, and its cursor is `None` while a page is outstanding.
     cores: VecDeque<(CoreId, Option<C>)>,
     /// Whether the next request must wait for the write queue to empty.
-    undrained: bool,
+    awaits_drain: bool,
 }
 
 impl<C> Paging<C> {
     pub fn new(cores: impl IntoIterator<Item = (CoreId, C)>) -> Self {
-        Self { cores: cores.into_iter().map(|(core, cursor)| (core, Some(cursor))).collect(), undrained: false }
+        Self { cores: cores.into_iter().map(|(core, cursor)| (core, Some(cursor))).collect(), awaits_drain: false }
     }
 
     /// Returns the heap size in bytes of a replay from `cores` cores.
@@ -50,7 +50,7 @@ impl<C> Paging<C> {
 
     /// Returns the next step. After [`PageStep::Ask`], the page counts as outstanding.
     pub fn go_on(&mut self) -> PageStep<C> {
-        if self.undrained {
+        if self.awaits_drain {
             return PageStep::Wait;
         }
         match self.cores.front_mut() {
@@ -66,17 +66,17 @@ impl<C> Paging<C> {
     pub fn on_page(&mut self, next: Option<C>) -> bool {
         let Some((_, cursor)) = self.cores.front_mut() else { return false };
         debug_assert!(cursor.is_none(), "a page was asked for");
-        self.undrained = next.is_some();
+        self.awaits_drain = next.is_some();
         *cursor = next;
-        if !self.undrained {
+        if !self.awaits_drain {
             self.cores.pop_front();
         }
-        self.undrained
+        self.awaits_drain
     }
 
     /// Records that the write queue has emptied. Returns whether the replay was waiting for that.
     pub fn drained(&mut self) -> bool {
-        std::mem::take(&mut self.undrained)
+        std::mem::take(&mut self.awaits_drain)
     }
 }
 

@@ -53,11 +53,11 @@ impl<E: Copy> Path<E> {
     /// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
     fn segment<'a>(&self, path: &'a str) -> Option<Option<&'a str>> {
         // Search for one byte, because searching for `{}` costs more than the rest of the lookup.
-        let Some((before, behind)) = self.pattern.split_once('{') else {
+        let Some((before, after)) = self.pattern.split_once('{') else {
             return (self.pattern == path).then_some(None);
         };
-        let behind = behind.strip_prefix('}')?;
-        let segment = path.strip_prefix(before)?.strip_suffix(behind)?;
+        let after = after.strip_prefix('}')?;
+        let segment = path.strip_prefix(before)?.strip_suffix(after)?;
         (!segment.is_empty() && !segment.contains('/')).then_some(Some(segment))
     }
 
@@ -89,9 +89,9 @@ pub fn label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::
 
 impl<'a, E> Match<'a, E> {
     /// Converts the endpoint to another type.
-    pub fn map<F>(self, among: impl FnOnce(E) -> F) -> Match<'a, F> {
+    pub fn map<F>(self, convert: impl FnOnce(E) -> F) -> Match<'a, F> {
         let route = match self.route {
-            Route::To(auth, endpoint) => Route::To(auth, among(endpoint)),
+            Route::To(auth, endpoint) => Route::To(auth, convert(endpoint)),
             Route::Preflight(allow) => Route::Preflight(allow),
             Route::NotAllowed(allow) => Route::NotAllowed(allow),
         };

@@ -16,7 +16,7 @@ use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::Room;
 
 /// The capacity of `pieces` that is retained between iterations.
-const PIECES_KEPT: usize = 4;
+const RETAINED_PIECES: usize = 4;
 /// The capacity that `members` allocates for its first element.
 const FIRST_MEMBERS: usize = 4;
 
@@ -87,7 +87,7 @@ impl<K> Default for RunGroup<K> {
 impl<K: Copy> RunGroup<K> {
     /// The heap size in bytes of a group with one member.
     pub const FOOTPRINT: usize = footprint::allocation(FIRST_MEMBERS * size_of::<GroupMember<K>>())
-        + footprint::allocation(PIECES_KEPT * size_of::<RunPiece>());
+        + footprint::allocation(RETAINED_PIECES * size_of::<RunPiece>());
 
     #[must_use]
     pub fn members(&self) -> &[GroupMember<K>] {
@@ -187,7 +187,7 @@ impl<K: Copy> RunGroup<K> {
     pub fn recycle(&mut self, mut pieces: Vec<RunPiece>) {
         debug_assert!(self.is_settled(), "the pieces of a turn are given back before the next come");
         pieces.clear();
-        pieces.shrink_to(PIECES_KEPT);
+        pieces.shrink_to(RETAINED_PIECES);
         self.pieces = pieces;
     }
 }

@@ -56,11 +56,11 @@ fn date_time(text: &[u8]) -> Option<DateTime<'_>> {
 
 /// Parses an optional `"." 1*DIGIT`. Returns its digits and the remaining input.
 fn fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
-    let Some(behind) = rest.strip_prefix(b".") else {
+    let Some(after) = rest.strip_prefix(b".") else {
         return Some((&[], rest));
     };
-    let digits = behind.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    if digits == 0 { None } else { behind.split_at_checked(digits) }
+    let digits = after.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if digits == 0 { None } else { after.split_at_checked(digits) }
 }
 
 /// Converts the `HH` and `MM` digits of a time or an offset to minutes.

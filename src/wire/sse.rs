@@ -26,10 +26,10 @@ impl EventId<'_> {
     /// CR or LF would end the line, and NUL makes clients ignore it. Other control characters are invalid in a header
     /// (RFC 9110 §5.5), which permanently fails an `EventSource`. Leading and trailing whitespace is trimmed, and an
     /// empty id means no id.
-    fn can_come_back(&self) -> bool {
-        let cannot_travel = |b: u8| (b < b' ' && b != b'\t') || b == 0x7f;
+    fn can_round_trip(&self) -> bool {
+        let is_forbidden = |b: u8| (b < b' ' && b != b'\t') || b == 0x7f;
         // Avoid short-circuiting, so that the compiler can vectorize the check.
-        !self.text.bytes().fold(false, |found, b| found | cannot_travel(b))
+        !self.text.bytes().fold(false, |found, b| found | is_forbidden(b))
             && !self.text.starts_with([' ', '\t'])
             && (!self.numbers.is_empty() || !(self.text.is_empty() || self.text.ends_with([' ', '\t'])))
     }
@@ -54,7 +54,7 @@ impl EventId<'_> {
 /// Appends one event. Omits `id` if it is empty, begins or ends with whitespace, or contains a control character other
 /// than a tab.
 pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
-    let id = id.filter(EventId::can_come_back);
+    let id = id.filter(EventId::can_round_trip);
     let id_bytes = id.map_or(0, |id| id.line_len());
     let content_bytes = id_bytes + "event: \ndata: \n\n".len() + text_len(kind.as_bytes()) + text_len(data);
     framing.begin(out, content_bytes);
@@ -73,7 +73,7 @@ pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventI
 
 /// Appends one event without HTTP framing. `write` appends the data in place, and must not write CR or LF.
 pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
-    if let Some(id) = id.filter(EventId::can_come_back) {
+    if let Some(id) = id.filter(EventId::can_round_trip) {
         id.push_line(out);
     }
     out.extend_from_slice(b"event: ");
@@ -88,7 +88,7 @@ pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write
 /// Appends a message with only an id, which updates the client's last event id without dispatching an event (WHATWG
 /// HTML §9.2.6). Returns false and appends nothing for an id that [`encode_event`] would omit.
 pub fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> bool {
-    if !id.can_come_back() {
+    if !id.can_round_trip() {
         return false;
     }
     let content_bytes = id.line_len() + 1;
@@ -163,21 +163,21 @@ mod tests {
         for session in ["a\rb", "a\nevent: x", "a\0", "\n", "a\u{1}b", "\u{1f}", "\u{7f}", "a\u{b}", " a", "\ta", " "] {
             for numbers in [&[][..], &[1, 2]] {
                 let id = EventId { text: session, numbers };
-                assert!(!id.can_come_back(), "{id:?}");
+                assert!(!id.can_round_trip(), "{id:?}");
                 assert_eq!(event(StreamFraming::Chunked, Some(id), "x.y", "{}"), "15\r\nevent: x.y\ndata: {}\n\n\r\n");
                 assert!(!encode_id(&mut Vec::new(), StreamFraming::Chunked, id));
             }
         }
         for session in ["a:b\t\u{85}\u{2028}", "a b", "a ", "a\t", "~", "\u{a0}a"] {
-            assert!(EventId { text: session, numbers: &[0, 1] }.can_come_back(), "{session:?}");
+            assert!(EventId { text: session, numbers: &[0, 1] }.can_round_trip(), "{session:?}");
             let is_trimmed = session.ends_with([' ', '\t']);
-            assert_eq!(EventId { text: session, numbers: &[] }.can_come_back(), !is_trimmed, "{session:?}");
+            assert_eq!(EventId { text: session, numbers: &[] }.can_round_trip(), !is_trimmed, "{session:?}");
         }
     }
 
     #[test]
     fn an_id_may_be_any_text_and_stand_alone() {
-        assert!(!EventId { text: "", numbers: &[] }.can_come_back());
+        assert!(!EventId { text: "", numbers: &[] }.can_round_trip());
         let id = EventId { text: "evt_01:x", numbers: &[] };
         assert_eq!(event(StreamFraming::UntilClose, Some(id), "a.b", "1"), "id: evt_01:x\nevent: a.b\ndata: 1\n\n");
         let mut out = Vec::new();
@@ -210,7 +210,7 @@ mod tests {
             write_event(&mut written, Some(id), &kind, |out| out.extend_from_slice(&line));
             prop_assert_eq!(&written, &plain);
             prop_assert_eq!(plain.windows(2).position(|w| w == b"\n\n"), Some(plain.len() - 2));
-            prop_assert_eq!(plain.iter().filter(|b| **b == b'\n').count(), if id.can_come_back() { 4 } else { 3 });
+            prop_assert_eq!(plain.iter().filter(|b| **b == b'\n').count(), if id.can_round_trip() { 4 } else { 3 });
             prop_assert!(!plain.contains(&b'\r'));
         }
     }

@@ -76,8 +76,8 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryFault> {
     let (plain, mut rest) = text.as_bytes().split_at(first);
     let mut decoded = Vec::with_capacity(text.len());
     decoded.extend_from_slice(plain);
-    while let Some((&b, behind)) = rest.split_first() {
-        rest = behind;
+    while let Some((&b, after)) = rest.split_first() {
+        rest = after;
         match b {
             b'+' => decoded.push(b' '),
             b'%' => {

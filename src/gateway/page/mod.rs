@@ -87,7 +87,7 @@ fn hash(text: &str) -> String {
 }
 
 /// Returns whether a request is for the client or the page. The page exists only for requests that accept `text/html`.
-pub(super) fn is_meant(head: &RequestHead<'_>, path: &str) -> bool {
+pub(super) fn is_requested(head: &RequestHead<'_>, path: &str) -> bool {
     matches!(head.method, "GET" | "HEAD")
         && (path == CLIENT_PATH || (path == "/" && head.fields_named("accept").any(names_html)))
 }

@@ -76,9 +76,9 @@ pub(crate) struct SimOutbox<M> {
     pub(crate) admits: Admits,
     pub(crate) ingest_room: Admits,
     /// Whether the protocol saw backpressure in this iteration, so that another must follow.
-    pub(crate) waits: Cell<bool>,
+    pub(crate) saw_backpressure: Cell<bool>,
     /// The cores whose `ingest_room` the protocol has checked in this iteration.
-    asked: RefCell<BTreeSet<CoreId>>,
+    checked_cores: RefCell<BTreeSet<CoreId>>,
     /// Whether this core has ended each lane.
     pub(crate) ended: [bool; 2],
 }
@@ -102,8 +102,8 @@ impl<M> SimOutbox<M> {
             trace: DefaultHasher::new(),
             admits: Admits::Everything,
             ingest_room: Admits::Everything,
-            waits: Cell::new(false),
-            asked: RefCell::default(),
+            saw_backpressure: Cell::new(false),
+            checked_cores: RefCell::default(),
             ended: [false; 2],
         }
     }
@@ -119,14 +119,14 @@ impl<M> SimOutbox<M> {
         Admits::of(self.undone.fanout, self.limits.fanout_bytes_max())
     }
 
-    fn tell(&self, admits: Admits) -> Admits {
-        self.waits.set(self.waits.get() || admits != Admits::Everything);
+    fn note_backpressure(&self, admits: Admits) -> Admits {
+        self.saw_backpressure.set(self.saw_backpressure.get() || admits != Admits::Everything);
         admits
     }
 
     /// Ends an iteration, which invalidates its runs. With `seal`, the next iteration starts new blocks.
     pub(crate) fn end_turn(&mut self, seal: bool) {
-        self.asked.get_mut().clear();
+        self.checked_cores.get_mut().clear();
         for block in &mut self.blocks {
             if seal || block.bytes.is_empty() {
                 *block = Block { number: self.next_block, ..Block::default() };
@@ -336,7 +336,7 @@ impl<M> Outbox for SimOutbox<M> {
     fn admitted(&mut self, _group: Group, _bytes: usize) {}
 
     fn admits(&self, _group: Group) -> Admits {
-        self.tell(self.admits)
+        self.note_backpressure(self.admits)
     }
 }
 
@@ -345,7 +345,10 @@ impl<M: Mail> SimOutbox<M> {
     fn send(&mut self, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
         match lane {
             ExtraLane::Ingest => {
-                assert!(self.asked.borrow().contains(&to), "client input is sent only after a check for capacity");
+                assert!(
+                    self.checked_cores.borrow().contains(&to),
+                    "client input is sent only after a check for capacity"
+                );
                 assert!(!self.ended[INGEST], "only replies follow the end of a lane");
             }
             ExtraLane::Fanout => assert!(!self.ended[FANOUT], "only replies follow the end of a lane"),
@@ -389,8 +392,8 @@ impl<M: Mail> Post<M> for SimOutbox<M> {
     }
 
     fn ingest_room(&self, to: CoreId, _group: Group) -> Admits {
-        self.asked.borrow_mut().insert(to);
+        self.checked_cores.borrow_mut().insert(to);
         let bytes = self.ingest_bytes[usize::from(to.0)].load(Ordering::Relaxed);
-        self.tell(self.ingest_room.min(Admits::of(bytes, self.limits.stage_bytes())))
+        self.note_backpressure(self.ingest_room.min(Admits::of(bytes, self.limits.stage_bytes())))
     }
 }

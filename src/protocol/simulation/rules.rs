@@ -9,11 +9,11 @@ pub(super) const GROUP: Group = Group(1);
 
 /// A connection's state, as reported to its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum ConnectionStage {
     /// The last request has been answered.
-    Kept,
+    Idle,
     /// A request awaits its response.
-    Asked,
+    AwaitingResponse,
     /// The protocol has asked for the request's body.
     Body,
     /// A stream or WebSocket.
@@ -25,51 +25,55 @@ enum Life {
 
 /// The states of one core's connections.
 #[derive(Debug, Default)]
-pub(super) struct Lives(BTreeMap<ConnId, Life>);
+pub(super) struct LifecycleChecker(BTreeMap<ConnId, ConnectionStage>);
 
-impl Lives {
-    fn go(&mut self, conn: ConnId, from: &[Life], to: Life) {
-        let life = self.0.entry(conn).or_insert(Life::Kept);
+impl LifecycleChecker {
+    fn transition(&mut self, conn: ConnId, from: &[ConnectionStage], to: ConnectionStage) {
+        let life = self.0.entry(conn).or_insert(ConnectionStage::Idle);
         assert!(from.contains(life), "{conn:?} was {life:?} and is to be {to:?}");
         *life = to;
     }
 
     pub(super) fn request(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Kept], Life::Asked);
+        self.transition(conn, &[ConnectionStage::Idle], ConnectionStage::AwaitingResponse);
     }
 
     pub(super) fn ask_body(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Asked], Life::Body);
+        self.transition(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Body);
     }
 
     pub(super) fn body(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Body], Life::Asked);
+        self.transition(conn, &[ConnectionStage::Body], ConnectionStage::AwaitingResponse);
     }
 
     pub(super) fn answer(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Asked], Life::Kept);
+        self.transition(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Idle);
     }
 
     pub(super) fn open(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Asked], Life::Open);
+        self.transition(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Open);
     }
 
     /// Checks that a message or a timer arrives only while the connection is open.
     pub(super) fn input(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Open], Life::Open);
+        self.transition(conn, &[ConnectionStage::Open], ConnectionStage::Open);
     }
 
     pub(super) fn closing(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Kept, Life::Asked, Life::Body, Life::Open], Life::Closing);
+        self.transition(
+            conn,
+            &[ConnectionStage::Idle, ConnectionStage::AwaitingResponse, ConnectionStage::Body, ConnectionStage::Open],
+            ConnectionStage::Closing,
+        );
     }
 
     pub(super) fn gone(&mut self, conn: ConnId) {
-        self.go(conn, &[Life::Closing], Life::Gone);
+        self.transition(conn, &[ConnectionStage::Closing], ConnectionStage::Gone);
     }
 
     /// Checks that every connection got both `on_closing` and `on_gone`.
     pub(super) fn check_all_gone(&self) {
-        assert!(self.0.values().all(|life| *life == Life::Gone), "{self:?}");
+        assert!(self.0.values().all(|life| *life == ConnectionStage::Gone), "{self:?}");
     }
 }
 
@@ -79,7 +83,7 @@ pub(super) struct Numbered<T> {
     lane: usize,
     number: u64,
     weight: usize,
-    what: T,
+    payload: T,
 }
 
 impl<T: Send + 'static> Mail for Numbered<T> {
@@ -94,23 +98,23 @@ impl<T: Send + 'static> Mail for Numbered<T> {
 
 /// Counts the messages sent and received, by lane and core.
 #[derive(Debug, Default)]
-pub(super) struct Order {
+pub(super) struct OrderChecker {
     sent: BTreeMap<(usize, CoreId), u64>,
-    came: BTreeMap<(usize, CoreId), u64>,
+    received: BTreeMap<(usize, CoreId), u64>,
 }
 
-impl Order {
-    pub(super) fn number<T>(&mut self, lane: usize, to: CoreId, weight: usize, what: T) -> Numbered<T> {
+impl OrderChecker {
+    pub(super) fn number<T>(&mut self, lane: usize, to: CoreId, weight: usize, payload: T) -> Numbered<T> {
         let sent = self.sent.entry((lane, to)).or_default();
         *sent += 1;
-        Numbered { lane, number: *sent, weight, what }
+        Numbered { lane, number: *sent, weight, payload }
     }
 
     /// Checks that a lane delivers its messages in order and without gaps.
     pub(super) fn take<T>(&mut self, from: CoreId, mail: Numbered<T>) -> T {
-        let came = self.came.entry((mail.lane, from)).or_default();
-        *came += 1;
-        assert_eq!(mail.number, *came, "mail of lane {} from {from:?}", mail.lane);
-        mail.what
+        let received = self.received.entry((mail.lane, from)).or_default();
+        *received += 1;
+        assert_eq!(mail.number, *received, "mail of lane {} from {from:?}", mail.lane);
+        mail.payload
     }
 }

@@ -89,7 +89,7 @@ pub(crate) struct Socket {
     /// Why the connection is closing. Once this is set, pushes fail, and it closes when its queue is empty.
     pub(crate) ending: Option<Ending>,
     /// Whether `on_closing` has been called.
-    pub(crate) told_closing: bool,
+    pub(crate) closing_reported: bool,
     pub(crate) alarm: Option<Deadline>,
     pub(crate) tell_drained: bool,
     pub(crate) parked: bool,
@@ -118,7 +118,7 @@ impl Socket {
             sent: 0,
             queued: 0,
             ending: None,
-            told_closing: false,
+            closing_reported: false,
             alarm: None,
             tell_drained: false,
             parked: false,
@@ -141,19 +141,19 @@ impl Socket {
         matches!(self.exchange, Exchange::Body { .. }) && !self.is_closing()
     }
 
-    /// Returns whether input is waiting, even if the connection is paused. With `deaf`, only a body counts.
-    pub(crate) fn has_unread(&self, deaf: bool) -> bool {
+    /// Returns whether input is waiting, even if the connection is paused. With `is_blocked`, only a body counts.
+    pub(crate) fn has_unread(&self, is_blocked: bool) -> bool {
         match (self.kind, &self.exchange) {
             (Kind::Http, Exchange::Body { .. }) => true,
-            (Kind::Http, Exchange::Idle) => !deaf && !self.requests.is_empty(),
+            (Kind::Http, Exchange::Idle) => !is_blocked && !self.requests.is_empty(),
             (Kind::Http, Exchange::Answer) | (Kind::Stream, _) => false,
-            (Kind::WebSocket, _) => !deaf && !self.inbox.is_empty(),
+            (Kind::WebSocket, _) => !is_blocked && !self.inbox.is_empty(),
         }
     }
 
     /// Returns whether waiting input can be delivered now.
-    pub(crate) fn has_input(&self, deaf: bool) -> bool {
-        self.has_unread(deaf) && !self.parked && !self.is_closing()
+    pub(crate) fn has_input(&self, is_blocked: bool) -> bool {
+        self.has_unread(is_blocked) && !self.parked && !self.is_closing()
     }
 
     /// Starts closing, and cancels the timer. The first reason is kept.

@@ -127,17 +127,17 @@ impl BodyDecoder {
         next.admit_length(bytes_max)?;
         loop {
             if let BodyState::Length(left) | BodyState::Content(left) = next.state {
-                let (content, behind) = rest.split_at(usize::try_from(left).unwrap_or(usize::MAX).min(rest.len()));
+                let (content, after) = rest.split_at(usize::try_from(left).unwrap_or(usize::MAX).min(rest.len()));
                 sink(content);
                 next.take_content(content.len() as u64);
-                rest = behind;
+                rest = after;
             }
             if next.is_done() {
                 break;
             }
-            let Some((&b, behind)) = rest.split_first() else { break };
+            let Some((&b, after)) = rest.split_first() else { break };
             next.state = next.step(b, bytes_max)?;
-            rest = behind;
+            rest = after;
         }
         *self = next;
         Ok(BodyProgress { consumed: input.len() - rest.len(), done: self.is_done() })

@@ -116,7 +116,7 @@ pub fn scan_members(text: &[u8], on_member: impl FnMut(MemberSpan)) -> Result<Do
         Err(_) => return Err(invalid_utf8(text)),
     };
     let mut scanner =
-        Scanner::<_, false> { bytes: text, place: ScanPlace::BEGINNING, on_member, slice: ScanSlice::default() };
+        Scanner::<_, false> { bytes: text, place: ScanPosition::BEGINNING, on_member, slice: ScanSlice::default() };
     let (kind, start, end) = match scanner.document() {
         Ok(document) => document,
         Err(Halt::Fault(fault)) => return Err(fault),
@@ -154,7 +154,7 @@ enum Halt {
 
 /// A scanner's position and nesting state.
 #[derive(Debug, Clone, Copy)]
-struct ScanPlace {
+struct ScanPosition {
     /// The next offset, at most the text's length.
     at: usize,
     /// Open containers, at most [`JSON_DEPTH_MAX`].
@@ -165,14 +165,14 @@ struct ScanPlace {
     member: MemberSpan,
 }
 
-impl ScanPlace {
+impl ScanPosition {
     const BEGINNING: Self = Self { at: 0, depth: 0, objects: 0, member: NO_MEMBER };
 }
 
 /// One pass over a text. Only a `SLICED` scanner can pause, so the other has no overhead for pausing.
 struct Scanner<'a, F, const SLICED: bool> {
     bytes: &'a [u8],
-    place: ScanPlace,
+    place: ScanPosition,
     on_member: F,
     slice: ScanSlice,
 }
@@ -262,7 +262,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     #[inline(always)]
     fn after_value(&mut self) -> Result<bool, Halt> {
         while self.place.depth > 0 {
-            self.tell();
+            self.report_member();
             if self.separator()? {
                 return Ok(true);
             }
@@ -272,7 +272,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
 
     /// Calls `on_member` if the value just scanned belongs to a top-level member.
     #[inline(always)]
-    fn tell(&mut self) {
+    fn report_member(&mut self) {
         if self.place.depth == 1 && self.place.objects & 1 == 1 {
             self.place.member.value_end = self.place.at as u32;
             (self.on_member)(self.place.member);
@@ -333,7 +333,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         let mut escaped = false;
         self.place.at += 1;
         if SLICED {
-            (self.place.at, escaped) = self.slice.come_to(start).unwrap_or((start + 1, false));
+            (self.place.at, escaped) = self.slice.progress_of(start).unwrap_or((start + 1, false));
         }
         loop {
             self.place.at = skip_plain(self.within_slice(), self.place.at);
@@ -407,7 +407,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         }
         let start = self.place.at;
         if SLICED {
-            (self.place.at, _) = self.slice.come_to(start).unwrap_or((start, false));
+            (self.place.at, _) = self.slice.progress_of(start).unwrap_or((start, false));
         }
         while self.peek().is_ascii_digit() && !(SLICED && self.place.at >= self.slice.stop) {
             self.place.at += 1;
@@ -436,7 +436,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         let start = self.place.at;
         // Resume only if whitespace starts here. Otherwise a run saved at this offset is a string's or a number's.
         if SLICED && matches!(self.peek(), b' ' | b'\t' | b'\n' | b'\r') {
-            (self.place.at, _) = self.slice.come_to(start).unwrap_or((start, false));
+            (self.place.at, _) = self.slice.progress_of(start).unwrap_or((start, false));
         }
         self.place.at = skip_white_space(self.within_slice(), self.place.at);
         self.pause_in(start, false)
@@ -454,8 +454,8 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
     fn pause_in(&mut self, start: usize, escaped: bool) -> Result<(), Halt> {
         if SLICED {
             let at = self.place.at;
-            if at - start >= NOTED_BYTES_MIN {
-                self.slice.note(start, at, escaped);
+            if at - start >= SAVED_RUN_BYTES_MIN {
+                self.slice.save(start, at, escaped);
             }
             if at >= self.slice.stop && at < self.bytes.len() {
                 return Err(Halt::Pause);
@@ -493,7 +493,7 @@ fn fault_kind(bytes: &[u8], at: usize, rule: &'static str) -> JsonFaultKind {
 }
 
 /// Shorter runs are rescanned after a pause instead of being saved.
-const NOTED_BYTES_MIN: usize = if cfg!(test) { 3 } else { 256 };
+const SAVED_RUN_BYTES_MIN: usize = if cfg!(test) { 3 } else { 256 };
 
 /// The end of the current slice, and the long runs of whitespace, digits or string content scanned since the last token
 /// boundary.
@@ -507,11 +507,11 @@ struct ScanSlice {
 
 impl ScanSlice {
     /// Returns the offset reached in the run that begins at `start`, and whether it contains escapes.
-    fn come_to(&self, start: usize) -> Option<(usize, bool)> {
+    fn progress_of(&self, start: usize) -> Option<(usize, bool)> {
         self.runs.iter().find(|(begun, ..)| *begun == start).map(|(_, at, escaped)| (*at, *escaped))
     }
 
-    fn note(&mut self, start: usize, at: usize, escaped: bool) {
+    fn save(&mut self, start: usize, at: usize, escaped: bool) {
         self.runs.retain(|(begun, ..)| *begun != start);
         self.runs.push((start, at, escaped));
     }

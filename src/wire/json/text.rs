@@ -24,10 +24,10 @@ const fn zero_bytes(word: u64) -> u64 {
 /// there is none.
 #[inline]
 pub(super) fn skip_plain(bytes: &[u8], mut at: usize) -> usize {
-    let long_from = at + WIDE;
+    let long_from = at + BLOCK_BYTES;
     loop {
         if at == long_from {
-            at = skip_plain_widely(bytes, at);
+            at = skip_plain_blocks(bytes, at);
         }
         let Some(chunk) = bytes.get(at..).and_then(<[u8]>::first_chunk::<8>) else { break };
         let word = u64::from_le_bytes(*chunk);
@@ -45,16 +45,16 @@ pub(super) fn skip_plain(bytes: &[u8], mut at: usize) -> usize {
 }
 
 /// The block size in bytes for scanning long strings.
-const WIDE: usize = 64;
+const BLOCK_BYTES: usize = 64;
 
 /// Skips whole blocks that contain no special byte. Kept separate because most strings are too short to benefit.
 #[inline(never)]
-fn skip_plain_widely(bytes: &[u8], mut at: usize) -> usize {
+fn skip_plain_blocks(bytes: &[u8], mut at: usize) -> usize {
     // Byte-sized flags and no early exit let the compiler vectorize this.
     let marks = |byte: u8| u8::from(byte == b'"') | u8::from(byte == b'\\') | u8::from(byte < 0x20);
-    let is_plain = |chunk: &[u8; WIDE]| chunk.iter().fold(0, |special, &byte| special | marks(byte)) == 0;
+    let is_plain = |chunk: &[u8; BLOCK_BYTES]| chunk.iter().fold(0, |special, &byte| special | marks(byte)) == 0;
     while bytes.get(at..).and_then(<[u8]>::first_chunk).is_some_and(is_plain) {
-        at += WIDE;
+        at += BLOCK_BYTES;
     }
     at
 }
@@ -184,9 +184,9 @@ pub fn unescape_into(raw: &str, out: &mut String) -> Result<(), LoneSurrogate> {
             Some('r') => '\r',
             Some('t') => '\t',
             Some('u') => {
-                let (character, behind) = code_point(characters.as_str())?;
+                let (character, after) = code_point(characters.as_str())?;
                 out.push(character);
-                rest = behind;
+                rest = after;
                 continue;
             }
             // In validated text, this is a quote, a backslash or a slash.
@@ -246,7 +246,7 @@ pub fn write_string(out: &mut Vec<u8>, text: &str) {
     loop {
         let (plain, special) = rest.split_at(skip_plain(rest, 0));
         out.extend_from_slice(plain);
-        let Some((&byte, behind)) = special.split_first() else {
+        let Some((&byte, after)) = special.split_first() else {
             break;
         };
         match byte {
@@ -261,7 +261,7 @@ pub fn write_string(out: &mut Vec<u8>, text: &str) {
                 out.push(HEX[usize::from(control & 0xF)]);
             }
         }
-        rest = behind;
+        rest = after;
     }
     out.push(b'"');
 }

@@ -90,23 +90,23 @@ mod tests {
     const GOOD: &str = "GET /socket HTTP/1.1\r\nHost: r\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-    fn judged(request: &str) -> Handshake {
+    fn validate(request: &str) -> Handshake {
         Handshake::of(&RequestHead::decode_whole(request.as_bytes()).expect(request))
     }
 
     fn with(from: &str, to: &str) -> Handshake {
         assert!(GOOD.contains(from), "{from}");
-        judged(&GOOD.replace(from, to))
+        validate(&GOOD.replace(from, to))
     }
 
     #[test]
     fn matches_the_rfc_example() {
-        assert_eq!(judged(GOOD), Handshake::Accept(*b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
+        assert_eq!(validate(GOOD), Handshake::Accept(*b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
     }
 
     #[test]
     fn names_and_tokens_come_in_any_case_and_in_lists() {
-        let accepted = judged(GOOD);
+        let accepted = validate(GOOD);
         for (from, to) in [
             ("Upgrade: websocket", "UPGRADE: WebSocket"),
             ("Upgrade: websocket", "Upgrade: h2c , websocket"),

@@ -94,7 +94,7 @@ pub struct MessageDecoder {
     message_bytes_max: u32,
     next_bytes_max: u32,
     fragments_max: u32,
-    reads_past: bool,
+    discards_messages: bool,
     ended: bool,
     /// Whether permessage-deflate was negotiated.
     accepts_compressed: bool,
@@ -168,7 +168,7 @@ impl From<Fault> for DecodeStop {
 /// The state and limits that the next frame is checked against.
 #[derive(Debug, Clone, Copy)]
 struct Rules {
-    reads_past: bool,
+    discards_messages: bool,
     accepts_compressed: bool,
     /// The incomplete message's size so far, and whether it is compressed.
     open: Option<(usize, bool)>,
@@ -192,7 +192,7 @@ impl MessageDecoder {
             message_bytes_max: bound(message_bytes_max),
             next_bytes_max: bound(first_bytes_max.min(message_bytes_max)),
             fragments_max: bound(fragments_max),
-            reads_past: false,
+            discards_messages: false,
             ended: false,
             accepts_compressed: false,
             is_memory_scarce: false,
@@ -223,7 +223,7 @@ impl MessageDecoder {
 
     /// Discards the incomplete message and all later ones. Control frames are still decoded.
     pub fn read_past_messages(&mut self) {
-        self.reads_past = true;
+        self.discards_messages = true;
         if let Some(partial) = &mut self.partial {
             partial.message = None;
         }
@@ -299,7 +299,7 @@ impl MessageDecoder {
 
     fn rules(&self) -> Rules {
         Rules {
-            reads_past: self.reads_past,
+            discards_messages: self.discards_messages,
             accepts_compressed: self.accepts_compressed,
             open: self.open_message().map(|message| (message.len(), message.is_compressed())),
             message_bytes_max: self.message_bytes_max,
@@ -360,7 +360,7 @@ impl MessageDecoder {
 
     /// Starts a frame whose header has passed [`Rules::admit`].
     fn begin(&mut self, head: &FrameHead, is_compressed: bool) -> Result<OpenFrame, DecodeStop> {
-        if is_compressed && !self.reads_past {
+        if is_compressed && !self.discards_messages {
             self.partial_mut().message = Some(Assembly::compressed());
             self.inflate_work += if self.is_memory_scarce { PAUSE_WORK } else { MESSAGE_WORK };
         }
@@ -397,7 +397,7 @@ impl MessageDecoder {
     fn take_data(&mut self, mut frame: OpenFrame, input: &mut Input<'_>) -> Result<Option<FoundFrame>, Fault> {
         let is_fresh = frame.taken == 0 && frame.opcode != Opcode::Continuation;
         let piece = frame.take(input);
-        if self.reads_past {
+        if self.discards_messages {
             if frame.left > 0 {
                 self.partial_mut().frame = Some(frame);
             }
@@ -491,7 +491,7 @@ impl Rules {
 
     /// Checks that a frame may follow here (§5.4), and that it is not too large.
     fn admit(self, opcode: Opcode, payload_bytes: u64, is_compressed: bool) -> Result<(), DecodeStop> {
-        if opcode.is_control() || self.reads_past {
+        if opcode.is_control() || self.discards_messages {
             return Ok(());
         }
         let (before, is_compressed) = match (opcode, self.open) {

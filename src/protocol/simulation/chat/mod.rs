@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::rules::{GROUP, Lives, Numbered, Order};
+use super::rules::{GROUP, LifecycleChecker, Numbered, OrderChecker};
 use crate::engine::service::{
     ConnId, CoreId, Ending, Flow, Group, Lane, LateInput, Liveness, Message, Post, Pushed, Response, Verdict,
     WebSocketClose, WebSocketRules, WebSocketUpgrade, Work,
@@ -30,7 +30,7 @@ const PATHS: &[Path<()>] =
 
 /// A chat message: its sender, and its sequence number for that sender.
 #[derive(Debug, Clone, Copy)]
-struct Word {
+struct ChatMessage {
     speaker: usize,
     number: u64,
 }
@@ -38,9 +38,9 @@ struct Word {
 #[derive(Debug)]
 enum ChatMail {
     /// A broadcast to all cores.
-    Said(Word),
+    Broadcast(ChatMessage),
     /// The archive's confirmation that it stored this connection's message.
-    Filed(ConnId, Word),
+    Archived(ConnId, ChatMessage),
 }
 
 type Out<'a> = &'a mut dyn Post<Numbered<ChatMail>>;
@@ -48,34 +48,34 @@ type Out<'a> = &'a mut dyn Post<Numbered<ChatMail>>;
 #[derive(Debug, Default)]
 struct Member {
     /// The number of messages received.
-    came: u64,
+    received: u64,
     parked: bool,
     awaits_drained: bool,
 }
 
 #[derive(Debug, Default)]
 struct Chat {
-    lives: Lives,
-    order: Order,
+    lifecycles: LifecycleChecker,
+    order: OrderChecker,
     members: BTreeMap<ConnId, Member>,
     /// Messages for the archive to collect.
-    to_file: VecDeque<(ConnId, Word)>,
+    to_archive: VecDeque<(ConnId, ChatMessage)>,
     /// The number of messages that the archive has not confirmed.
-    unfiled: usize,
+    unconfirmed: usize,
     /// The number of messages accepted.
     taken: u64,
 }
 
 impl Chat {
-    fn tell_all(&mut self, out: Out<'_>, word: Word) {
+    fn broadcast(&mut self, out: Out<'_>, chat_message: ChatMessage) {
         for to in (0..out.out().cores()).map(|core| CoreId(u16::try_from(core).unwrap())) {
-            out.mail_fanout(to, self.order.number(FANOUT, to, 0, ChatMail::Said(word)));
+            out.mail_fanout(to, self.order.number(FANOUT, to, 0, ChatMail::Broadcast(chat_message)));
         }
     }
 
-    fn deliver(&self, out: Out<'_>, word: Word) {
+    fn deliver(&self, out: Out<'_>, chat_message: ChatMessage) {
         let mut frame = Vec::new();
-        encode_text(&mut frame, format!("{} {}", word.speaker, word.number).as_bytes());
+        encode_text(&mut frame, format!("{} {}", chat_message.speaker, chat_message.number).as_bytes());
         let run = out.outbox().write_run(Lane(5), &frame);
         for &conn in self.members.keys() {
             if out.outbox().push_run(conn, run, Room::Whole, 0) == Pushed::Full {
@@ -95,8 +95,8 @@ impl Protocol for Chat {
     }
 
     fn on_request(&mut self, _: Out<'_>, conn: ConnId, (): (), request: &Request<'_>) -> Verdict {
-        self.lives.request(conn);
-        self.lives.open(conn);
+        self.lifecycles.request(conn);
+        self.lifecycles.open(conn);
         self.members.insert(conn, Member::default());
         let Handshake::Accept(accept) = Handshake::of(request.head) else { panic!("it is an upgrade") };
         let rules = WebSocketRules {
@@ -117,31 +117,31 @@ impl Protocol for Chat {
     fn health(&self, _: &mut ObjectWriter) {}
 
     fn on_message(&mut self, out: Out<'_>, conn: ConnId, message: Message<'_>) -> Flow {
-        self.lives.input(conn);
+        self.lifecycles.input(conn);
         let Message::Text(text) = message else { panic!("no message is too large") };
         let words: Vec<&str> = std::str::from_utf8(&text).unwrap().split(' ').collect();
-        let word = Word { speaker: words[0].parse().unwrap(), number: words[1].parse().unwrap() };
+        let chat_message = ChatMessage { speaker: words[0].parse().unwrap(), number: words[1].parse().unwrap() };
         let member = self.members.get_mut(&conn).unwrap();
         assert!(!member.parked, "who is parked is read no further");
-        assert_eq!(member.came, word.number, "messages come in order, each once");
-        member.came += 1;
+        assert_eq!(member.received, chat_message.number, "messages come in order, each once");
+        member.received += 1;
         self.taken += 1;
         match words[2] {
             "file" => {
                 member.parked = true;
-                self.to_file.push_back((conn, word));
-                self.unfiled += 1;
+                self.to_archive.push_back((conn, chat_message));
+                self.unconfirmed += 1;
                 return Flow::Park;
             }
             "blink" => {
                 if !std::mem::replace(&mut member.awaits_drained, true) {
                     out.outbox().notify_drained(conn);
                 }
-                self.tell_all(out, word);
+                self.broadcast(out, chat_message);
                 out.outbox().resume(conn);
                 return Flow::Park;
             }
-            _ => self.tell_all(out, word),
+            _ => self.broadcast(out, chat_message),
         }
         Flow::Continue
     }
@@ -159,18 +159,18 @@ impl Protocol for Chat {
 
     fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: Numbered<ChatMail>) {
         match self.order.take(from, mail) {
-            ChatMail::Said(word) => {
+            ChatMail::Broadcast(chat_message) => {
                 assert!(usize::from(from.0) < out.out().cores());
-                self.deliver(out, word);
+                self.deliver(out, chat_message);
             }
-            ChatMail::Filed(conn, word) => {
+            ChatMail::Archived(conn, chat_message) => {
                 assert_eq!(from, CoreId::OUTSIDE);
-                self.unfiled -= 1;
+                self.unconfirmed -= 1;
                 if let Some(member) = self.members.get_mut(&conn) {
                     member.parked = false;
                     out.outbox().resume(conn);
                 }
-                self.tell_all(out, word);
+                self.broadcast(out, chat_message);
             }
         }
     }
@@ -180,13 +180,13 @@ impl Protocol for Chat {
     }
 
     fn on_closing(&mut self, out: Out<'_>, conn: ConnId) {
-        self.lives.closing(conn);
+        self.lifecycles.closing(conn);
         self.members.remove(&conn);
         assert_eq!(out.outbox().push(conn, b"", 0), Pushed::Gone, "nothing more is for it");
     }
 
     fn on_gone(&mut self, _: Out<'_>, conn: ConnId, _: Ending) {
-        self.lives.gone(conn);
+        self.lifecycles.gone(conn);
     }
 
     fn hears_late(&self, input: LateInput<'_>) -> bool {
@@ -194,7 +194,7 @@ impl Protocol for Chat {
     }
 
     fn is_quiescent(&self) -> bool {
-        self.unfiled == 0
+        self.unconfirmed == 0
     }
 
     fn on_goodbye(&mut self, out: Out<'_>) -> Work {

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{Chat, ChatMail, Word};
+use super::{Chat, ChatMail, ChatMessage};
 use crate::engine::service::{Admits, ConnId, CoreId};
 use crate::limits::Limits;
 use crate::protocol::simulation::machine::drain::Stage;
 use crate::protocol::simulation::machine::{At, Machine};
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::rules::Order;
+use crate::protocol::simulation::rules::OrderChecker;
 use crate::protocol::simulation::run_seeds;
 use crate::protocol::simulation::socket::Ask;
 use crate::wire::websocket::frame::frame_len;
@@ -17,7 +17,7 @@ use crate::wire::websocket::frame::frame_len;
 const SEEDS: u64 = 300;
 const STEPS: usize = 250;
 /// The size of an archive reply. A small ingest queue holds only a few more of these than one iteration takes.
-const FILED_BYTES: usize = 900;
+const ARCHIVE_REPLY_BYTES: usize = 900;
 
 struct Peer {
     at: At,
@@ -27,14 +27,14 @@ struct Peer {
     rest: Vec<u8>,
     /// The last sequence number received from each sender.
     last: BTreeMap<usize, u64>,
-    heard: u64,
+    received_messages: u64,
 }
 
 /// A simulated background thread that confirms messages in random order.
 #[derive(Default)]
 struct Archive {
-    order: Order,
-    to_file: Vec<(usize, ConnId, Word)>,
+    order: OrderChecker,
+    to_archive: Vec<(usize, ConnId, ChatMessage)>,
 }
 
 struct World {
@@ -62,7 +62,14 @@ impl World {
 
     fn connect(&mut self, core: usize) {
         let at = self.machine.connect(core, Ask::upgrade("/chat"));
-        self.peers.push(Peer { at, name: self.names, sent: 0, rest: Vec::new(), last: BTreeMap::new(), heard: 0 });
+        self.peers.push(Peer {
+            at,
+            name: self.names,
+            sent: 0,
+            rest: Vec::new(),
+            last: BTreeMap::new(),
+            received_messages: 0,
+        });
         self.names += 1;
     }
 
@@ -86,7 +93,7 @@ impl World {
             (14, _) => self.machine.sleep(core, &mut self.random),
             _ => self.machine.turn(core, &mut self.random),
         }
-        self.hear();
+        self.receive();
     }
 
     fn speak(&mut self, peer: usize) {
@@ -100,13 +107,13 @@ impl World {
     }
 
     /// Processes what the clients have received, and removes closed connections.
-    fn hear(&mut self) {
+    fn receive(&mut self) {
         let machine = &mut self.machine;
         self.peers.retain_mut(|peer| {
             let socket = machine.socket(peer.at).unwrap();
             let received = std::mem::take(&mut socket.received);
             let is_over = socket.is_closing() && socket.queued == 0;
-            peer.hear(&received);
+            peer.receive(&received);
             if is_over {
                 let _unseen = machine.disconnect(peer.at);
             }
@@ -121,16 +128,16 @@ impl World {
                 self.archive.work(&mut self.machine, &mut self.random);
                 self.machine.turn(core, &mut self.random);
             }
-            self.hear();
+            self.receive();
         }
         self.machine.rest(&mut self.random);
-        self.hear();
+        self.receive();
     }
 
     fn check(&self) {
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
         let witness = &self.peers[WITNESS];
-        assert_eq!(witness.heard, taken, "what was taken in is heard");
+        assert_eq!(witness.received_messages, taken, "what was taken in is heard");
         for peer in &self.peers {
             let last = witness.last.get(&peer.name).map_or(0, |last| last + 1);
             assert_eq!(last, peer.sent, "all that {} said is heard", peer.name);
@@ -149,16 +156,16 @@ impl World {
         let witness = &mut self.peers[WITNESS];
         let socket = self.machine.socket(witness.at).unwrap();
         socket.flush();
-        witness.hear(&std::mem::take(&mut socket.received));
+        witness.receive(&std::mem::take(&mut socket.received));
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
-        assert_eq!(witness.heard, taken, "what was taken in is heard before the goodbye");
+        assert_eq!(witness.received_messages, taken, "what was taken in is heard before the goodbye");
     }
 
-    fn part_from_all(&mut self) {
+    fn disconnect_all(&mut self) {
         for peer in self.peers.drain(..) {
             let _unseen = self.machine.disconnect(peer.at);
         }
-        self.machine.cores.iter().for_each(|core| core.protocol.lives.check_all_gone());
+        self.machine.cores.iter().for_each(|core| core.protocol.lifecycles.check_all_gone());
     }
 }
 
@@ -166,27 +173,32 @@ impl Archive {
     /// Collects the cores' messages, and confirms some of them.
     fn work(&mut self, machine: &mut Machine<Chat>, random: &mut Random) {
         for (index, core) in machine.cores.iter_mut().enumerate() {
-            self.to_file.extend(core.protocol.to_file.drain(..).map(|(conn, word)| (index, conn, word)));
+            self.to_archive
+                .extend(core.protocol.to_archive.drain(..).map(|(conn, chat_message)| (index, conn, chat_message)));
         }
         for _ in 0..random.below(4) {
-            if self.to_file.is_empty() {
+            if self.to_archive.is_empty() {
                 return;
             }
-            let at = random.index(self.to_file.len());
-            let (core, conn, word) = self.to_file[at];
+            let at = random.index(self.to_archive.len());
+            let (core, conn, chat_message) = self.to_archive[at];
             let lane = random.pick(&[INGEST, FANOUT]);
             if lane == INGEST && machine.room(core) < Admits::Everything {
                 continue;
             }
-            self.to_file.swap_remove(at);
+            self.to_archive.swap_remove(at);
             let to = CoreId(u16::try_from(core).unwrap());
-            machine.post(core, lane, self.order.number(lane, to, FILED_BYTES, ChatMail::Filed(conn, word)));
+            machine.post(
+                core,
+                lane,
+                self.order.number(lane, to, ARCHIVE_REPLY_BYTES, ChatMail::Archived(conn, chat_message)),
+            );
         }
     }
 }
 
 impl Peer {
-    fn hear(&mut self, received: &[u8]) {
+    fn receive(&mut self, received: &[u8]) {
         self.rest.extend_from_slice(received);
         while let Some(len) = frame_len(&self.rest).filter(|len| *len <= self.rest.len()) {
             let frame: Vec<u8> = self.rest.drain(..len).collect();
@@ -195,7 +207,7 @@ impl Peer {
             let number: u64 = number.parse().unwrap();
             let before = self.last.insert(speaker.parse().unwrap(), number);
             assert!(before.is_none_or(|before| before + 1 == number), "{before:?} is followed by {number}");
-            self.heard += 1;
+            self.received_messages += 1;
         }
     }
 }
@@ -211,7 +223,7 @@ fn websockets_and_background_messages_follow_the_protocol_rules() {
         } else {
             world.drain();
         }
-        world.part_from_all();
+        world.disconnect_all();
         world.machine.trace()
     });
 }

@@ -2,7 +2,7 @@
 
 use crate::engine::service::{ConnId, LateInput, Work};
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::{Core, Letter, Machine};
+use crate::protocol::simulation::machine::{Core, LaneEntry, Machine};
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::{Exchange, Kind, Socket};
@@ -30,7 +30,7 @@ impl<P: Protocol> Core<P> {
 
     /// Returns whether the shutdown blocks a connection's input, apart from a body in flight. Input that passes
     /// `hears_late` is accepted until the ingest lane ends.
-    pub(in crate::protocol::simulation) fn is_deaf_to(&self, conn: ConnId, socket: &Socket) -> bool {
+    pub(in crate::protocol::simulation) fn blocks_input_of(&self, conn: ConnId, socket: &Socket) -> bool {
         match (self.stage, socket.kind, socket.requests.front()) {
             (Stage::Serve, _, _) => false,
             (Stage::Answer, Kind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
@@ -42,7 +42,7 @@ impl<P: Protocol> Core<P> {
         }
     }
 
-    fn owes_answers(&self) -> bool {
+    fn has_unanswered_requests(&self) -> bool {
         let owes = |kind, exchange: &Exchange| kind == Kind::Http && matches!(exchange, Exchange::Answer);
         self.out.sockets.values().any(|socket| !socket.is_closing() && owes(socket.kind, &socket.exchange))
     }
@@ -90,7 +90,7 @@ impl<P: Protocol> Machine<P> {
         }
         match node.stage {
             Stage::Answer if node.protocol.is_quiescent() => {
-                assert!(!node.owes_answers(), "a quiescent service has answered every request");
+                assert!(!node.has_unanswered_requests(), "a quiescent service has answered every request");
                 self.end_lane(core, INGEST);
                 Some(Stage::Own)
             }
@@ -108,7 +108,7 @@ impl<P: Protocol> Machine<P> {
     fn end_lane(&mut self, from: usize, lane: usize) {
         self.cores[from].out.ended[lane] = true;
         for core in &mut self.cores {
-            core.lanes[lane][from].push_back(Letter::End);
+            core.lanes[lane][from].push_back(LaneEntry::End);
         }
     }
 }

@@ -15,8 +15,8 @@ impl<P: Protocol> Machine<P> {
     pub(in crate::protocol::simulation) fn take_input(&mut self, at: At) -> bool {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get(&at.conn) else { return false };
-        let deaf = core.is_deaf_to(at.conn, socket);
-        let Some(socket) = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.has_input(deaf)) else {
+        let is_blocked = core.blocks_input_of(at.conn, socket);
+        let Some(socket) = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.has_input(is_blocked)) else {
             return false;
         };
         match (socket.kind, &mut socket.exchange) {

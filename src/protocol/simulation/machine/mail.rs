@@ -8,7 +8,7 @@ use crate::engine::service::extra::AnyMail;
 use crate::engine::service::{Admits, CoreId, Mail};
 use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{Letter, Machine};
+use crate::protocol::simulation::machine::{LaneEntry, Machine};
 use crate::protocol::simulation::outbox::Weighed;
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
@@ -18,7 +18,7 @@ impl<P: Protocol> Machine<P> {
     pub(in crate::protocol::simulation) fn dispatch(&mut self, from: usize) {
         while let Some((ingest, to, mail)) = self.cores[from].out.mail.pop_front() {
             let lane = if ingest { INGEST } else { FANOUT };
-            self.cores[usize::from(to.0)].lanes[lane][from].push_back(Letter::Mail(mail));
+            self.cores[usize::from(to.0)].lanes[lane][from].push_back(LaneEntry::Mail(mail));
         }
     }
 
@@ -36,7 +36,7 @@ impl<P: Protocol> Machine<P> {
             if lane == INGEST {
                 self.ingest_bytes[to].fetch_add(mail.weight, Ordering::Relaxed);
             }
-            core.lanes[lane][outside].push_back(Letter::Mail(mail));
+            core.lanes[lane][outside].push_back(LaneEntry::Mail(mail));
         }
     }
 
@@ -60,7 +60,7 @@ impl<P: Protocol> Machine<P> {
             let (lane, from) = waiting[random.index(waiting.len())];
             (lane, from).hash(&mut node.out.trace);
             match node.lanes[lane][from].pop_front() {
-                Some(Letter::Mail(Weighed { mail, weight })) => {
+                Some(LaneEntry::Mail(Weighed { mail, weight })) => {
                     assert_eq!(mail.group(), node.protocol.group(), "mail is paced with its protocol");
                     if lane == INGEST {
                         self.ingest_bytes[core].fetch_sub(weight, Ordering::Relaxed);
@@ -71,7 +71,7 @@ impl<P: Protocol> Machine<P> {
                         AnyMail::Extra(mail) => node.protocol.on_extra_mail(&mut node.out, from, mail),
                     }
                 }
-                Some(Letter::End) => node.ends[lane] += 1,
+                Some(LaneEntry::End) => node.ends[lane] += 1,
                 None => return,
             }
             self.dispatch(core);

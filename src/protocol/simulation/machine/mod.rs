@@ -30,7 +30,7 @@ pub(crate) struct At {
 
 /// An entry in a queue between cores.
 #[derive(Debug)]
-pub(in crate::protocol::simulation) enum Letter<M> {
+pub(in crate::protocol::simulation) enum LaneEntry<M> {
     Mail(Weighed<M>),
     /// The sender has finished with this queue.
     End,
@@ -40,7 +40,7 @@ pub(crate) struct Core<P: Protocol> {
     pub(crate) protocol: P,
     pub(crate) out: SimOutbox<P::Mail>,
     /// Incoming messages, by lane and sender. The last sender stands for background threads.
-    pub(in crate::protocol::simulation) lanes: [Vec<VecDeque<Letter<P::Mail>>>; 2],
+    pub(in crate::protocol::simulation) lanes: [Vec<VecDeque<LaneEntry<P::Mail>>>; 2],
     /// The number of end markers received on each lane.
     pub(in crate::protocol::simulation) ends: [usize; 2],
     pub(in crate::protocol::simulation) stage: Stage,
@@ -59,16 +59,17 @@ impl<P: Protocol> Core<P> {
     fn is_idle(&self) -> bool {
         let mut sockets = self.out.sockets.iter();
         self.work == Work::Idle
-            && !self.out.waits.get()
+            && !self.out.saw_backpressure.get()
             && !self.protocol.next_deadline().is_some_and(|deadline| deadline.is_due(self.out.now))
             && self.lanes.iter().flatten().all(VecDeque::is_empty)
-            && !sockets.any(|(conn, socket)| socket.has_input(self.is_deaf_to(*conn, socket)))
+            && !sockets.any(|(conn, socket)| socket.has_input(self.blocks_input_of(*conn, socket)))
     }
 
     /// Returns whether the core is idle and also has no unsent output or unread input.
     fn is_at_rest(&self) -> bool {
-        let is_unread =
-            |conn: &ConnId, socket: &Socket| socket.has_unread(self.is_deaf_to(*conn, socket)) && !socket.is_closing();
+        let is_unread = |conn: &ConnId, socket: &Socket| {
+            socket.has_unread(self.blocks_input_of(*conn, socket)) && !socket.is_closing()
+        };
         let mut sockets = self.out.sockets.iter();
         self.is_idle()
             && sockets.all(|(conn, socket)| socket.queued == 0 && !socket.tell_drained && !is_unread(conn, socket))
@@ -130,7 +131,7 @@ impl<P: Protocol> Machine<P> {
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return Vec::new() };
         socket.end(Ending::Peer);
-        self.tell_endings(at.core);
+        self.report_closing(at.core);
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.remove(&at.conn) else { return Vec::new() };
         node.protocol.on_gone(&mut node.out, at.conn, socket.ending.unwrap_or(Ending::Peer));
@@ -166,8 +167,8 @@ impl<P: Protocol> Machine<P> {
         let node = &mut self.cores[core];
         node.out.admits = node.out.admits.min(admits.unwrap_or(Admits::Everything));
         node.out.pass(random.below(20));
-        node.out.waits.set(false);
-        self.ring_alarms(core, random);
+        node.out.saw_backpressure.set(false);
+        self.fire_timers(core, random);
         for conn in self.conns(core) {
             for _ in 0..random.below(6) {
                 if !self.take_input(At { core, conn }) {
@@ -175,7 +176,7 @@ impl<P: Protocol> Machine<P> {
                 }
             }
         }
-        self.tell_endings(core);
+        self.report_closing(core);
         self.dispatch(core);
         self.take_mail(core, random);
         for _ in 0..=random.below(2) {
@@ -184,7 +185,7 @@ impl<P: Protocol> Machine<P> {
             self.dispatch(core);
         }
         self.flush(core, random);
-        self.tell_endings(core);
+        self.report_closing(core);
         self.dispatch(core);
         self.cores[core].out.end_turn(random.chance(1, 3));
     }
@@ -205,7 +206,7 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Fires due timers. A timer may be late, but never early.
-    fn ring_alarms(&mut self, core: usize, random: &mut Random) {
+    fn fire_timers(&mut self, core: usize, random: &mut Random) {
         let node = &mut self.cores[core];
         let now = node.out.now;
         let due = |socket: &Socket| socket.alarm.is_some_and(|alarm| alarm.is_due(now));
@@ -225,12 +226,12 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Calls `on_closing` once for each connection that has started to close.
-    fn tell_endings(&mut self, core: usize) {
+    fn report_closing(&mut self, core: usize) {
         let node = &mut self.cores[core];
         let sockets = node.out.sockets.iter_mut();
         let mut told = Vec::new();
         for (conn, socket) in sockets.filter(|(_, socket)| socket.is_closing()) {
-            if !std::mem::replace(&mut socket.told_closing, true) {
+            if !std::mem::replace(&mut socket.closing_reported, true) {
                 told.push(*conn);
             }
         }

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::rules::{GROUP, Lives, Numbered, Order};
+use super::rules::{GROUP, LifecycleChecker, Numbered, OrderChecker};
 use crate::base::time::Deadline;
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, HttpFault, Lane, Post, Pushed, Response, Verdict,
@@ -63,14 +63,14 @@ type Out<'a> = &'a mut dyn Post<Numbered<Note>>;
 
 #[derive(Debug, Default)]
 struct Notes {
-    lives: Lives,
-    order: Order,
+    lifecycles: LifecycleChecker,
+    order: OrderChecker,
     /// Each stream's next heartbeat time.
     streams: BTreeMap<ConnId, Deadline>,
     /// Notes held back by backpressure, with their owners.
     waiting: VecDeque<(CoreId, Note)>,
     /// Connections whose POST awaits a response.
-    owed: BTreeSet<ConnId>,
+    unanswered: BTreeSet<ConnId>,
     later: BTreeSet<(Deadline, ConnId)>,
     /// The number of notes that this core has numbered.
     taken: u64,
@@ -121,7 +121,7 @@ impl Protocol for Notes {
 
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, endpoint: Endpoint, request: &Request<'_>) -> Verdict {
         assert!(!self.is_draining, "a process that drains takes no request");
-        self.lives.request(conn);
+        self.lifecycles.request(conn);
         let now = out.out().now();
         match endpoint {
             Endpoint::Stream => {
@@ -133,13 +133,13 @@ impl Protocol for Notes {
                     heartbeat_interval: Duration::MAX,
                 };
                 out.outbox().open_event_stream(conn, open);
-                self.lives.open(conn);
+                self.lifecycles.open(conn);
                 out.outbox().arm(conn, now.after(BEAT));
                 self.streams.insert(conn, now.after(BEAT));
                 Verdict::Later
             }
             Endpoint::Post => {
-                self.lives.ask_body(conn);
+                self.lifecycles.ask_body(conn);
                 Verdict::ReadBody { tag: 7, bytes_max: BODY_BYTES_MAX }
             }
             Endpoint::Later => {
@@ -147,7 +147,7 @@ impl Protocol for Notes {
                 Verdict::Later
             }
             Endpoint::Show => {
-                self.lives.answer(conn);
+                self.lifecycles.answer(conn);
                 Verdict::Respond(answer(200, request.segment.unwrap().to_owned().into_bytes()))
             }
         }
@@ -162,14 +162,14 @@ impl Protocol for Notes {
 
     fn on_body(&mut self, out: Out<'_>, conn: ConnId, tag: u32, text: Vec<u8>) {
         assert_eq!(tag, 7);
-        self.lives.body(conn);
-        self.owed.insert(conn);
+        self.lifecycles.body(conn);
+        self.unanswered.insert(conn);
         let owner = CoreId(u16::from(text[0]) % u16::try_from(out.out().cores()).unwrap());
         self.waiting.push_back((owner, Note::Posted { text, conn }));
     }
 
     fn on_alarm(&mut self, out: Out<'_>, conn: ConnId) {
-        self.lives.input(conn);
+        self.lifecycles.input(conn);
         let now = out.out().now();
         let beat = self.streams.get_mut(&conn).unwrap();
         assert!(beat.is_due(now), "an alarm never comes early");
@@ -199,8 +199,8 @@ impl Protocol for Notes {
                 self.deliver(out, &format!("data: {} {number} {text}\n\n", from.0));
             }
             Note::Answer { number, conn } => {
-                if self.owed.remove(&conn) {
-                    self.lives.answer(conn);
+                if self.unanswered.remove(&conn) {
+                    self.lifecycles.answer(conn);
                     out.outbox().respond(conn, answer(202, number.to_string().into_bytes()));
                 }
             }
@@ -211,7 +211,7 @@ impl Protocol for Notes {
         let now = out.out().now();
         while let Some((_, conn)) = self.later.first().filter(|(due, _)| due.is_due(now)).copied() {
             self.later.pop_first();
-            self.lives.answer(conn);
+            self.lifecycles.answer(conn);
             out.outbox().respond(conn, answer(200, b"later".as_slice()));
         }
         self.hand_over(out)
@@ -222,14 +222,14 @@ impl Protocol for Notes {
     }
 
     fn on_closing(&mut self, _: Out<'_>, conn: ConnId) {
-        self.lives.closing(conn);
+        self.lifecycles.closing(conn);
         self.streams.remove(&conn);
-        self.owed.remove(&conn);
+        self.unanswered.remove(&conn);
         self.later.retain(|(_, other)| *other != conn);
     }
 
     fn on_gone(&mut self, _: Out<'_>, conn: ConnId, _: Ending) {
-        self.lives.gone(conn);
+        self.lifecycles.gone(conn);
     }
 
     fn on_drain(&mut self, _: Out<'_>) {
@@ -237,7 +237,7 @@ impl Protocol for Notes {
     }
 
     fn is_quiescent(&self) -> bool {
-        self.owed.is_empty() && self.later.is_empty() && self.waiting.is_empty()
+        self.unanswered.is_empty() && self.later.is_empty() && self.waiting.is_empty()
     }
 
     fn on_goodbye(&mut self, out: Out<'_>) -> Work {

@@ -56,7 +56,7 @@ impl World {
     }
 
     /// Returns a random request and its expected response.
-    fn draw_ask(&mut self) -> (Ask, (u16, Option<&'static str>)) {
+    fn random_request(&mut self) -> (Ask, (u16, Option<&'static str>)) {
         let bytes = match self.random.below(8) {
             0 => return (Ask::new("GET /notes/later", ""), (200, Some("later"))),
             1 => return (Ask::new("GET /notes/one%20two", ""), (200, Some("one%20two"))),
@@ -80,12 +80,12 @@ impl World {
         match self.random.below(20) {
             0 if self.peers.len() < 12 => self.connect(core, Ask::new("GET /notes", ""), true),
             1..=3 if self.peers.len() < 12 => {
-                let (ask, answer) = self.draw_ask();
+                let (ask, answer) = self.random_request();
                 self.connect(core, ask, false);
                 self.peers.last_mut().unwrap().expected.push_back(answer);
             }
             4..=7 => {
-                let (ask, answer) = self.draw_ask();
+                let (ask, answer) = self.random_request();
                 if let Some(index) = self.any(false) {
                     let at = self.peers[index].at;
                     self.machine.socket(at).unwrap().requests.push_back(ask);
@@ -119,7 +119,7 @@ impl World {
             13 => self.machine.sleep(core, &mut self.random),
             _ => self.machine.turn(core, &mut self.random),
         }
-        self.hear();
+        self.receive();
     }
 
     /// Picks a random stream or non-stream client other than [`WITNESS`].
@@ -130,14 +130,14 @@ impl World {
     }
 
     /// Processes what the clients have received, and removes closed connections.
-    fn hear(&mut self) {
+    fn receive(&mut self) {
         let machine = &mut self.machine;
         self.peers.retain_mut(|peer| {
             let socket = machine.socket(peer.at).unwrap();
             let received = std::mem::take(&mut socket.received);
             let answers = std::mem::take(&mut socket.answers);
             let is_over = socket.is_closing() && socket.queued == 0;
-            peer.hear(&received);
+            peer.receive(&received);
             for answer in answers {
                 let (status, body) = peer.expected.pop_front().expect("one answer per request");
                 assert_eq!(answer.status, status);
@@ -154,7 +154,7 @@ impl World {
     fn settle(&mut self) {
         for _ in 0..50 {
             self.machine.rest(&mut self.random);
-            self.hear();
+            self.receive();
             if self.peers.iter().all(|peer| peer.expected.is_empty()) {
                 return;
             }
@@ -173,7 +173,7 @@ impl World {
         }
         let beats = self.peers[WITNESS].beats;
         (0..20).for_each(|_| self.machine.sleep(0, &mut self.random));
-        self.hear();
+        self.receive();
         assert!(self.peers[WITNESS].beats > beats, "an alarm wakes a core that sleeps");
     }
 
@@ -187,22 +187,22 @@ impl World {
             let socket = self.machine.socket(peer.at).unwrap();
             socket.window = usize::MAX;
             socket.flush();
-            peer.hear(&std::mem::take(&mut socket.received));
+            peer.receive(&std::mem::take(&mut socket.received));
         }
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
         assert_eq!(self.peers[WITNESS].notes, taken, "what was taken is told before the goodbye");
     }
 
-    fn part_from_all(&mut self) {
+    fn disconnect_all(&mut self) {
         for peer in self.peers.drain(..) {
             let _unseen = self.machine.disconnect(peer.at);
         }
-        self.machine.cores.iter().for_each(|core| core.protocol.lives.check_all_gone());
+        self.machine.cores.iter().for_each(|core| core.protocol.lifecycles.check_all_gone());
     }
 }
 
 impl Peer {
-    fn hear(&mut self, received: &[u8]) {
+    fn receive(&mut self, received: &[u8]) {
         self.rest.extend_from_slice(received);
         while let Some(len) = chunk_len(&self.rest).filter(|len| *len <= self.rest.len()) {
             let chunk: Vec<u8> = self.rest.drain(..len).collect();
@@ -231,7 +231,7 @@ fn streams_bodies_and_timers_follow_the_protocol_rules() {
         } else {
             world.drain();
         }
-        world.part_from_all();
+        world.disconnect_all();
         world.machine.trace()
     });
 }

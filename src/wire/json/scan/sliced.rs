@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use super::{Document, Halt, JsonFault, JsonFaultKind, MemberSpan, ScanPlace, ScanSlice, Scanner, invalid_utf8};
+use super::{Document, Halt, JsonFault, JsonFaultKind, MemberSpan, ScanPosition, ScanSlice, Scanner, invalid_utf8};
 use crate::wire::json::{Kind, Value};
 
 /// The next step of a [`SlicedScan`].
@@ -18,7 +18,7 @@ enum NextPart {
     Utf8(usize),
     Beginning,
     Value,
-    BehindValue,
+    AfterValue,
     Separator,
     End,
     Nothing,
@@ -28,7 +28,7 @@ enum NextPart {
 #[derive(Debug)]
 pub struct SlicedScan {
     next: NextPart,
-    place: ScanPlace,
+    place: ScanPosition,
     pub(super) slice: ScanSlice,
     /// The top-level members found so far.
     members: Vec<MemberSpan>,
@@ -41,7 +41,7 @@ impl Default for SlicedScan {
     fn default() -> Self {
         Self {
             next: NextPart::Utf8(0),
-            place: ScanPlace::BEGINNING,
+            place: ScanPosition::BEGINNING,
             slice: ScanSlice::default(),
             members: Vec::new(),
             kind: Kind::Null,
@@ -71,10 +71,10 @@ impl SlicedScan {
         }
         let before = self.slice.stop;
         self.slice.stop = before.saturating_add(*budget).min(text.len());
-        let through = self.walk_grammar(text)?;
-        let come = if through { text.len() } else { self.slice.stop };
-        *budget = budget.saturating_sub(come.saturating_sub(before));
-        Ok(through)
+        let is_complete = self.walk_grammar(text)?;
+        let reached = if is_complete { text.len() } else { self.slice.stop };
+        *budget = budget.saturating_sub(reached.saturating_sub(before));
+        Ok(is_complete)
     }
 
     fn walk_grammar(&mut self, text: &[u8]) -> Result<bool, JsonFault> {
@@ -96,18 +96,18 @@ impl SlicedScan {
                     NextPart::Value
                 }),
                 NextPart::Value => {
-                    scanner.value().map(|more| if more { NextPart::Value } else { NextPart::BehindValue })
+                    scanner.value().map(|more| if more { NextPart::Value } else { NextPart::AfterValue })
                 }
-                NextPart::BehindValue if scanner.place.depth == 0 => {
+                NextPart::AfterValue if scanner.place.depth == 0 => {
                     self.end = scanner.place.at;
                     Ok(NextPart::End)
                 }
-                NextPart::BehindValue => {
-                    scanner.tell();
+                NextPart::AfterValue => {
+                    scanner.report_member();
                     Ok(NextPart::Separator)
                 }
                 NextPart::Separator => {
-                    scanner.separator().map(|more| if more { NextPart::Value } else { NextPart::BehindValue })
+                    scanner.separator().map(|more| if more { NextPart::Value } else { NextPart::AfterValue })
                 }
                 NextPart::End | NextPart::Nothing => scanner.end().map(|()| NextPart::Nothing),
             };

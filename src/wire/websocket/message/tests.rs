@@ -40,7 +40,7 @@ fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
 
 /// An owned copy of an [`Incoming`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Heard {
+enum OwnedIncoming {
     Text(Vec<u8>),
     TooLarge,
     Ping(Vec<u8>),
@@ -49,30 +49,30 @@ enum Heard {
     Fault(u16),
 }
 
-fn heard(incoming: &Incoming<'_>) -> Heard {
+fn owned(incoming: &Incoming<'_>) -> OwnedIncoming {
     match incoming {
-        Incoming::Text(text) => Heard::Text(text.to_vec()),
-        Incoming::TooLarge => Heard::TooLarge,
-        Incoming::Ping(payload) => Heard::Ping(payload.to_vec()),
-        Incoming::Pong => Heard::Pong,
-        Incoming::Close(code) => Heard::Close(code.map(CloseCode::value)),
-        Incoming::Fault(fault) => Heard::Fault(fault.code.value()),
+        Incoming::Text(text) => OwnedIncoming::Text(text.to_vec()),
+        Incoming::TooLarge => OwnedIncoming::TooLarge,
+        Incoming::Ping(payload) => OwnedIncoming::Ping(payload.to_vec()),
+        Incoming::Pong => OwnedIncoming::Pong,
+        Incoming::Close(code) => OwnedIncoming::Close(code.map(CloseCode::value)),
+        Incoming::Fault(fault) => OwnedIncoming::Fault(fault.code.value()),
     }
 }
 
-fn feed(decoder: &mut MessageDecoder, bytes: &[u8], into: &mut Vec<Heard>) {
+fn feed(decoder: &mut MessageDecoder, bytes: &[u8], into: &mut Vec<OwnedIncoming>) {
     let mut bytes = bytes.to_vec();
     let mut at = 0;
     loop {
         let (consumed, incoming) = decoder.decode(&mut bytes[at..]);
         at += consumed;
         let Some(incoming) = incoming else { break };
-        into.push(heard(&incoming));
+        into.push(owned(&incoming));
     }
     assert_eq!(at, bytes.len(), "without a message everything is taken");
 }
 
-fn decoded_in<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Heard> {
+fn decoded_in<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<OwnedIncoming> {
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 1_000);
     let mut all = Vec::new();
     for piece in pieces {
@@ -81,16 +81,16 @@ fn decoded_in<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Heard> {
     all
 }
 
-fn decoded(bytes: &[u8]) -> Vec<Heard> {
+fn decoded(bytes: &[u8]) -> Vec<OwnedIncoming> {
     decoded_in([bytes])
 }
 
-fn text(text: &str) -> Heard {
-    Heard::Text(text.into())
+fn text(text: &str) -> OwnedIncoming {
+    OwnedIncoming::Text(text.into())
 }
 
 /// Returns a stream with each frame type, fragments with control frames between them and a close, and its decoding.
-fn mixed_stream() -> (Vec<u8>, Vec<Heard>) {
+fn mixed_stream() -> (Vec<u8>, Vec<OwnedIncoming>) {
     let long = "€".repeat(60);
     let frames = [
         client_frame(FIN | TEXT, b"one"),
@@ -110,13 +110,13 @@ fn mixed_stream() -> (Vec<u8>, Vec<Heard>) {
     let expected = vec![
         text("one"),
         text(""),
-        Heard::Ping(b"between".into()),
-        Heard::Pong,
+        OwnedIncoming::Ping(b"between".into()),
+        OwnedIncoming::Pong,
         text("fr€."),
         text(&long),
         text("two"),
-        Heard::Ping(vec![b'p'; 125]),
-        Heard::Close(Some(1000)),
+        OwnedIncoming::Ping(vec![b'p'; 125]),
+        OwnedIncoming::Close(Some(1000)),
     ];
     (frames.concat(), expected)
 }
@@ -178,20 +178,20 @@ fn invalid_frames_get_the_rfc_close_code() {
     for (section, frames, code) in cases {
         // Input after an error is discarded, and no part of the message is delivered.
         let stream = [frames.concat(), client_frame(FIN | TEXT, b"behind")].concat();
-        let came: Vec<_> = decoded(&stream).into_iter().filter(|heard| *heard != text("")).collect();
-        assert_eq!(came, [Heard::Fault(code)], "{section}");
-        let came: Vec<_> = decoded_in(stream.chunks(3)).into_iter().filter(|heard| *heard != text("")).collect();
-        assert_eq!(came, [Heard::Fault(code)], "{section} in pieces");
+        let came: Vec<_> = decoded(&stream).into_iter().filter(|owned| *owned != text("")).collect();
+        assert_eq!(came, [OwnedIncoming::Fault(code)], "{section}");
+        let came: Vec<_> = decoded_in(stream.chunks(3)).into_iter().filter(|owned| *owned != text("")).collect();
+        assert_eq!(came, [OwnedIncoming::Fault(code)], "{section} in pieces");
     }
 }
 
 #[test]
 fn reserved_close_codes_are_answered_as_protocol_errors() {
-    assert_eq!(decoded(b"\x88\x80\0\0\0\0"), [Heard::Close(None)]);
+    assert_eq!(decoded(b"\x88\x80\0\0\0\0"), [OwnedIncoming::Close(None)]);
     for code in [1005_u16, 1006, 1015, 999, 5000] {
-        assert_eq!(decoded(&client_frame(CLOSE, &code.to_be_bytes())), [Heard::Fault(1002)], "{code}");
+        assert_eq!(decoded(&client_frame(CLOSE, &code.to_be_bytes())), [OwnedIncoming::Fault(1002)], "{code}");
     }
-    assert_eq!(decoded(&client_frame(CLOSE, b"\x03")), [Heard::Fault(1002)]);
+    assert_eq!(decoded(&client_frame(CLOSE, b"\x03")), [OwnedIncoming::Fault(1002)]);
 }
 
 #[test]
@@ -231,7 +231,8 @@ fn fragments_under_at_and_over_their_limit() {
             stream.extend(client_frame(FIN | CONTINUATION, payload));
             let (mut decoder, mut all) = (MessageDecoder::new(LIMIT, LIMIT, 10), Vec::new());
             feed(&mut decoder, &stream, &mut all);
-            let expected = if fits { Heard::Text(payload.repeat(fragments)) } else { Heard::Fault(1009) };
+            let expected =
+                if fits { OwnedIncoming::Text(payload.repeat(fragments)) } else { OwnedIncoming::Fault(1009) };
             assert_eq!(all, [expected], "{fragments} fragments");
         }
     }
@@ -245,7 +246,7 @@ fn a_character_split_across_fragments_with_pings_between() {
     let mut expected = Vec::new();
     for (nth, byte) in bytes.iter().enumerate() {
         stream.extend(client_frame(PING, &[nth as u8]));
-        expected.push(Heard::Ping(vec![nth as u8]));
+        expected.push(OwnedIncoming::Ping(vec![nth as u8]));
         stream.extend(client_frame(if nth + 1 == bytes.len() { FIN } else { CONTINUATION }, &[*byte]));
     }
     expected.push(text(message));
@@ -258,11 +259,11 @@ fn a_character_split_across_fragments_with_pings_between() {
 #[test]
 fn invalid_utf8_is_never_delivered() {
     for bad in [&b"\xed\xa0\x80"[..], b"\xf4\x90\x80\x80", b"\xc0\xaf", b"\xe2\x82"] {
-        assert_eq!(decoded(&client_frame(FIN | TEXT, bad)), [Heard::Fault(1007)], "{bad:02x?}");
+        assert_eq!(decoded(&client_frame(FIN | TEXT, bad)), [OwnedIncoming::Fault(1007)], "{bad:02x?}");
         for cut in 0..=bad.len() {
             let (one, two) = bad.split_at(cut);
             let stream = [client_frame(TEXT, one), client_frame(FIN | CONTINUATION, two)].concat();
-            assert_eq!(decoded(&stream), [Heard::Fault(1007)], "{bad:02x?} in fragments cut at {cut}");
+            assert_eq!(decoded(&stream), [OwnedIncoming::Fault(1007)], "{bad:02x?} in fragments cut at {cut}");
         }
     }
 }
@@ -271,8 +272,8 @@ fn invalid_utf8_is_never_delivered() {
 fn a_bad_byte_is_reported_before_its_frame_or_message_ends() {
     let mut frame = client_frame(FIN | TEXT, &[b"good \xed\xa0".as_slice(), &[b'a'; 100]].concat());
     frame.truncate(6 + 7);
-    assert_eq!(decoded_in([&frame[..12], &frame[12..]]), [Heard::Fault(1007)]);
-    assert_eq!(decoded(&frame), [Heard::Fault(1007)]);
+    assert_eq!(decoded_in([&frame[..12], &frame[12..]]), [OwnedIncoming::Fault(1007)]);
+    assert_eq!(decoded(&frame), [OwnedIncoming::Fault(1007)]);
     assert_eq!(decoded(&frame[..12]), [], "ed can still become a character");
 }
 
@@ -288,12 +289,12 @@ fn a_message_over_the_limit_is_refused_by_its_head() {
     assert_eq!(all.len(), 2);
     assert_eq!(decoder.held_bytes(), 1_000);
     feed(&mut decoder, &client_frame(FIN | CONTINUATION, b"a")[..2], &mut all);
-    assert_eq!(all[2..], [Heard::Fault(1009)]);
+    assert_eq!(all[2..], [OwnedIncoming::Fault(1009)]);
     assert_eq!(decoder.held_bytes(), 0);
 
     let mut huge = b"\x81\xff\x7f\xff\xff\xff\xff\xff\xff\xff".to_vec();
     huge.extend(MASK);
-    assert_eq!(decoded(&huge), [Heard::Fault(1009)]);
+    assert_eq!(decoded(&huge), [OwnedIncoming::Fault(1009)]);
 }
 
 #[test]
@@ -305,8 +306,8 @@ fn unacceptable_frame_fails_before_its_mask_arrives() {
         (b"\x81\xff\0\0\0\0\0\x10\0\x01", 1009),
         (b"\x01\xff\x7f\xff\xff\xff\xff\xff\xff\xff", 1009),
     ] {
-        assert_eq!(decoded(bytes), [Heard::Fault(code)], "{bytes:02x?}");
-        assert_eq!(decoded_in(bytes.chunks(1)), [Heard::Fault(code)], "{bytes:02x?}");
+        assert_eq!(decoded(bytes), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
+        assert_eq!(decoded_in(bytes.chunks(1)), [OwnedIncoming::Fault(code)], "{bytes:02x?}");
         assert_eq!(decoded(&bytes[..bytes.len() - 1]), [], "{bytes:02x?}");
     }
 }
@@ -335,17 +336,21 @@ fn oversized_first_message_is_reported_at_once_and_discarded() {
             client_frame(FIN | TEXT, b"another"),
             client_frame(CLOSE, b"\x03\xf0"),
         ];
-        let expected =
-            [Heard::Ping(Vec::new()), Heard::TooLarge, Heard::Ping(b"still there".into()), Heard::Close(Some(1008))];
+        let expected = [
+            OwnedIncoming::Ping(Vec::new()),
+            OwnedIncoming::TooLarge,
+            OwnedIncoming::Ping(b"still there".into()),
+            OwnedIncoming::Close(Some(1008)),
+        ];
         assert_eq!(first(&too_large, size, 300), expected, "pieces of {size}");
-        let expected = [Heard::TooLarge, Heard::Close(None)];
+        let expected = [OwnedIncoming::TooLarge, OwnedIncoming::Close(None)];
         let announced = [client_frame(FIN | TEXT, long(301).as_bytes()), client_frame(CLOSE, b"")];
         assert_eq!(first(&announced, size, 0), expected, "pieces of {size}");
         // Exceeding the general limit is a protocol error.
-        assert_eq!(first(&[client_frame(FIN | TEXT, long(1_001).as_bytes())], size, 0), [Heard::Fault(1009)]);
+        assert_eq!(first(&[client_frame(FIN | TEXT, long(1_001).as_bytes())], size, 0), [OwnedIncoming::Fault(1009)]);
     }
     // The declared length is enough, even before the mask has arrived.
-    assert_eq!(first(&[b"\x81\xfe\x01\x2d".to_vec()], 4, 0), [Heard::TooLarge]);
+    assert_eq!(first(&[b"\x81\xfe\x01\x2d".to_vec()], 4, 0), [OwnedIncoming::TooLarge]);
 }
 
 #[test]
@@ -384,7 +389,7 @@ fn a_decoder_between_messages_holds_nothing() {
     for byte in stream.chunks(1) {
         let before = all.len();
         feed(&mut decoder, byte, &mut all);
-        if all.len() > before && !matches!(all.last(), Some(Heard::Ping(_) | Heard::Pong)) {
+        if all.len() > before && !matches!(all.last(), Some(OwnedIncoming::Ping(_) | OwnedIncoming::Pong)) {
             assert!(decoder.partial.is_none());
             between += 1;
         }
@@ -402,8 +407,13 @@ fn frames_from_a_third_party_client_decode() {
     client.send(Message::Ping("are you there".into())).unwrap();
     client.send(Message::Pong("unasked".into())).unwrap();
     client.close(Some(CloseFrame { code: 4001.into(), reason: Utf8Bytes::from_static("bye") })).unwrap();
-    let expected =
-        [text("hello"), text(&long), Heard::Ping(b"are you there".into()), Heard::Pong, Heard::Close(Some(4001))];
+    let expected = [
+        text("hello"),
+        text(&long),
+        OwnedIncoming::Ping(b"are you there".into()),
+        OwnedIncoming::Pong,
+        OwnedIncoming::Close(Some(4001)),
+    ];
     let sent = client.get_ref().sent.clone();
     assert_eq!(decoded(&sent), expected);
     assert_eq!(decoded_in(sent.chunks(1_009)), expected);
@@ -500,8 +510,8 @@ proptest! {
 
     #[test]
     fn any_bytes_are_taken_without_panic_and_texts_are_utf8(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
-        for heard in decoded(&bytes) {
-            if let Heard::Text(text) = heard {
+        for owned in decoded(&bytes) {
+            if let OwnedIncoming::Text(text) = owned {
                 prop_assert!(String::from_utf8(text).is_ok());
             }
         }
