@@ -1,8 +1,8 @@
 //! Checks each HTTP request and routes it to a protocol (`docs/protocol-activity.md` §4).
 //!
 //! [`Gateway`] is the service that the engine runs. The gateway combines up to three protocols ([`Protocols`]). The
-//! gateway checks a request's host and origin, path, method and token, in that order, and chooses the response's CORS
-//! headers.
+//! gateway checks a request's host and origin, path, method and token, in that order (`admission.rs`), and chooses the
+//! response's CORS headers.
 //!
 //! The gateway itself serves `/healthz`, `/metrics`, the watch page and CORS preflights. The gateway also sends the
 //! error response for a request that fails before it is routed. Once a request is routed, errors use the format of the
@@ -11,25 +11,26 @@
 //! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard.rs`).
 
 mod absent;
+mod admission;
 mod cors;
 pub(crate) mod guard;
 mod live;
 mod page;
 mod protocols;
 mod routes;
-mod scoped;
 pub mod watch;
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
+use tracing::info;
 
 use crate::base::time::Deadline;
 use crate::engine::service::extra::ExtraMail;
 use crate::engine::service::{
-    ConnId, CoreId, Ending, Flow, HttpFault, LateInput, Message, Outbox, Post, Response, Service, Terms, Verdict, Who,
-    Work,
+    ConnId, ConnName, CoreId, Ending, Flow, HttpFault, LateInput, Message, Outbox, Post, Response, Service, Terms,
+    Verdict, Who, Work,
 };
 use crate::limits::Limits;
 use crate::limits::extra::ExtraLimits;
@@ -37,13 +38,13 @@ use crate::ops::auth::Access;
 use crate::ops::hosts::Hosts;
 use crate::ops::metrics::{self, Metrics};
 use crate::ops::origins::Origins;
-use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::protocol::principal::Principal;
 use crate::protocol::routes::{Auth, Match, Route};
-use crate::protocol::{Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, refusal};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
-use crate::wire::url::{Target, authority};
+use crate::wire::url::Target;
 
 pub use absent::{Absent, NoMail};
 pub use live::LiveSettings;
@@ -144,86 +145,40 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         known.or_else(|| self.is_for_page(head, path).then_some(metrics::Endpoint::Page))
     }
 
-    /// Returns whether the request carries the token, or none is required.
-    fn is_authorized(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
-        let access = &self.config.access;
-        access.permits(head.field("authorization"), None)
-            || (self.accepts_query_token(head, target)
-                && access.permits(None, target.first_lossy("access_token").as_deref()))
-    }
-
-    /// Returns whether the token may be in the query. Browsers cannot set headers on EventSource and WebSocket, and
-    /// the reference relay also allows the query when publishing.
-    fn accepts_query_token(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
-        (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own
-    }
-
-    /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
-    /// always send that header.
-    fn is_allowed_host(&self, head: &RequestHead<'_>) -> bool {
-        let Some(hosts) = &self.config.hosts else { return true };
-        // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
-        let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
-        host.is_none_or(|host| hosts.include(host))
-    }
-
-    /// Checks a request's host, origin, path, method and token, in that order.
-    fn admit(
-        &self,
-        head: &RequestHead<'_>,
-        target: Target<'_>,
-        route: Option<Route<HandlerOf<A, B, C>>>,
-    ) -> Result<HandlerOf<A, B, C>, Response> {
-        let refused = |code, detail: &'static str| Err(Refusal::new(code, detail).response(Vec::new()));
-        if !self.is_allowed_host(head) {
-            return refused(HttpCode::Misdirected, "AEP_HOSTS: the request's Host is not in the allowed list");
-        }
-        let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
-        if (changes || self.config.origins == Origins::Own) && !self.cors.admits(head) {
-            return refused(HttpCode::ForbiddenOrigin, "AEP_ORIGINS: the request's Origin is not in the allowed list");
-        }
-        match route {
-            None => refused(HttpCode::NotFound, routes::not_found_detail(target.path)),
-            Some(Route::Preflight(allow)) => Err(self.cors.preflight(allow, head)),
-            Some(Route::NotAllowed(allow)) => {
-                Err(self.refuse(target.path, Refused::Method, ("allow", Cow::Owned(allow))))
-            }
-            Some(Route::To(auth, handler)) => match auth {
-                Auth::TokenOrForbidden if !self.config.access.control_enabled() => {
-                    Err(self.refusal_for_path(target.path, Refused::Forbidden))
-                }
-                Auth::Token | Auth::TokenOrForbidden if !self.is_authorized(head, target) => {
-                    let scheme = ("www-authenticate", Cow::Borrowed("Bearer"));
-                    Err(self.refuse(target.path, Refused::Unauthorized, scheme))
-                }
-                Auth::Open | Auth::Own | Auth::Token | Auth::TokenOrForbidden => Ok(handler),
-            },
+    /// Resumes deferred requests, and closes the connections whose tokens have lapsed.
+    #[inline(never)]
+    fn run_guard(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) {
+        let Some(guard) = &mut self.guard else { return };
+        for (conn, lapse) in guard.on_turn(out.outbox()) {
+            let name = ConnName(out.out().core(), conn);
+            // Log filters may name this target, so it stays fixed.
+            info!(
+                target: "aep_relay::gateway::scoped",
+                conn = %name,
+                principal = guard.principal(conn),
+                reason = lapse.word(),
+                "closing a connection because its token expired, was revoked or lost permissions"
+            );
+            self.protocols.end_access(out, conn, lapse);
         }
     }
 
-    /// Builds an error response in the format of the path's protocol, with `field` as its first header.
-    fn refuse(&self, path: &str, refused: Refused, field: (&'static str, Cow<'static, str>)) -> Response {
-        let mut response = self.refusal_for_path(path, refused);
-        response.fields.insert(0, field);
-        response
-    }
-
-    fn refusal_for_path(&self, path: &str, refused: Refused) -> Response {
-        self.protocols.refuse(path, refused).unwrap_or_else(|| refusal::refused_response(refused))
-    }
-
+    /// Responds to an admitted request for one of the gateway's own paths.
     fn serve(
         &self,
         out: &dyn Outbox,
         endpoint: routes::OwnEndpoint,
         head: &RequestHead<'_>,
         target: Target<'_>,
+        principal: Option<&Principal>,
     ) -> Response {
-        match endpoint {
-            routes::OwnEndpoint::Health if self.is_authorized(head, target) => self.health(out, true),
-            routes::OwnEndpoint::Health => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
-            routes::OwnEndpoint::Metrics => self.exposition(head),
-            routes::OwnEndpoint::Page => page::response(head),
+        match (endpoint, principal.map(|principal| principal.inspect)) {
+            (routes::OwnEndpoint::Health, Some(inspect)) => self.health(out, inspect),
+            (routes::OwnEndpoint::Health, None) if self.is_authorized(head, target) => self.health(out, true),
+            (routes::OwnEndpoint::Health, None) => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
+            (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_response(AccessRefusal::NO_INSPECT),
+            (routes::OwnEndpoint::Metrics, _) => self.exposition(head),
+            (routes::OwnEndpoint::Page, _) => page::response(head),
         }
     }
 
@@ -265,35 +220,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
-        if let Some(mut guard) = self.guard.take() {
-            let verdict = self.on_guarded_request(&mut guard, out, conn, head);
-            self.guard = Some(guard);
-            return match verdict {
-                Verdict::Respond(response) if matches!(response.status, 429 | 503) => {
-                    Verdict::Respond(self.temporary_refusal(HttpFault::Busy, head).unwrap_or(response))
-                }
-                verdict => verdict,
-            };
-        }
-        let target = Target::parse(head.target);
-        let (segment, route) = match self.find(target.path, head) {
-            Some(Match { segment, route }) => (segment, Some(route)),
-            None => (None, None),
-        };
-        match self.admit(head, target, route) {
-            Ok(Handler::Protocol(endpoint)) => {
-                let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
-                self.protocols.on_request(out, conn, endpoint, &request, None)
-            }
-            Ok(Handler::Own(endpoint)) => {
-                self.protocols.release(conn);
-                Verdict::Respond(self.serve(out.out(), endpoint, head, target))
-            }
-            Err(response) => {
-                self.protocols.release(conn);
-                Verdict::Respond(response)
-            }
-        }
+        self.handle_request(out, conn, head)
     }
 
     fn temporary_refusal(&self, fault: HttpFault, head: &RequestHead<'_>) -> Option<Response> {

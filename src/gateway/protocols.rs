@@ -164,12 +164,20 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 
     /// Builds an error response in the format of the protocol that serves `path`, if any.
     pub(super) fn refuse(&self, path: &str, refused: Refused) -> Option<Response> {
-        self.serving(path).map(|which| refusal(self, which, refused))
+        self.serving(path).map(|which| self.refusal(which, refused))
     }
 
     /// Builds an error response in the format of the connection's protocol, if any.
     pub(super) fn refuse_connection(&self, conn: ConnId, fault: HttpFault) -> Option<Response> {
-        self.slot_of.get(conn).map(|which| refusal(self, *which, Refused::Fault(fault)))
+        self.slot_of.get(conn).map(|which| self.refusal(*which, Refused::Fault(fault)))
+    }
+
+    fn refusal(&self, which: ProtocolSlot, refused: Refused) -> Response {
+        match which {
+            ProtocolSlot::First => self.first.refusal(refused),
+            ProtocolSlot::Second => self.second.refusal(refused),
+            ProtocolSlot::Third => self.third.refusal(refused),
+        }
     }
 
     /// Writes a refusal in the format of the protocol that owns the path or, without a path, the connection.
@@ -426,17 +434,5 @@ fn dispatch<P: Protocol>(
         }
         (AnyEndpoint::Released(endpoint), None) => protocol.on_request(out, conn, endpoint, request),
         (AnyEndpoint::Extra(endpoint), _) => protocol.on_extra_request(out, conn, endpoint, request, principal),
-    }
-}
-
-fn refusal<A: Protocol, B: Protocol, C: Protocol>(
-    all: &Protocols<A, B, C>,
-    which: ProtocolSlot,
-    refused: Refused,
-) -> Response {
-    match which {
-        ProtocolSlot::First => all.first.refusal(refused),
-        ProtocolSlot::Second => all.second.refusal(refused),
-        ProtocolSlot::Third => all.third.refusal(refused),
     }
 }

@@ -1,0 +1,206 @@
+//! Admits an HTTP request and passes it to its handler.
+//!
+//! The checks run in this order: host, origin, path, method, token and connection limits. Scoped tokens and connection
+//! limits apply only if the gateway has a [`ClientGuard`](super::guard::ClientGuard).
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use super::guard::Denial;
+use super::protocols::MailOf;
+use super::{Gateway, Handler, HandlerOf, routes};
+use crate::auth::policy::ScopedToken;
+use crate::engine::service::{ConnId, HttpFault, Outbox, Post, Response, Service, Verdict};
+use crate::ops::auth::presented;
+use crate::ops::metrics::Endpoint;
+use crate::ops::origins::Origins;
+use crate::protocol::principal::Principal;
+use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::protocol::routes::{Auth, Match, Route};
+use crate::protocol::{Protocol, Refused, Request};
+use crate::wire::http1::RequestHead;
+use crate::wire::url::{Target, authority};
+
+/// A request that has passed every check.
+struct AdmittedRequest<'a, H> {
+    handler: H,
+    /// The path parameter, still percent-encoded.
+    segment: Option<&'a str>,
+    /// Set if the request carries a valid scoped token.
+    principal: Option<Arc<Principal>>,
+}
+
+impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
+    /// Checks a request, and then refuses it, serves it or passes it to a protocol.
+    pub(super) fn handle_request(
+        &mut self,
+        out: &mut dyn Post<MailOf<A, B, C>>,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+    ) -> Verdict {
+        if let Some(guard) = &mut self.guard {
+            guard.leave(conn);
+        }
+        let target = Target::parse(head.target);
+        let mut verdict = match self.admit(out, conn, head, target) {
+            Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
+                let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
+                self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref())
+            }
+            Ok(AdmittedRequest { handler: Handler::Own(endpoint), principal, .. }) => {
+                self.protocols.release(conn);
+                Verdict::Respond(self.serve(out.out(), endpoint, head, target, principal.as_deref()))
+            }
+            Err(verdict) => {
+                self.protocols.release(conn);
+                verdict
+            }
+        };
+        if let (Some(guard), Verdict::Respond(response)) = (&mut self.guard, &mut verdict) {
+            // An answered request no longer counts toward the connection limits.
+            guard.leave(conn);
+            // An `EventSource` never reconnects after an error status, so a stream may need a retry message instead.
+            if matches!(response.status, 429 | 503)
+                && let Some(retry) = self.temporary_refusal(HttpFault::Busy, head)
+            {
+                *response = retry;
+            }
+        }
+        verdict
+    }
+
+    /// Runs all checks. Fails with the response to send, or with [`Verdict::Defer`] while a JWT is being verified.
+    fn admit<'a>(
+        &mut self,
+        out: &dyn Post<MailOf<A, B, C>>,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        target: Target<'a>,
+    ) -> Result<AdmittedRequest<'a, HandlerOf<A, B, C>>, Verdict> {
+        let refused =
+            |code, detail: &'static str| Err(Verdict::Respond(Refusal::new(code, detail).response(Vec::new())));
+        if !self.is_allowed_host(head) {
+            return refused(HttpCode::Misdirected, "AEP_HOSTS: the request's Host is not in the allowed list");
+        }
+        let changes = !matches!(head.method, "GET" | "HEAD" | "OPTIONS");
+        if (changes || self.config.origins == Origins::Own) && !self.cors.admits(head) {
+            return refused(HttpCode::ForbiddenOrigin, "AEP_ORIGINS: the request's Origin is not in the allowed list");
+        }
+        let Some(Match { segment, route }) = self.find(target.path, head) else {
+            return refused(HttpCode::NotFound, routes::not_found_detail(target.path));
+        };
+        let (auth, handler) = match route {
+            Route::To(auth, handler) => (auth, handler),
+            Route::Preflight(allow) => return Err(Verdict::Respond(self.cors.preflight(allow, head))),
+            Route::NotAllowed(allow) => {
+                return Err(Verdict::Respond(self.refuse(target.path, Refused::Method, ("allow", Cow::Owned(allow)))));
+            }
+        };
+
+        let token = if self.guard.is_some() { self.scoped_token(out.out(), conn, head, target, auth)? } else { None };
+        if token.is_none() {
+            self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
+        }
+        let principal = token.as_ref().map(|token| Arc::clone(&token.principal));
+        if self.guard.is_some() && matches!(handler, Handler::Protocol(_)) {
+            self.check_connection_limits(out.out(), conn, head, target, token)?;
+        }
+        Ok(AdmittedRequest { handler, segment, principal })
+    }
+
+    /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers
+    /// always send that header.
+    fn is_allowed_host(&self, head: &RequestHead<'_>) -> bool {
+        let Some(hosts) = &self.config.hosts else { return true };
+        // An absolute-form target overrides `Host` (RFC 9112 §3.2.2).
+        let host = authority(head.target).map(str::as_bytes).or_else(|| head.field("host"));
+        host.is_none_or(|host| hosts.include(host))
+    }
+
+    /// Verifies the request's scoped token, which replaces `AEP_TOKEN`.
+    ///
+    /// Returns `None` if the request has no scoped token or needs none. An open route ignores an invalid token. A route
+    /// that authenticates clients itself takes only the JWTs that sign in to an account.
+    #[inline(never)]
+    fn scoped_token(
+        &mut self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        target: Target<'_>,
+        auth: Auth,
+    ) -> Result<Option<Arc<ScopedToken>>, Verdict> {
+        let accepts_query = self.accepts_query_token(head, target) && self.label(head) != Some(Endpoint::Devices);
+        let query = target.first_lossy("access_token").filter(|_| accepts_query);
+        let Some(text) = presented(head.field("authorization"), query.as_deref()) else { return Ok(None) };
+        if auth != Auth::Own && self.is_authorized(head, target) {
+            return Ok(None);
+        }
+        let Some(guard) = &mut self.guard else { return Ok(None) };
+        if auth == Auth::Own && !guard.is_sign_in_jwt(text) {
+            return Ok(None);
+        }
+        match guard.authenticate(out, conn, text).ok_or(Verdict::Defer)? {
+            Ok(token) => Ok(Some(token)),
+            Err(_) if auth == Auth::Open => Ok(None),
+            Err(denial) => Err(self.deny(conn, target, denial)),
+        }
+    }
+
+    /// Checks `AEP_TOKEN`, if the route requires it.
+    fn check_shared_token(&self, head: &RequestHead<'_>, target: Target<'_>, auth: Auth) -> Result<(), Response> {
+        match auth {
+            Auth::TokenOrForbidden if !self.config.access.control_enabled() => {
+                Err(self.refusal_for_path(target.path, Refused::Forbidden))
+            }
+            Auth::Token | Auth::TokenOrForbidden if !self.is_authorized(head, target) => {
+                Err(self.refuse(target.path, Refused::Unauthorized, ("www-authenticate", Cow::Borrowed("Bearer"))))
+            }
+            Auth::Open | Auth::Own | Auth::Token | Auth::TokenOrForbidden => Ok(()),
+        }
+    }
+
+    /// Returns whether the request carries `AEP_TOKEN`, or none is configured.
+    pub(super) fn is_authorized(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
+        let access = &self.config.access;
+        access.permits(head.field("authorization"), None)
+            || (self.accepts_query_token(head, target)
+                && access.permits(None, target.first_lossy("access_token").as_deref()))
+    }
+
+    /// Returns whether the token may be in the query. Browsers cannot set headers on EventSource and WebSocket, and
+    /// the reference relay also allows the query when publishing.
+    fn accepts_query_token(&self, head: &RequestHead<'_>, target: Target<'_>) -> bool {
+        (head.method == "GET" || target.path == "/events") && self.config.origins != Origins::Own
+    }
+
+    /// Registers the request and its token with the guard, unless it exceeds a per-client connection limit.
+    #[inline(never)]
+    fn check_connection_limits(
+        &mut self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        head: &RequestHead<'_>,
+        target: Target<'_>,
+        token: Option<Arc<ScopedToken>>,
+    ) -> Result<(), Verdict> {
+        let label = self.label(head);
+        let Some(guard) = &mut self.guard else { return Ok(()) };
+        guard.enter(out, conn, head, label, token).map_err(|denial| self.deny(conn, target, denial))
+    }
+
+    /// Builds an error response in the format of the path's protocol, with `field` as its first header.
+    fn refuse(&self, path: &str, refused: Refused, field: (&'static str, Cow<'static, str>)) -> Response {
+        let mut response = self.refusal_for_path(path, refused);
+        response.fields.insert(0, field);
+        response
+    }
+
+    fn refusal_for_path(&self, path: &str, refused: Refused) -> Response {
+        self.protocols.refuse(path, refused).unwrap_or_else(|| refusal::refused_response(refused))
+    }
+
+    fn deny(&self, conn: ConnId, target: Target<'_>, denial: Denial) -> Verdict {
+        Verdict::Respond(denial.response(|refused| self.protocols.refuse_access(conn, Some(target.path), refused)))
+    }
+}
