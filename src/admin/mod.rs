@@ -52,7 +52,7 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 const HEARTBEAT: Duration = Duration::from_secs(15);
 /// The limit on concurrent `/tail` streams, each of which needs a thread.
 const TAILS_MAX: usize = 8;
-/// A stream with queued output is disconnected after this long without activity.
+/// A stream with queued output is disconnected once its socket has accepted nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message from another thread to the admin listener.
@@ -226,7 +226,7 @@ impl AdminListener {
         for (conn, framing) in &self.live_streams {
             let mut framed = Vec::new();
             framing.encode(&mut framed, &message);
-            // A client whose queue is full misses this sample, as documented.
+            // A client whose queue is full misses this sample.
             let _missed = out.push(*conn, &framed, 0);
         }
         let is_quiet = |conn: &ConnId| {

@@ -58,8 +58,8 @@ impl Cors {
 
     /// Returns whether a request may change state or open a WebSocket.
     ///
-    /// CORS does not prevent either: a browser may send the request and only hide the response. A request without
-    /// `Origin` is not from a browser, and passes. Any other must have exactly one `Origin`, unless all are allowed.
+    /// CORS does not prevent either: a browser may send the request and only hide the response. Browsers send `Origin`
+    /// with both, so a request without it passes. Any other needs exactly one allowed `Origin`, unless all are allowed.
     pub(super) fn admits(&self, head: &RequestHead<'_>) -> bool {
         head.field("origin").is_none() || self.allows(head)
     }

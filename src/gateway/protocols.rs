@@ -205,7 +205,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 
     // Callbacks for one protocol.
 
-    /// Detaches a connection from its protocol, for a request that the gateway answers itself.
+    /// Detaches a connection from its protocol, for a request that the gateway answers itself or defers.
     pub(super) fn release(&mut self, conn: ConnId) {
         self.slot_of.remove(conn);
     }

@@ -1,4 +1,5 @@
-//! The gateway's own routes (`docs/protocol-activity.md` §4). They are served even at the connection limit.
+//! The gateway's own routes (`docs/protocol-activity.md` §4). Those in the table are served even at the
+//! connection limit.
 
 use crate::ops::metrics;
 use crate::protocol::routes::{self, Auth, Match, Path};

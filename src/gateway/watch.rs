@@ -79,7 +79,7 @@ pub struct Selection {
 pub enum Ranking {
     /// Bytes in the write queue.
     Queue,
-    /// The age of the oldest queued bytes.
+    /// How long the write queue has been continuously non-empty.
     Lag,
     /// Bytes sent.
     Out,
@@ -97,7 +97,7 @@ pub struct Report {
 /// One connection, session or disconnect in a [`Report`].
 #[derive(Debug)]
 pub struct ReportRow {
-    /// The key for merging the cores' rows, highest first: the [`Ranking`], or the time of the write or disconnect.
+    /// The key for merging the cores' rows, highest first: the [`Ranking`], or the recency of the write or disconnect.
     pub rank: u64,
     /// The row as a JSON object.
     pub json: Vec<u8>,
@@ -147,7 +147,7 @@ fn has_string_containing(value: Value<'_>, text: &str) -> bool {
     }
 }
 
-/// The [`Protocol`](crate::protocol::Protocol) methods that inspect and close connections and sessions.
+/// Inspects and closes the protocols' connections and sessions; see [`Protocol`](crate::protocol::Protocol).
 pub(super) trait Watchable<M> {
     fn health(&self, members: &mut ObjectWriter);
     fn who(&self, conn: ConnId) -> Who;

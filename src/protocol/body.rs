@@ -94,8 +94,8 @@ impl BodyLines {
         lines
     }
 
-    /// Counts non-blank lines while `budget` lasts, stopping at `most + 1`. Returns the count only from the call that
-    /// finishes it.
+    /// Counts non-blank lines while `budget` lasts, stopping at `most + 1`, or at 1 for a single value. Returns the
+    /// count only from the call that finishes it.
     pub fn count(&mut self, most: usize, budget: &mut usize) -> Option<usize> {
         let enough = match self.kind {
             BodyKind::Single => 1,

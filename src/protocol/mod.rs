@@ -432,7 +432,7 @@ pub trait Protocol {
 
     /// Lists this core's sessions for the admin API, most recently written first.
     ///
-    /// Passes each session's time of last write, name and JSON entry to `take`. Stops when `take` returns false, or
+    /// Passes each session's recency rank, name and JSON entry to `take`. Stops when `take` returns false, or
     /// after `looks` sessions.
     fn sessions(&self, _looks: usize, _take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {}
 

@@ -60,7 +60,7 @@ pub enum HttpCode {
     UpgradeRequired,
     /// The headers exceed their size or count limit.
     HeadTooLarge,
-    /// The relay has no capacity for the request at present.
+    /// The relay cannot handle the request at present, for example for lack of capacity.
     Busy,
     /// The relay is shutting down.
     Draining,

@@ -72,8 +72,9 @@ pub(crate) struct SimOutbox<M> {
     undone: Undone,
     /// A hash of all client input and output, and of the order of inter-core messages.
     pub(crate) trace: DefaultHasher,
-    /// The backpressure that `admits` reports. The next field caps the result of `ingest_room`.
+    /// The backpressure that [`Outbox::admits`] reports.
     pub(crate) admits: Admits,
+    /// The best result that [`Post::ingest_room`] can give.
     pub(crate) ingest_room: Admits,
     /// Whether the protocol saw backpressure in this iteration, so that another must follow.
     pub(crate) saw_backpressure: Cell<bool>,

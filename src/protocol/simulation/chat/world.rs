@@ -16,7 +16,7 @@ use crate::wire::websocket::frame::frame_len;
 
 const SEEDS: u64 = 300;
 const STEPS: usize = 250;
-/// The size of an archive reply. A small ingest queue holds only a few more of these than one iteration takes.
+/// The size that each archive reply reports to its queue.
 const ARCHIVE_REPLY_BYTES: usize = 900;
 
 struct Peer {
