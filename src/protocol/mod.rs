@@ -164,7 +164,7 @@
 //!
 //! - The *ingest* queue carries client input to the core that owns the session or account. Before sending client input
 //!   to another core, check [`Post::ingest_room`] in the same iteration, and stop reading from the client if that
-//!   core's queue is full. "mail that sockets cause asks for room first".
+//!   core's queue is full. "client input is sent only after a check for capacity".
 //! - The *fan-out* queue carries events from the core that owns a session to the cores that serve its consumers.
 //!   Sending events to another core never blocks, so two cores cannot deadlock.
 //! - To keep the queues between cores bounded, accept a published event only if both [`Outbox::admits`] and
@@ -243,7 +243,7 @@
 //!   have stopped sending client input, each idle core announces that it will send no more events. After announcing
 //!   that it has stopped sending, a core may send only replies, with the `_reserved` methods of `Post`. A protocol that
 //!   expects a reply from another core must return false from `is_quiescent` until the reply arrives, or the reply may
-//!   be lost. "a lane ends behind all mail that is no answer".
+//!   be lost. "only replies follow the end of a lane".
 //! - When all cores have stopped sending messages, the engine calls [`Service::on_goodbye`] repeatedly, so that the
 //!   protocol can send its closing messages. The engine closes the remaining connections once `on_goodbye` returns
 //!   [`Work::Idle`]. `engine/drain::everybody_is_told`.
