@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn both_orders_list_the_same() {
+    fn name_order_and_age_order_have_the_same_entries() {
         let mut map = AgedMap::default();
         for (name, value) in [("c", '1'), ("a", '2'), ("b", '3')] {
             map.insert(name.into(), value);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_by_age_goes_on_where_it_stopped() {
+    fn iteration_by_age_resumes_after_changes() {
         let mut map = AgedMap::default();
         ["a", "b", "c"].into_iter().for_each(|name| map.insert(name.into(), ()));
         let (age, name) = map.ages_from(0).nth(1).unwrap();

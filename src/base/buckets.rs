@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_follows_what_is_entered() {
+    fn removing_all_entries_frees_their_memory() {
         let mut buckets = Buckets::<u32, u32>::default();
         let mut bucket = Bucket::default();
         for change in [Change::Insert, Change::Remove] {

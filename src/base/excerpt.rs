@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_long_text_the_beginning_is_shown() {
+    fn long_text_is_truncated() {
         assert_eq!(excerpt("short"), "short");
         let long = excerpt(&"é".repeat(1000));
         assert_eq!(long.len(), BYTES_MAX + "…".len());

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_of_the_file_system_is_written_with_its_whole_path() {
+    fn unix_address_requires_an_absolute_path() {
         let path = unix_path("unix:/run/a b.sock").unwrap();
         assert_eq!(ListenAddress::Unix(path.into()).to_string(), "unix:/run/a b.sock");
         for text in ["unix:", "unix:a", "/run/a", "127.0.0.1:1", "UNIX:/a", "unix:/\u{fffd}"] {

@@ -73,37 +73,37 @@ impl LogPiece {
 struct ChargedQueue<T> {
     items: VecDeque<T>,
     /// The capacity that has been charged, in items.
-    room: usize,
+    capacity: usize,
 }
 
 impl<T> Default for ChargedQueue<T> {
     fn default() -> Self {
-        Self { items: VecDeque::new(), room: 0 }
+        Self { items: VecDeque::new(), capacity: 0 }
     }
 }
 
 impl<T> ChargedQueue<T> {
     fn bytes(&self) -> usize {
-        self.room * size_of::<T>()
+        self.capacity * size_of::<T>()
     }
 
     fn reserve(&mut self, pool: &mut SegmentPool, count: usize) -> Result<(), NoRoom> {
-        while self.items.len() + count > self.room {
-            let more = self.room / 2 + 1;
+        while self.items.len() + count > self.capacity {
+            let more = self.capacity / 2 + 1;
             pool.charge(more * size_of::<T>())?;
-            self.room += more;
-            self.items.reserve_exact(self.room - self.items.len());
+            self.capacity += more;
+            self.items.reserve_exact(self.capacity - self.items.len());
         }
         Ok(())
     }
 
     /// Frees capacity if the queue is mostly empty.
     fn shrink(&mut self, pool: &mut SegmentPool) {
-        if self.room > SLACK * self.items.len() {
-            let room = 2 * self.items.len();
-            self.items.shrink_to(room);
-            pool.release((self.room - room) * size_of::<T>());
-            self.room = room;
+        if self.capacity > SLACK * self.items.len() {
+            let capacity = 2 * self.items.len();
+            self.items.shrink_to(capacity);
+            pool.release((self.capacity - capacity) * size_of::<T>());
+            self.capacity = capacity;
         }
     }
 }
@@ -215,8 +215,8 @@ impl<M: Copy> SegmentLog<M> {
 
     /// Maps a range of positions to ranges of segments.
     fn span(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = (&Segment, Range<usize>)> {
-        let behind = self.pieces.items.partition_point(|piece| piece.start <= start);
-        let pieces = self.pieces.items.range(behind.saturating_sub(1)..);
+        let after = self.pieces.items.partition_point(|piece| piece.start <= start);
+        let pieces = self.pieces.items.range(after.saturating_sub(1)..);
         pieces.take_while(move |piece| piece.start < end).map(move |piece| {
             // The offsets are within a segment, so the casts are lossless.
             let from = start.saturating_sub(piece.start) as usize;
@@ -321,8 +321,8 @@ mod tests {
             assert!(out.ends_with(record) && out.len() - record.len() <= 1, "record {index}");
             assert_eq!((log.note(index), log.record_len(index)), (Some(*note), Some(record.len())));
         }
-        let behind = expected.len();
-        assert_eq!((log.note(behind), log.record_len(behind), log.read(pool, behind, &mut out)), (None, None, None));
+        let after = expected.len();
+        assert_eq!((log.note(after), log.record_len(after), log.read(pool, after, &mut out)), (None, None, None));
     }
 
     #[test]
@@ -363,7 +363,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_as_they_were_pushed_and_all_memory_goes_back(steps in steps()) {
+        fn records_round_trip_and_all_memory_is_released(steps in steps()) {
             let budget = PoolBudget::new(8 * CHUNK_BYTES);
             let mut pool = SegmentPool::new(budget.clone());
             let mut log = SegmentLog::default();

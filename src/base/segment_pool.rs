@@ -248,7 +248,7 @@ impl SegmentPool {
         };
         let unit = class.fit(self.free(chunk)).ok_or(NoRoom)?;
         let segment = Segment { chunk, unit, class };
-        self.mark(chunk, self.free(chunk) & !segment.mask());
+        self.set_free_units(chunk, self.free(chunk) & !segment.mask());
         Ok(segment)
     }
 
@@ -256,7 +256,7 @@ impl SegmentPool {
     pub fn put(&mut self, segment: Segment) {
         let free = self.free(segment.chunk);
         debug_assert_eq!(free & segment.mask(), 0, "a segment came back twice");
-        self.mark(segment.chunk, free | segment.mask());
+        self.set_free_units(segment.chunk, free | segment.mask());
     }
 
     /// Charges other memory, such as an index, to the budget.
@@ -304,7 +304,7 @@ impl SegmentPool {
     }
 
     /// Sets a chunk's free units and updates `partial`. Releases the chunk if all units are free.
-    fn mark(&mut self, chunk: u32, free: u64) {
+    fn set_free_units(&mut self, chunk: u32, free: u64) {
         let before = SegmentClass::largest(std::mem::replace(&mut self.chunks[chunk as usize].free, free));
         let after = SegmentClass::largest(free);
         if before != after {
@@ -382,18 +382,18 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_cut_for_all_classes_and_comes_back_whole() {
+    fn chunk_serves_mixed_classes_and_is_released_when_empty() {
         let budget = PoolBudget::new(CHUNK_BYTES);
         let mut pool = SegmentPool::new(budget.clone());
-        let mut lent: Vec<_> = [SegmentClass::Kib1, SegmentClass::Kib16, SegmentClass::Kib4, SegmentClass::Kib16]
+        let mut allocated: Vec<_> = [SegmentClass::Kib1, SegmentClass::Kib16, SegmentClass::Kib4, SegmentClass::Kib16]
             .map(|class| pool.take(class).unwrap())
             .into();
         assert_eq!(budget.used_bytes(), CHUNK_BYTES);
         assert_eq!(pool.take(SegmentClass::Kib64), Err(NoRoom));
         // The rest of a partly used 16 KiB range is still available.
-        lent.push(pool.take(SegmentClass::Kib4).unwrap());
+        allocated.push(pool.take(SegmentClass::Kib4).unwrap());
         pool.check_invariants();
-        lent.into_iter().for_each(|segment| pool.put(segment));
+        allocated.into_iter().for_each(|segment| pool.put(segment));
         pool.check_invariants();
         assert_eq!(budget.used_bytes(), 0);
         let whole = pool.take(SegmentClass::Kib64).unwrap();
@@ -401,13 +401,13 @@ mod tests {
     }
 
     #[test]
-    fn a_core_is_never_refused_for_what_another_one_keeps() {
+    fn cached_chunks_do_not_count_against_other_cores() {
         let budget = PoolBudget::new(CHUNKS_CACHED_MAX * CHUNK_BYTES);
         let mut first = SegmentPool::new(budget.clone());
         let mut second = SegmentPool::new(budget.clone());
-        let lent: Vec<_> = (0..CHUNKS_CACHED_MAX).map(|_| first.take(SegmentClass::Kib64).unwrap()).collect();
+        let allocated: Vec<_> = (0..CHUNKS_CACHED_MAX).map(|_| first.take(SegmentClass::Kib64).unwrap()).collect();
         assert_eq!(second.take(SegmentClass::Kib1), Err(NoRoom));
-        lent.into_iter().for_each(|segment| first.put(segment));
+        allocated.into_iter().for_each(|segment| first.put(segment));
         for _ in 0..CHUNKS_CACHED_MAX {
             drop(second.take(SegmentClass::Kib64).unwrap());
         }
@@ -432,30 +432,30 @@ mod tests {
     proptest! {
         /// Segments never overlap, the budget is never exceeded, and all memory is released.
         #[test]
-        fn lending_is_exclusive_and_bounded(steps in prop::collection::vec((0usize..6, any::<prop::sample::Index>()), 1..300)) {
+        fn segments_never_overlap_or_exceed_the_budget(steps in prop::collection::vec((0usize..6, any::<prop::sample::Index>()), 1..300)) {
             let budget = PoolBudget::new(3 * CHUNK_BYTES + 5000);
             let mut pool = SegmentPool::new(budget.clone());
-            let mut lent: Vec<(Segment, u8)> = Vec::new();
+            let mut allocated: Vec<(Segment, u8)> = Vec::new();
             let mut charged = 0;
             for (number, (step, pick)) in steps.into_iter().enumerate() {
                 match SegmentClass::ALL.get(step) {
                     Some(&class) => if let Ok(segment) = pool.take(class) {
                         let fill = number as u8;
                         pool.bytes_mut(&segment).fill(fill);
-                        lent.push((segment, fill));
+                        allocated.push((segment, fill));
                     },
-                    None if step == 4 && !lent.is_empty() => {
-                        let (segment, fill) = lent.swap_remove(pick.index(lent.len()));
+                    None if step == 4 && !allocated.is_empty() => {
+                        let (segment, fill) = allocated.swap_remove(pick.index(allocated.len()));
                         prop_assert!(pool.bytes(&segment).iter().all(|&byte| byte == fill));
                         pool.put(segment);
                     }
                     None => if pool.charge(1000).is_ok() { charged += 1000; },
                 }
                 pool.check_invariants();
-                let sum: usize = lent.iter().map(|(segment, _)| segment.bytes()).sum();
+                let sum: usize = allocated.iter().map(|(segment, _)| segment.bytes()).sum();
                 prop_assert!(sum + charged <= pool.held_bytes());
             }
-            for (segment, fill) in lent.drain(..) {
+            for (segment, fill) in allocated.drain(..) {
                 prop_assert!(pool.bytes(&segment).iter().all(|&byte| byte == fill));
                 pool.put(segment);
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::time::Now;
 
-const PAUSE: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct Seldom {
@@ -23,7 +23,7 @@ impl Seldom {
         self.times.fetch_add(1, Ordering::Relaxed);
         let next = self.next.load(Ordering::Relaxed);
         let is_mine = next <= now.0
-            && self.next.compare_exchange(next, now.after(PAUSE).0, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+            && self.next.compare_exchange(next, now.after(INTERVAL).0, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         is_mine.then(|| self.times.swap(0, Ordering::Relaxed).max(1))
     }
 }
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_at_once_and_then_once_a_minute() {
+    fn logs_at_once_and_then_once_a_minute() {
         let seldom = Seldom::default();
         assert_eq!(seldom.happened(Now(5)), Some(1));
         assert_eq!([6, 30_000, 60_004].map(|at| seldom.happened(Now(at))), [None; 3]);

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_owed_is_refilled_first_and_the_burst_is_the_most() {
+    fn refill_pays_the_debt_first_and_stops_at_the_burst() {
         let bucket = SharedTokenBucket::new(1000, 100);
         bucket.take(350);
         bucket.refill(Now(200));

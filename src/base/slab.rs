@@ -190,7 +190,7 @@ mod tests {
     type Plain<T> = Slab<(u32, u32), T>;
 
     #[test]
-    fn a_stale_key_misses_the_next_tenant() {
+    fn stale_key_does_not_match_a_reused_slot() {
         let mut slab = Plain::new();
         assert_eq!(slab.insert("first"), (0, 0));
         assert_eq!((slab.remove((0, 0)), slab.remove((0, 0))), (Some("first"), None));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_whose_generations_are_used_up_is_never_lent_again() {
+    fn slot_with_exhausted_generations_is_never_reused() {
         let mut slab = Plain::new();
         slab.insert(());
         slab.chunks[0][0].generation = u32::MAX;

@@ -179,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn the_tick_is_the_owners() {
-        fn shows_itself<const TICK_MS: u64>() {
+    fn deadlines_round_up_to_the_chosen_tick() {
+        fn check<const TICK_MS: u64>() {
             for deadline in [1_000, 1_001, 2_000, 90_001] {
                 let mut wheel = TimerWheel::<u64, TICK_MS>::new();
                 wheel.insert(Deadline(deadline), deadline);
@@ -190,13 +190,13 @@ mod tests {
                 assert_eq!((advance(&mut wheel, tick - 1), advance(&mut wheel, tick)), (vec![], vec![deadline]));
             }
         }
-        shows_itself::<1>();
-        shows_itself::<50>();
-        shows_itself::<1_000>();
+        check::<1>();
+        check::<50>();
+        check::<1_000>();
     }
 
     #[test]
-    fn a_deadline_already_past_comes_back_at_once() {
+    fn past_deadline_expires_at_once() {
         let mut wheel = Wheel::new();
         assert_eq!(advance(&mut wheel, 1_000), [0u64; 0]);
         wheel.insert(Deadline(1_000), 1);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_over_hours_brings_everything_in_order_of_deadline() {
+    fn jump_of_hours_expires_all_timers_in_order() {
         let mut wheel = Wheel::new();
         let deadlines: Vec<u64> = (0..5_000_u64).map(|n| (n * 7_919) % (6 * HOUR)).collect();
         for deadline in &deadlines {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_at_the_end_of_time_neither_comes_nor_fails() {
+    fn maximum_deadline_is_clamped_without_overflow() {
         let mut wheel = Wheel::new();
         wheel.insert(Deadline(u64::MAX), 1);
         assert_eq!(advance(&mut wheel, 1_000 * 365 * 24 * HOUR), [0u64; 0]);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_goes_backwards_stands_still() {
+    fn earlier_time_is_ignored() {
         let mut wheel = Wheel::new();
         advance(&mut wheel, 10_000);
         wheel.insert(Deadline(20_000), 1);

@@ -28,17 +28,17 @@ impl TokenBucket {
     /// Returns whether less than one token is available.
     #[must_use]
     pub fn is_empty(self, rate: TokenRate, now: Now) -> bool {
-        self.missing(rate, now) > rate.spare()
+        self.deficit(rate, now) > rate.max_deficit()
     }
 
     #[must_use]
     pub fn is_full(self, rate: TokenRate, now: Now) -> bool {
-        self.missing(rate, now) == 0
+        self.deficit(rate, now) == 0
     }
 
     /// Takes tokens, even if that overdraws the bucket.
     pub fn take(&mut self, count: u32, rate: TokenRate, now: Now) {
-        self.full_at = self.full_at.max(rate.gained(now)) + u64::from(count) * PARTS;
+        self.full_at = self.full_at.max(rate.earned(now)) + u64::from(count) * PARTS;
     }
 
     /// Takes one token. Returns false if there is none.
@@ -53,23 +53,23 @@ impl TokenBucket {
     /// Returns when a token will be available, if no more are taken.
     #[must_use]
     pub fn has_one_at(self, rate: TokenRate) -> Deadline {
-        Deadline(self.full_at.saturating_sub(rate.spare()).div_ceil(u64::from(rate.per_second)))
+        Deadline(self.full_at.saturating_sub(rate.max_deficit()).div_ceil(u64::from(rate.per_second)))
     }
 
     /// Returns the parts that the bucket lacks to be full.
-    fn missing(self, rate: TokenRate, now: Now) -> u64 {
-        self.full_at.saturating_sub(rate.gained(now))
+    fn deficit(self, rate: TokenRate, now: Now) -> u64 {
+        self.full_at.saturating_sub(rate.earned(now))
     }
 }
 
 impl TokenRate {
     /// Returns the parts earned since time 0.
-    fn gained(self, now: Now) -> u64 {
+    fn earned(self, now: Now) -> u64 {
         now.0.saturating_mul(self.per_second.into())
     }
 
     /// Returns how many parts a bucket can lack and still have a token.
-    fn spare(self) -> u64 {
+    fn max_deficit(self) -> u64 {
         u64::from(self.burst).saturating_sub(1) * PARTS
     }
 }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_there_at_once_and_then_just_what_time_brings() {
+    fn bucket_allows_a_burst_and_then_exactly_its_rate() {
         let mut bucket = TokenBucket::default();
         assert_eq!(drain(&mut bucket, Now(5)), 300);
         // A token takes 6⅔ ms, and no fraction is lost between calls.
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_owed_is_refilled_first() {
+    fn refill_pays_the_debt_first() {
         let mut bucket = TokenBucket::default();
         assert!(bucket.is_full(RATE, Now(0)));
         bucket.take(300 + 149, RATE, Now(0));

@@ -17,7 +17,7 @@ pub(super) const BLOCK_BYTES: usize = 128 << 10;
 /// The number of free blocks kept for reuse.
 const POOL_BLOCKS_MAX: usize = 8;
 /// The lane for bytes that go to a single connection.
-const OWN_LANE: usize = LANES;
+const PRIVATE_LANE: usize = LANES;
 /// The bits of [`Run::block`] that hold the index. The rest hold the age.
 const INDEX_BITS: u32 = 24;
 
@@ -42,7 +42,7 @@ pub(super) struct Blocks {
     /// The blocks for [`Blocks::end_turn`] to check: those written, sealed or fully released in this iteration.
     touched: Vec<u32>,
     /// The age of the next block.
-    begun: u64,
+    next_age: u64,
     bytes: usize,
 }
 
@@ -68,13 +68,13 @@ impl Blocks {
     }
 
     /// Stores bytes for a single connection.
-    pub(super) fn write_own(&mut self, bytes: &[u8]) -> Run {
-        self.write_own_with(bytes.len(), |block| block.extend_from_slice(bytes))
+    pub(super) fn write_private(&mut self, bytes: &[u8]) -> Run {
+        self.write_private_with(bytes.len(), |block| block.extend_from_slice(bytes))
     }
 
     /// Lets `write` store at most `bytes_max` bytes for a single connection.
-    pub(super) fn write_own_with(&mut self, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
-        self.append(OWN_LANE, bytes_max, write)
+    pub(super) fn write_private_with(&mut self, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) -> Run {
+        self.append(PRIVATE_LANE, bytes_max, write)
     }
 
     /// Returns a counted slice of `run`, or `None` if its block has been cleared since.
@@ -137,8 +137,8 @@ impl Blocks {
             }
             if block.open {
                 block.bytes.clear();
-                block.age = self.begun;
-                self.begun += 1;
+                block.age = self.next_age;
+                self.next_age += 1;
                 continue;
             }
             let mut memory = std::mem::take(&mut block.bytes);
@@ -210,8 +210,8 @@ impl Blocks {
 
     fn begin(&mut self, memory: Vec<u8>, open: bool) -> u32 {
         self.bytes += memory.capacity();
-        let block = Block { bytes: memory, age: self.begun, slices: 0, open, touched: false };
-        self.begun += 1;
+        let block = Block { bytes: memory, age: self.next_age, slices: 0, open, touched: false };
+        self.next_age += 1;
         if let Some(index) = self.vacant.pop()
             && let Some(place) = self.blocks.get_mut(index as usize)
         {
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_of_one_lane_join_and_those_of_two_do_not() {
+    fn runs_join_only_within_one_lane() {
         let mut blocks = Blocks::default();
         let first = blocks.write(Lane(0), b"one");
         let other = blocks.write(Lane(1), b"xxx");
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_open_block_starts_again_each_turn() {
+    fn unreferenced_open_block_is_cleared_at_the_end_of_an_iteration() {
         let mut blocks = Blocks::default();
         let run = blocks.write(Lane(0), b"one");
         let slice = blocks.hold(run, 0).unwrap();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_freed_in_mid_turn_keeps_its_bytes_to_the_end_of_the_turn() {
+    fn released_block_keeps_its_bytes_until_the_iteration_ends() {
         let mut blocks = Blocks::default();
         let run = blocks.write(Lane(0), &[1; BLOCK_BYTES]);
         let slice = blocks.hold(run, 0).unwrap();
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_run_has_a_block_of_its_own() {
+    fn oversized_run_gets_a_dedicated_block() {
         let mut blocks = Blocks::default();
         let small = blocks.write(Lane(0), b"a");
         let long = blocks.write(Lane(0), &vec![3; 2 * BLOCK_BYTES]);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_blocks_are_named_first() {
+    fn oldest_blocks_are_freed_first() {
         let mut blocks = Blocks::default();
         let mut slices = Vec::new();
         for _ in 0..4 {

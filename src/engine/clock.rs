@@ -16,7 +16,7 @@ use crate::wire::http1::Date;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     started: Instant,
-    exactly: Duration,
+    precise: Duration,
     now: Now,
     awake_since: Now,
     time_of_day: SystemTime,
@@ -27,7 +27,7 @@ impl Clock {
     pub(super) fn start() -> Self {
         let time_of_day = SystemTime::now();
         let date = Date::at(time_of_day);
-        Self { started: Instant::now(), exactly: Duration::ZERO, now: Now(0), awake_since: Now(0), time_of_day, date }
+        Self { started: Instant::now(), precise: Duration::ZERO, now: Now(0), awake_since: Now(0), time_of_day, date }
     }
 
     /// Returns the last reading.
@@ -37,8 +37,8 @@ impl Clock {
     }
 
     /// Returns the last reading at full resolution, for metrics.
-    pub(super) const fn exactly(&self) -> Duration {
-        self.exactly
+    pub(super) const fn precise(&self) -> Duration {
+        self.precise
     }
 
     /// Reads the system clock and returns the time elapsed since the reading `then`.
@@ -65,14 +65,14 @@ impl Clock {
     /// there was one. A much longer gap counts as a stall, such as a stopped or swapped-out process.
     pub(super) fn read(&mut self, core: CoreId, asleep: Option<Duration>) -> Duration {
         let before = self.now;
-        let exactly = self.started.elapsed();
-        self.exactly = exactly;
-        self.now = Now(whole_ms(exactly));
+        let precise = self.started.elapsed();
+        self.precise = precise;
+        self.now = Now(whole_ms(precise));
         if asleep.is_some_and(|asleep| before.after(asleep.saturating_add(STANDSTILL_MIN)).is_due(self.now)) {
             info!(core = core.0, "this thread has not run for {} ms; was the process paused?", self.now.0 - before.0);
             self.awake_since = self.now;
         }
-        exactly
+        precise
     }
 
     pub(super) fn read_time_of_day(&mut self) {

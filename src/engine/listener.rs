@@ -46,7 +46,7 @@ pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenA
             // The lock keeps two processes that start together from replacing each other's socket.
             let directory = File::open(path.parent().unwrap_or(path))?;
             directory.lock()?;
-            let socket = bound_to_file(path)?;
+            let socket = bind_unix(path)?;
             fs::set_permissions(path, Permissions::from_mode(0o600))?;
             socket.listen(BACKLOG)?;
             adopt(&socket.into(), cores)
@@ -55,10 +55,10 @@ pub(super) fn bind(address: &ListenAddress, cores: usize) -> io::Result<(ListenA
 }
 
 fn bind_port(address: SocketAddr, cores: usize) -> io::Result<(ListenAddress, Vec<TcpListener>)> {
-    let probe = bound(address, false)?;
+    let probe = bind_tcp(address, false)?;
     let local = probe.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
     let listeners = (0..cores).map(|_| {
-        let socket = bound(local, true)?;
+        let socket = bind_tcp(local, true)?;
         socket.listen(BACKLOG)?;
         Ok(TcpListener::from_std(socket.into()))
     });
@@ -68,7 +68,7 @@ fn bind_port(address: SocketAddr, cores: usize) -> io::Result<(ListenAddress, Ve
 }
 
 /// Binds a Unix socket. Replaces an existing socket file only if no process listens on it.
-fn bound_to_file(path: &Path) -> io::Result<Socket> {
+fn bind_unix(path: &Path) -> io::Result<Socket> {
     let socket = || Socket::new(Domain::UNIX, Type::STREAM, None);
     let (address, bound) = (SockAddr::unix(path)?, socket()?);
     match bound.bind(&address) {
@@ -95,7 +95,7 @@ pub(super) fn adopt(listener: &std::net::TcpListener, cores: usize) -> io::Resul
     let address = socket.local_addr()?;
     let address = match (address.as_socket(), address.as_pathname()) {
         (Some(address), _) => {
-            set_accepted(&socket)?;
+            set_inherited_options(&socket)?;
             ListenAddress::Inet(address)
         }
         (None, Some(path)) => ListenAddress::Unix(path.to_owned()),
@@ -110,13 +110,13 @@ pub(super) fn adopt(listener: &std::net::TcpListener, cores: usize) -> io::Resul
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Binds a TCP socket. `SO_REUSEADDR` allows a restart despite connections in `TIME_WAIT`, without sharing the port.
-fn bound(address: SocketAddr, shared: bool) -> io::Result<Socket> {
+fn bind_tcp(address: SocketAddr, shared: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if shared {
         socket.set_reuse_port(true)?;
     }
-    set_accepted(&SockRef::from(&socket))?;
+    set_inherited_options(&SockRef::from(&socket))?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
@@ -124,7 +124,7 @@ fn bound(address: SocketAddr, shared: bool) -> io::Result<Socket> {
 
 /// Sets the options that accepted sockets inherit.
 #[cfg(target_os = "linux")]
-fn set_accepted(socket: &SockRef<'_>) -> io::Result<()> {
+fn set_inherited_options(socket: &SockRef<'_>) -> io::Result<()> {
     // A full socket then becomes writable in small steps, which shows that its peer is reading. A slow consumer's
     // backlog also stays in the relay, where it is counted, instead of in megabytes of kernel memory.
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
@@ -133,7 +133,7 @@ fn set_accepted(socket: &SockRef<'_>) -> io::Result<()> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn set_accepted(_: &SockRef<'_>) -> io::Result<()> {
+fn set_inherited_options(_: &SockRef<'_>) -> io::Result<()> {
     Ok(())
 }
 
@@ -160,7 +160,7 @@ pub(super) struct Acceptor {
     short_of_descriptors: bool,
     retry_at: Option<Deadline>,
     /// The listener was inherited, and stays open after this process exits.
-    is_given: bool,
+    is_inherited: bool,
 }
 
 #[derive(Debug)]
@@ -174,10 +174,10 @@ impl Listener {
     fn accept(&self) -> io::Result<TcpStream> {
         loop {
             let accepted =
-                if self.is_port { self.socket.accept().map(|(stream, _)| stream) } else { accept_local(&self.socket) };
+                if self.is_port { self.socket.accept().map(|(stream, _)| stream) } else { accept_unix(&self.socket) };
             match accepted {
                 // The client has already gone, or a signal interrupted the call.
-                Err(error) if is_passing(&error) => {}
+                Err(error) if is_transient(&error) => {}
                 result => return result,
             }
         }
@@ -197,7 +197,7 @@ pub(super) enum Accepted {
 }
 
 impl Acceptor {
-    pub(super) fn new(sockets: Vec<TcpListener>, registry: &Registry, is_given: bool) -> io::Result<Self> {
+    pub(super) fn new(sockets: Vec<TcpListener>, registry: &Registry, is_inherited: bool) -> io::Result<Self> {
         let register = |mut socket: TcpListener| {
             registry.register(&mut socket, token::LISTENER, Interest::READABLE)?;
             Ok(Listener { is_port: socket.local_addr().is_ok(), socket: Arc::new(socket) })
@@ -208,7 +208,7 @@ impl Acceptor {
             reserve: Vec::with_capacity(RESERVE),
             short_of_descriptors: false,
             retry_at: None,
-            is_given,
+            is_inherited,
         };
         acceptor.refill();
         Ok(acceptor)
@@ -223,8 +223,8 @@ impl Acceptor {
         self.ready = true;
     }
 
-    pub(super) const fn is_given(&self) -> bool {
-        self.is_given
+    pub(super) const fn is_inherited(&self) -> bool {
+        self.is_inherited
     }
 
     /// Returns whether an accept attempt may succeed now.
@@ -255,7 +255,7 @@ impl Acceptor {
                 self.short_of_descriptors = true;
                 self.accept_on_reserve(now)
             }
-            Err(error) => self.nothing(now, &error),
+            Err(error) => self.on_accept_error(now, &error),
             Ok(stream) => Accepted::Connection(stream),
         }
     }
@@ -280,12 +280,12 @@ impl Acceptor {
             Err(error) => {
                 // Reclaims the descriptor before another thread takes it.
                 self.refill();
-                self.nothing(now, &error)
+                self.on_accept_error(now, &error)
             }
         }
     }
 
-    fn nothing(&mut self, now: Now, error: &io::Error) -> Accepted {
+    fn on_accept_error(&mut self, now: Now, error: &io::Error) -> Accepted {
         if error.kind() == io::ErrorKind::WouldBlock {
             self.ready = false;
         } else {
@@ -325,13 +325,13 @@ impl Acceptor {
 }
 
 /// Accepts from a Unix socket, whose addresses `mio`'s `TcpListener` rejects.
-fn accept_local(listener: &TcpListener) -> io::Result<TcpStream> {
+fn accept_unix(listener: &TcpListener) -> io::Result<TcpStream> {
     let (socket, _) = SockRef::from(listener).accept()?;
     socket.set_nonblocking(true)?;
     Ok(TcpStream::from_std(socket.into()))
 }
 
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted)
 }
 
@@ -363,7 +363,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn an_accepted_connection_fails_when_its_peer_is_silent_for_too_long() {
+    fn accepted_socket_inherits_the_tcp_user_timeout() {
         let (_, mut listeners) = bind(&any(), 1).unwrap();
         let _client = std::net::TcpStream::connect(listeners[0].local_addr().unwrap()).unwrap();
         let (accepted, _) = listeners.remove(0).accept().unwrap();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_of_the_file_system_is_taken_over_from_nobody_who_lives() {
+    fn unix_bind_replaces_only_stale_sockets() {
         let path = std::env::temp_dir().join(format!("aep-relay-listener-{}", std::process::id()));
         let address = ListenAddress::Unix(path.clone());
         fs::write(&path, "a file").unwrap();

@@ -31,7 +31,7 @@
 //! | Topic | Files |
 //! |---|---|
 //! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/closing.rs`, `core/drain.rs` |
-//! | Calls into the service | `core/hosted.rs`, `core/feed.rs` |
+//! | Calls into the service | `core/host.rs`, `core/feed.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |
@@ -49,11 +49,11 @@ mod connection;
 mod connections;
 mod core;
 
+mod limit_warnings;
 mod listener;
 mod mailbox;
 mod pace;
 mod process;
-mod reached;
 pub mod service;
 mod socket;
 mod thread;
@@ -78,8 +78,8 @@ pub(crate) use thread::ThreadGroup;
 pub use thread::spawn;
 
 use self::clock::Clock;
-use self::core::accept::Migration;
-use self::core::{Core, Parts};
+use self::core::accept::SocketHandover;
+use self::core::{Core, CoreParts};
 use self::mailbox::{Inbox, Mailbox};
 use self::process::Process;
 use self::service::extra::AnyMail;
@@ -127,25 +127,25 @@ pub struct EngineHandle(Arc<Process>);
 impl EngineHandle {
     /// Starts a graceful shutdown. Further calls have no effect.
     pub fn stop(&self) {
-        self.0.orders.drain.store(true, Ordering::Release);
+        self.0.control.drain.store(true, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::wake);
     }
 
     /// Makes every core call [`Service::on_reload`] in its next iteration.
     pub fn reload(&self) {
-        self.0.orders.reloads.fetch_add(1, Ordering::Release);
+        self.0.control.reloads.fetch_add(1, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::wake);
     }
 
     /// Returns whether a graceful shutdown has been requested.
     #[must_use]
     pub fn is_draining(&self) -> bool {
-        self.0.orders.drain.load(Ordering::Acquire)
+        self.0.control.drain.load(Ordering::Acquire)
     }
 
     /// Closes the listeners. Open connections are still served.
     pub fn close_port(&self) {
-        self.0.orders.close_port.store(true, Ordering::Release);
+        self.0.control.close_port.store(true, Ordering::Release);
         self.0.inboxes.iter().for_each(Inbox::rouse);
     }
 
@@ -163,10 +163,11 @@ impl EngineHandle {
     pub(crate) fn connect(&self) -> Result<UnixStream, Error> {
         let (client, server) = UnixStream::pair()?;
         server.set_nonblocking(true)?;
-        let entrances = self.0.entrances.get().filter(|_| !self.is_draining()).ok_or(ErrorKind::ConnectionRefused)?;
-        let core = self.0.place(CoreId(0)).ok_or(ErrorKind::ConnectionRefused)?;
-        if entrances[usize::from(core.0)].send(TcpStream::from(OwnedFd::from(server))).is_err() {
-            self.0.unplace(core);
+        let handover_senders =
+            self.0.handover_senders.get().filter(|_| !self.is_draining()).ok_or(ErrorKind::ConnectionRefused)?;
+        let core = self.0.assign_core(CoreId(0)).ok_or(ErrorKind::ConnectionRefused)?;
+        if handover_senders[usize::from(core.0)].send(TcpStream::from(OwnedFd::from(server))).is_err() {
+            self.0.release_connection(core);
             return Err(ErrorKind::ConnectionRefused.into());
         }
         self.rouse(core);
@@ -214,7 +215,7 @@ impl std::error::Error for StartError {}
 pub struct Bound<M> {
     address: ListenAddress,
     process: Arc<Process>,
-    resources: Vec<Resources<M>>,
+    core_io: Vec<CoreIo<M>>,
     /// One for each core, or none.
     rings: Vec<SendRing>,
     poster: Poster<M>,
@@ -223,7 +224,7 @@ pub struct Bound<M> {
 }
 
 #[derive(Debug)]
-struct Resources<M> {
+struct CoreIo<M> {
     poll: Poll,
     listeners: Vec<TcpListener>,
     mailbox: Mailbox<AnyMail<M>>,
@@ -242,9 +243,9 @@ impl<M: Mail> Bound<M> {
         sockets: impl Iterator<Item = std::net::TcpListener>,
     ) -> Result<Self, StartError> {
         for socket in sockets {
-            let (address, listeners) = listener::adopt(&socket, self.resources.len()).map_err(StartError::Core)?;
+            let (address, listeners) = listener::adopt(&socket, self.core_io.len()).map_err(StartError::Core)?;
             tracing::info!("also listening on {address}");
-            self.resources.iter_mut().zip(listeners).for_each(|(core, listener)| core.listeners.push(listener));
+            self.core_io.iter_mut().zip(listeners).for_each(|(core, listener)| core.listeners.push(listener));
         }
         Ok(self)
     }
@@ -254,7 +255,7 @@ impl<M: Mail> Bound<M> {
     /// # Errors
     /// io_uring is unavailable or forbidden. The cores then use `send`.
     pub fn use_io_uring(&mut self) -> Result<(), Error> {
-        self.rings = self.resources.iter().map(|_| SendRing::new()).collect::<Result<_, _>>()?;
+        self.rings = self.core_io.iter().map(|_| SendRing::new()).collect::<Result<_, _>>()?;
         Ok(())
     }
 
@@ -294,19 +295,29 @@ impl<M: Mail> Bound<M> {
         self,
         mut service: impl FnMut(CoreId) -> S,
     ) -> Result<Engine, StartError> {
-        let Self { address, process, resources, mut rings, metrics, is_watched, .. } = self;
-        let cores = resources.len();
+        let Self { address, process, core_io, mut rings, metrics, is_watched, .. } = self;
+        let cores = core_io.len();
         let (to, incoming): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
-        process.entrances.get_or_init(|| to.clone());
+        process.handover_senders.get_or_init(|| to.clone());
         let clock = Clock::start();
         let mut ready = Vec::with_capacity(cores);
-        for (core, (resources, incoming)) in (0..).map(CoreId).zip(resources.into_iter().zip(incoming)) {
-            let Resources { poll, listeners, mailbox } = resources;
-            let migration = Migration { to: to.clone(), incoming };
+        for (core, (core_io, incoming)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
+            let CoreIo { poll, listeners, mailbox } = core_io;
+            let handover = SocketHandover { to: to.clone(), incoming };
             let (metrics, extra_metrics) = (metrics.core(usize::from(core.0)), metrics.extra_core(usize::from(core.0)));
             let process = process.clone();
-            let parts =
-                Parts { core, poll, listeners, process, mailbox, migration, metrics, extra_metrics, clock, is_watched };
+            let parts = CoreParts {
+                core,
+                poll,
+                listeners,
+                process,
+                mailbox,
+                handover,
+                metrics,
+                extra_metrics,
+                clock,
+                is_watched,
+            };
             ready.push(Core::new(parts, service(core)).map_err(StartError::Core)?);
         }
         let spawn = |(index, core)| {
@@ -338,20 +349,19 @@ impl Engine {
         let polls = (0..cores).map(|_| Poll::new()).collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?;
         let inboxes = polls.iter().map(|poll| Ok(Inbox::new(Waker::new(poll.registry(), token::WAKER)?)));
         let inboxes: Arc<[Inbox]> = inboxes.collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?.into();
-        let is_port_given = matches!(config.port, Port::Given(_));
-        let process = Arc::new(Process::new(config.limits, inboxes.clone(), is_port_given));
+        let is_port_inherited = matches!(config.port, Port::Given(_));
+        let process = Arc::new(Process::new(config.limits, inboxes.clone(), is_port_inherited));
         let limits = &process.limits;
         let bounds = Undone { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
         let (mailboxes, [ingest, fanout]) = mailbox::mailboxes(&inboxes, bounds);
         let poster = Poster::new(inboxes, ingest, fanout, bounds.ingest);
-        let resources = polls.into_iter().zip(listeners).zip(mailboxes);
-        let resources = resources
-            .map(|((poll, listener), mailbox)| Resources { poll, listeners: vec![listener], mailbox })
-            .collect();
+        let core_io = polls.into_iter().zip(listeners).zip(mailboxes);
+        let core_io =
+            core_io.map(|((poll, listener), mailbox)| CoreIo { poll, listeners: vec![listener], mailbox }).collect();
         Ok(Bound {
             address,
             process,
-            resources,
+            core_io,
             rings: Vec::new(),
             poster,
             metrics: metrics.clone(),

@@ -28,7 +28,7 @@ pub(super) struct GroupPace {
 
 /// The backpressure from one core's consumers in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Debt {
+pub(super) struct CoreBackpressure {
     /// The level caused by bytes that the core has yet to write to writable sockets.
     pub(super) admits: Admits,
     /// A consumer is slow but still reading.
@@ -48,10 +48,10 @@ impl GroupPace {
     }
 
     /// Publishes a core's backpressure. Returns whether it has eased, in which case waiting cores must be woken.
-    pub(super) fn set_debt(&self, core: CoreId, debt: Debt) -> bool {
-        let less = set_bit(&self.behind, core, debt.admits <= Admits::Little);
-        let far_less = set_bit(&self.far_behind, core, debt.admits == Admits::Nothing);
-        set_bit(&self.slows, core, debt.slow) || less || far_less
+    pub(super) fn set_backpressure(&self, core: CoreId, backpressure: CoreBackpressure) -> bool {
+        let less = set_bit(&self.behind, core, backpressure.admits <= Admits::Little);
+        let far_less = set_bit(&self.far_behind, core, backpressure.admits == Admits::Nothing);
+        set_bit(&self.slows, core, backpressure.slow) || less || far_less
     }
 
     /// Returns the combined backpressure level. While a consumer is slow, the rate limit and the backlog limit apply
@@ -68,14 +68,14 @@ impl GroupPace {
             return own;
         }
         self.throttle.refill(now);
-        let meanwhile = if self.throttle.owed() > limits.overdraft_bytes() as u64 {
+        let rate_limit = if self.throttle.owed() > limits.overdraft_bytes() as u64 {
             Admits::Nothing
         } else if self.throttle.is_empty() {
             Admits::Little
         } else {
             Admits::Everything
         };
-        own.min(meanwhile).min(self.backlog_admits(limits))
+        own.min(rate_limit).min(self.backlog_admits(limits))
     }
 
     /// Returns the backpressure level that the group's backlogs cause while a consumer is slow.
@@ -84,7 +84,7 @@ impl GroupPace {
     }
 
     /// Returns when the rate limit will ease, if it is restricting publishers now.
-    pub(super) fn more_at(&self, limits: &Limits) -> Option<Deadline> {
+    pub(super) fn eases_at(&self, limits: &Limits) -> Option<Deadline> {
         let overdraft = limits.overdraft_bytes();
         let owed_max = if self.throttle.owed() > overdraft as u64 { overdraft as u64 } else { 0 };
         (self.is_slow() && self.throttle.is_empty()).then(|| self.throttle.owes_less_at(owed_max))
@@ -130,26 +130,26 @@ mod tests {
         let limits = Limits::default();
         let (overdraft, now) = (limits.overdraft_bytes(), Now(1000));
         let pace = GroupPace::new(&limits);
-        let owe = |core, admits, slow| pace.set_debt(CoreId(core), Debt { admits, slow });
+        let set = |core, admits, slow| pace.set_backpressure(CoreId(core), CoreBackpressure { admits, slow });
         assert_eq!(pace.admits(&limits, now), Admits::Everything);
-        assert!(!owe(1, Admits::Little, false));
+        assert!(!set(1, Admits::Little, false));
         assert_eq!(pace.admits(&limits, now), Admits::Little);
-        assert!(!owe(0, Admits::Nothing, false));
+        assert!(!set(0, Admits::Nothing, false));
         assert_eq!(pace.admits(&limits, now), Admits::Nothing, "of any core");
-        assert!(owe(0, Admits::Everything, true) && owe(1, Admits::Everything, false));
+        assert!(set(0, Admits::Everything, true) && set(1, Admits::Everything, false));
         assert_eq!(pace.admits(&limits, now), Admits::Everything);
         pace.count_admitted(limits.stage_bytes(), now);
         assert_eq!(pace.admits(&limits, now), Admits::Little, "what may be admitted meanwhile is used up");
         pace.count_admitted(overdraft + 1, now);
         assert_eq!(pace.admits(&limits, now), Admits::Nothing);
-        let more_at = pace.more_at(&limits).unwrap();
-        assert_eq!(pace.admits(&limits, Now(more_at.0)), Admits::Little, "time alone brings it");
-        let more_at = pace.more_at(&limits).unwrap();
-        assert_eq!(pace.admits(&limits, Now(more_at.0 - 1)), Admits::Little);
-        assert_eq!(pace.admits(&limits, Now(more_at.0)), Admits::Everything);
-        assert_eq!(pace.more_at(&limits), None);
-        pace.count_admitted(limits.stage_bytes(), Now(more_at.0));
-        assert!(owe(0, Admits::Everything, false), "who waits is to be woken");
+        let eases_at = pace.eases_at(&limits).unwrap();
+        assert_eq!(pace.admits(&limits, Now(eases_at.0)), Admits::Little, "time alone brings it");
+        let eases_at = pace.eases_at(&limits).unwrap();
+        assert_eq!(pace.admits(&limits, Now(eases_at.0 - 1)), Admits::Little);
+        assert_eq!(pace.admits(&limits, Now(eases_at.0)), Admits::Everything);
+        assert_eq!(pace.eases_at(&limits), None);
+        pace.count_admitted(limits.stage_bytes(), Now(eases_at.0));
+        assert!(set(0, Admits::Everything, false), "who waits is to be woken");
         assert_eq!(pace.admits(&limits, now), Admits::Everything, "nobody asks for time any more");
     }
 }

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slot_and_generation_come_back() {
+    fn token_round_trips_slot_and_generation() {
         for (slot, generation) in [(0, 0), (1, u32::MAX), (u32::MAX - 1, 7), (u32::MAX - 1, u32::MAX)] {
             let conn = ConnId { slot, generation };
             assert_eq!(connection(of(conn)), conn);

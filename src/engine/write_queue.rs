@@ -182,7 +182,7 @@ impl WriteQueue {
         let keep = if self.head_left > 0 {
             self.head_left as usize
         } else {
-            end_of_begun(self.front(blocks), self.sent as usize, message_len) - self.sent as usize
+            next_boundary(self.front(blocks), self.sent as usize, message_len) - self.sent as usize
         };
         self.truncate(blocks, keep);
     }
@@ -283,7 +283,7 @@ impl WriteQueue {
 }
 
 /// Returns the first message boundary in `piece` at or after `sent`.
-fn end_of_begun(piece: &[u8], sent: usize, message_len: fn(&[u8]) -> Option<usize>) -> usize {
+fn next_boundary(piece: &[u8], sent: usize, message_len: fn(&[u8]) -> Option<usize>) -> usize {
     let mut end = 0;
     while end < sent {
         let rest = piece.get(end..).unwrap_or_default();
@@ -366,11 +366,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_keeps_a_head_begun_and_nothing_behind_it() {
+    fn cut_keeps_a_partly_sent_head_and_drops_the_rest() {
         let (mut queue, mut blocks) = (WriteQueue::default(), Blocks::default());
-        let head = blocks.write_own(b"HTTP/1.1 101\r\n\r\n");
+        let head = blocks.write_private(b"HTTP/1.1 101\r\n\r\n");
         queue.push_head(&mut blocks, head);
-        let run = blocks.write_own(&message(5, b'x'));
+        let run = blocks.write_private(&message(5, b'x'));
         assert!(queue.push(&mut blocks, run, 1));
         queue.advance(&mut blocks, 4);
         queue.cut(&mut blocks, message_len);
@@ -408,12 +408,12 @@ mod tests {
     }
 
     #[test]
-    fn a_large_piece_that_is_for_one_queue_alone_is_handed_over_and_not_copied() {
+    fn detach_moves_a_large_unshared_piece_without_copying() {
         let large = vec![7; 2 * BLOCK_BYTES];
         for shared in [false, true] {
             let (mut queue, mut other, mut blocks) = (WriteQueue::default(), WriteQueue::default(), Blocks::default());
             push(&mut queue, &mut blocks, 0, b"small", 1);
-            let run = blocks.write_own(&large);
+            let run = blocks.write_private(&large);
             assert!(queue.push(&mut blocks, run, 2));
             if shared {
                 assert!(other.push(&mut blocks, run, 2));

@@ -97,7 +97,7 @@ impl TestCore {
     }
 
     fn push_private(&mut self, index: usize, bytes: &[u8], mark: u64) {
-        let run = self.blocks.write_own(bytes);
+        let run = self.blocks.write_private(bytes);
         assert!(self.consumers[index].queue.push(&mut self.blocks, run, mark));
         self.consumers[index].plain.extend(bytes);
     }
@@ -147,7 +147,7 @@ impl TestCore {
             self.compressors.leave(&mut consumer.state);
         }
         if matches!(self.coding, Coding::Gzip { .. }) {
-            let run = self.blocks.write_own(END_MARKER);
+            let run = self.blocks.write_private(END_MARKER);
             assert!(consumer.queue.push(&mut self.blocks, run, 0));
             consumer.state.on_end_queued();
         }

@@ -142,7 +142,7 @@ mod tests {
 
     /// Returns the most of 1,000 streams' deadlines that fall into the same 100 ms. An even spread gives 20.
     fn largest_burst(streams: &[EventStream]) -> usize {
-        let mut slots: Vec<u64> = streams.iter().map(|half| half.deadline().0 / 100).collect();
+        let mut slots: Vec<u64> = streams.iter().map(|sse| sse.deadline().0 / 100).collect();
         slots.sort_unstable();
         slots.chunk_by(|a, b| a == b).map(<[u64]>::len).max().unwrap()
     }
@@ -152,60 +152,60 @@ mod tests {
         let open = |seed| EventStream { sent_at: Now(0), ..stream(StreamFraming::Chunked, seed) };
         let mut streams: Vec<EventStream> = (0..1000).map(open).collect();
         assert!(largest_burst(&streams) <= 25);
-        for half in &mut streams {
-            let due = half.deadline().0;
-            half.on_deadline(Now(due), true, &mut Vec::new());
-            assert_eq!(half.deadline().0, due + 10_000, "further heartbeats keep the whole interval");
-            half.on_pushed(Now(12_000));
-            assert!((17_000..=22_000).contains(&half.deadline().0));
+        for sse in &mut streams {
+            let due = sse.deadline().0;
+            sse.on_deadline(Now(due), true, &mut Vec::new());
+            assert_eq!(sse.deadline().0, due + 10_000, "further heartbeats keep the whole interval");
+            sse.on_pushed(Now(12_000));
+            assert!((17_000..=22_000).contains(&sse.deadline().0));
         }
         assert!(largest_burst(&streams) <= 25);
-        streams.iter_mut().for_each(|half| half.on_deadline(Now(60_000), true, &mut Vec::new()));
+        streams.iter_mut().for_each(|sse| sse.on_deadline(Now(60_000), true, &mut Vec::new()));
         assert!(largest_burst(&streams) <= 25);
     }
 
     #[test]
-    fn silence_brings_a_heartbeat_and_a_delivery_puts_it_off() {
-        let (mut half, mut out) = (stream(StreamFraming::Chunked, 0), Vec::new());
-        half.on_pushed(Now(104_000));
-        half.on_deadline(Now(110_000), true, &mut out);
+    fn idle_stream_gets_a_heartbeat_and_a_delivery_postpones_it() {
+        let (mut sse, mut out) = (stream(StreamFraming::Chunked, 0), Vec::new());
+        sse.on_pushed(Now(104_000));
+        sse.on_deadline(Now(110_000), true, &mut out);
         assert!(out.is_empty());
-        assert_eq!(half.deadline(), Deadline(114_000));
-        half.on_deadline(Now(114_000), true, &mut out);
+        assert_eq!(sse.deadline(), Deadline(114_000));
+        sse.on_deadline(Now(114_000), true, &mut out);
         assert_eq!(out, b"8\r\n: ping\n\n\r\n");
-        assert_eq!(half.deadline(), Deadline(124_000));
+        assert_eq!(sse.deadline(), Deadline(124_000));
     }
 
     #[test]
-    fn another_interval_counts_from_the_last_message() {
-        let (mut half, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
-        half.on_pushed(Now(104_000));
-        half.set_interval(Duration::from_secs(2));
-        assert_eq!(half.deadline(), Deadline(106_000));
-        half.set_interval(Duration::from_secs(60));
-        half.on_deadline(Now(106_000), true, &mut out);
+    fn changed_interval_counts_from_the_last_message() {
+        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
+        sse.on_pushed(Now(104_000));
+        sse.set_interval(Duration::from_secs(2));
+        assert_eq!(sse.deadline(), Deadline(106_000));
+        sse.set_interval(Duration::from_secs(60));
+        sse.on_deadline(Now(106_000), true, &mut out);
         assert!(out.is_empty());
-        assert_eq!(half.deadline(), Deadline(164_000));
+        assert_eq!(sse.deadline(), Deadline(164_000));
     }
 
     #[test]
-    fn a_slow_client_gets_no_heartbeat_on_top() {
-        let (mut half, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
-        half.on_deadline(Now(120_000), false, &mut out);
+    fn no_heartbeat_is_added_to_a_non_empty_queue() {
+        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
+        sse.on_deadline(Now(120_000), false, &mut out);
         assert!(out.is_empty());
-        assert_eq!(half.deadline(), Deadline(130_000));
+        assert_eq!(sse.deadline(), Deadline(130_000));
     }
 
     #[test]
-    fn a_client_that_has_ended_its_side_is_probed_once() {
-        let (mut half, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
-        half.on_client_end(Now(101_000), true, &mut out);
+    fn half_closed_client_is_probed_once() {
+        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
+        sse.on_client_end(Now(101_000), true, &mut out);
         assert_eq!(out, b": ping\n\n");
-        assert_eq!(half.deadline(), Deadline(111_000));
-        half.on_client_end(Now(102_000), true, &mut out);
+        assert_eq!(sse.deadline(), Deadline(111_000));
+        sse.on_client_end(Now(102_000), true, &mut out);
         assert_eq!(out, b": ping\n\n");
-        let (mut half, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
-        half.on_client_end(Now(101_000), false, &mut out);
+        let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
+        sse.on_client_end(Now(101_000), false, &mut out);
         assert!(out.is_empty(), "what is queued does the same");
     }
 

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use crate::base::time::Now;
-use crate::engine::connection::reception::Reception;
+use crate::engine::connection::upload::UploadTimer;
 use crate::engine::service::{HttpFault, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::wire::Decoded;
@@ -63,7 +63,7 @@ struct Exchange {
     offer: CompressionOffer,
     terms: Option<Terms>,
     /// The request has been passed to the service.
-    heard: bool,
+    passed_on: bool,
     /// When the body was complete, for the publish latency metric.
     read_at: Option<Duration>,
 }
@@ -76,7 +76,7 @@ struct IncomingBody {
     bytes: Vec<u8>,
     bytes_max: usize,
     tag: u32,
-    reception: Reception,
+    upload: UploadTimer,
 }
 
 /// The result of one decoding step.
@@ -169,9 +169,9 @@ impl Http {
     }
 
     /// Records that the current request is being passed to the service.
-    pub(in crate::engine) fn note_heard(&mut self) {
+    pub(in crate::engine) fn note_passed_on(&mut self) {
         if let HttpState::Answer(exchange) = &mut self.state {
-            exchange.heard = true;
+            exchange.passed_on = true;
         }
     }
 
@@ -189,8 +189,8 @@ impl Http {
         }
     }
 
-    pub(in crate::engine) const fn is_heard(&self) -> bool {
-        matches!(&self.state, HttpState::Answer(Exchange { heard: true, .. }))
+    pub(in crate::engine) const fn is_passed_on(&self) -> bool {
+        matches!(&self.state, HttpState::Answer(Exchange { passed_on: true, .. }))
     }
 
     /// Starts receiving the current request's body, with the timeout `time`. Returns whether the client waits for `100
@@ -219,10 +219,10 @@ impl Http {
             exchange,
             decoder: BodyDecoder::new(unread),
             inflater: Inflater::default(),
-            bytes: Vec::with_capacity(room_for(unread).min(bytes_max)),
+            bytes: Vec::with_capacity(initial_capacity(unread).min(bytes_max)),
             bytes_max,
             tag,
-            reception: Reception::new(now, time),
+            upload: UploadTimer::new(now, time),
         });
         Ok(ask)
     }
@@ -280,20 +280,20 @@ impl Http {
     /// Reports the body's progress to its timer.
     pub(in crate::engine) fn note_received(&mut self, now: Now) {
         if let HttpState::Body(body) = &mut self.state {
-            body.reception.on_bytes(body.bytes.len(), now);
+            body.upload.on_bytes(body.bytes.len(), now);
         }
     }
 
-    pub(in crate::engine) const fn reception(&self) -> Option<&Reception> {
+    pub(in crate::engine) const fn upload(&self) -> Option<&UploadTimer> {
         match &self.state {
-            HttpState::Body(body) => Some(&body.reception),
+            HttpState::Body(body) => Some(&body.upload),
             _ => None,
         }
     }
 
-    pub(in crate::engine) const fn reception_mut(&mut self) -> Option<&mut Reception> {
+    pub(in crate::engine) const fn upload_mut(&mut self) -> Option<&mut UploadTimer> {
         match &mut self.state {
-            HttpState::Body(body) => Some(&mut body.reception),
+            HttpState::Body(body) => Some(&mut body.upload),
             _ => None,
         }
     }
@@ -388,7 +388,7 @@ impl Exchange {
             gzip: !matches!(head.framing, Framing::None | Framing::Length(0)) && has_coding(head, &["gzip", "x-gzip"]),
             offer: CompressionOffer::NONE,
             terms: None,
-            heard: false,
+            passed_on: false,
             read_at: None,
         }
     }
@@ -402,13 +402,13 @@ impl Exchange {
             gzip: false,
             offer: CompressionOffer::NONE,
             terms: None,
-            heard: false,
+            passed_on: false,
             read_at: None,
         }
     }
 }
 
-const fn room_for(content: Framing) -> usize {
+const fn initial_capacity(content: Framing) -> usize {
     match content {
         Framing::None => 0,
         Framing::Length(length) if length < BODY_BYTES_FIRST as u64 => length as usize,
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_over_the_bound_is_the_last() {
+    fn oversized_body_closes_the_connection() {
         check(
             "POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 21\r\n\r\n012345678901234567890",
             &["POST BodyTooLarge(20) false"],
@@ -519,12 +519,12 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_the_last() {
+    fn invalid_request_closes_the_connection() {
         check("GET / HTTP/2.0\r\n\r\n", &["Version false"]);
     }
 
     #[test]
-    fn content_that_nobody_wants_is_read_past() {
+    fn unwanted_body_is_discarded_up_to_a_limit() {
         check(
             "GET /a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcGET /b HTTP/1.1\r\nHost: x\r\n\r\n",
             &["GET /a true", "GET /b true"],
@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_before_the_awaited_continue_closes() {
+    fn response_instead_of_100_continue_closes_the_connection() {
         check("GET /a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n", &["GET /a false"]);
     }
 
@@ -553,15 +553,15 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_timed_by_its_content() {
+    fn only_content_extends_the_body_timeout() {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
         http.next(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", &limits);
-        assert!(http.reception_mut().is_none());
+        assert!(http.upload_mut().is_none());
         http.read_body(0, 90_000, Now(500), TIME).unwrap();
         let mut deadline = |input: &[u8], now| {
             http.next(input, &limits);
             http.note_received(Now(now));
-            http.reception_mut().unwrap().deadline().0
+            http.upload_mut().unwrap().deadline().0
         };
         assert_eq!(deadline(b"4e20\r\n", 20_000), 30_500);
         assert_eq!(deadline(&[b'x'; 20_000], 25_000), 36_000);
@@ -573,12 +573,12 @@ mod tests {
     fn the_terms_are_kept_until_the_answer() {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
         http.next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
-        assert!(!http.has_terms() && !http.is_heard());
+        assert!(!http.has_terms() && !http.is_passed_on());
         http.set_terms(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events });
-        http.note_heard();
+        http.note_passed_on();
         http.read_body(0, 9, Now(0), TIME).unwrap();
         http.fail();
-        assert!(http.has_terms() && http.is_heard());
+        assert!(http.has_terms() && http.is_passed_on());
         let (to, terms) = http.answer(false).unwrap();
         assert!(!to.keep_alive && terms.is_some_and(|terms| terms.fields == [("vary", "origin".into())]));
         assert!(!http.has_terms());

@@ -31,7 +31,7 @@ impl Leftover {
     }
 
     /// Consumes `used` bytes and records whether the rest is `partial`. Returns whether any bytes remain.
-    pub(in crate::engine) fn use_up(&mut self, used: usize, partial: bool) -> bool {
+    pub(in crate::engine) fn consume(&mut self, used: usize, partial: bool) -> bool {
         self.start += used;
         self.partial = partial;
         let is_left = self.start < self.bytes.len();
@@ -56,15 +56,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_up_goes_when_the_rest_waits_for_more() {
+    fn consumed_bytes_are_dropped_when_the_rest_is_partial() {
         let mut leftover = Leftover::new(b"GET / ...GET", false);
-        assert!(leftover.use_up(6, false));
+        assert!(leftover.consume(6, false));
         assert!(!leftover.is_partial());
         assert_eq!(leftover.rest(), b"...GET");
-        assert!(leftover.use_up(3, true));
+        assert!(leftover.consume(3, true));
         assert_eq!((leftover.len(), leftover.is_partial()), (3, true));
         leftover.extend(b" /");
         assert_eq!(leftover.rest(), b"GET /");
-        assert!(!leftover.use_up(5, true));
+        assert!(!leftover.consume(5, true));
     }
 }

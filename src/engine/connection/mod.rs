@@ -5,24 +5,24 @@
 //!
 //! Readiness is edge-triggered, so `readable` and `writable` stay set until a system call shows otherwise.
 
-pub(super) mod course;
+pub(super) mod close_state;
 pub(super) mod event_stream;
 pub(super) mod http;
 pub(super) mod leftover;
 pub(super) mod membership;
-pub(super) mod reception;
 pub(super) mod timers;
+pub(super) mod upload;
 pub(super) mod websocket;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::compression::CompressionState;
-use crate::engine::connection::course::{Course, Phase};
+use crate::engine::connection::close_state::{ClosePhase, CloseState};
 use crate::engine::connection::event_stream::EventStream;
 use crate::engine::connection::http::Http;
 use crate::engine::connection::leftover::Leftover;
 use crate::engine::connection::membership::Membership;
-use crate::engine::connection::reception::Reception;
 use crate::engine::connection::timers::Timers;
+use crate::engine::connection::upload::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::service::Group;
 use crate::engine::socket::Socket;
@@ -37,8 +37,8 @@ const ANSWER_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug)]
 pub(in crate::engine) struct Connection {
     pub(in crate::engine) socket: Socket,
-    pub(in crate::engine) half: Half,
-    pub(in crate::engine) course: Course,
+    pub(in crate::engine) protocol: ProtocolState,
+    pub(in crate::engine) close_state: CloseState,
     pub(in crate::engine) queue: WriteQueue,
     pub(in crate::engine) leftover: Option<Box<Leftover>>,
     pub(in crate::engine) timers: Timers,
@@ -60,7 +60,7 @@ pub(in crate::engine) struct Connection {
 
 /// The protocol that a connection currently speaks, with its state.
 #[derive(Debug)]
-pub(in crate::engine) enum Half {
+pub(in crate::engine) enum ProtocolState {
     /// Boxed to keep idle consumers small.
     Http(Box<Http>),
     WebSocket(WebSocket),
@@ -83,7 +83,7 @@ pub(in crate::engine) struct Flags {
     /// `Outbox::resume` was called since the last WebSocket message was decoded.
     pub(in crate::engine) resumed: bool,
     /// The service has received a WebSocket message from this connection.
-    pub(in crate::engine) has_spoken: bool,
+    pub(in crate::engine) has_sent_message: bool,
     /// The connection holds memory borrowed beyond the receive budget.
     pub(in crate::engine) borrows: bool,
     /// The service may know this connection, and must be notified when it closes.
@@ -93,7 +93,7 @@ pub(in crate::engine) struct Flags {
     /// The connection counts towards the connection limit. Otherwise it is a guest (`core/accept.rs`).
     pub(in crate::engine) counted: bool,
     /// The service wants a notification when the write queue is empty.
-    pub(in crate::engine) tell_drained: bool,
+    pub(in crate::engine) notify_drained: bool,
     /// The service knows that the peer is alive, so a queue that does not shrink is no reason to disconnect it.
     pub(in crate::engine) may_stall: bool,
     /// The write delay applies to its events.
@@ -105,8 +105,8 @@ impl Connection {
     pub(in crate::engine) fn new(socket: Socket, now: Now) -> Self {
         Self {
             socket,
-            half: Half::Http(Box::default()),
-            course: Course::new(),
+            protocol: ProtocolState::Http(Box::default()),
+            close_state: CloseState::new(),
             queue: WriteQueue::default(),
             leftover: None,
             timers: Timers::new(),
@@ -122,58 +122,58 @@ impl Connection {
     }
 
     pub(in crate::engine) const fn kind(&self) -> ConnectionKind {
-        match self.half {
-            Half::Http(_) => ConnectionKind::Http,
-            Half::WebSocket(_) => ConnectionKind::WebSocket,
-            Half::EventStream(_) => ConnectionKind::EventStream,
+        match self.protocol {
+            ProtocolState::Http(_) => ConnectionKind::Http,
+            ProtocolState::WebSocket(_) => ConnectionKind::WebSocket,
+            ProtocolState::EventStream(_) => ConnectionKind::EventStream,
         }
     }
 
     /// Returns the backpressure group of an SSE stream or WebSocket.
     pub(in crate::engine) const fn group(&self) -> Option<Group> {
-        match &self.half {
-            Half::Http(_) => None,
-            Half::WebSocket(half) => Some(half.group()),
-            Half::EventStream(half) => Some(half.group()),
+        match &self.protocol {
+            ProtocolState::Http(_) => None,
+            ProtocolState::WebSocket(protocol) => Some(protocol.group()),
+            ProtocolState::EventStream(protocol) => Some(protocol.group()),
         }
     }
 
     pub(in crate::engine) fn queue_bytes_max(&self, limits: &Limits) -> usize {
-        match &self.half {
-            Half::WebSocket(half) => half.rules().queue_bytes_max,
-            Half::Http(_) | Half::EventStream(_) => limits.write_queue_bytes_max,
+        match &self.protocol {
+            ProtocolState::WebSocket(protocol) => protocol.rules().queue_bytes_max,
+            ProtocolState::Http(_) | ProtocolState::EventStream(_) => limits.write_queue_bytes_max,
         }
     }
 
     /// Returns whether this consumer causes backpressure when it reads slowly.
     pub(in crate::engine) fn slows(&self) -> bool {
-        !matches!(&self.half, Half::WebSocket(half) if !half.rules().slows)
+        !matches!(&self.protocol, ProtocolState::WebSocket(protocol) if !protocol.rules().slows)
     }
 
     /// Returns whether the service may queue messages.
     pub(in crate::engine) fn takes_pushes(&self) -> bool {
-        self.course.is_open()
-            && self.course.ending().is_none()
-            && match &self.half {
-                Half::Http(_) => false,
-                Half::WebSocket(half) => half.is_open(),
-                Half::EventStream(_) => true,
+        self.close_state.is_open()
+            && self.close_state.ending().is_none()
+            && match &self.protocol {
+                ProtocolState::Http(_) => false,
+                ProtocolState::WebSocket(protocol) => protocol.is_open(),
+                ProtocolState::EventStream(_) => true,
             }
     }
 
     /// Returns whether input can be processed or discarded now.
     pub(in crate::engine) fn takes_input(&self) -> bool {
-        match (self.course.phase(), &self.half) {
-            (Phase::Over, _) => false,
-            (Phase::Finishing(_) | Phase::Lingering(_), _) => true,
-            (Phase::Open, _) if self.flags.parked => false,
-            (Phase::Open, Half::Http(half)) => {
+        match (self.close_state.phase(), &self.protocol) {
+            (ClosePhase::Over, _) => false,
+            (ClosePhase::Finishing(_) | ClosePhase::Lingering(_), _) => true,
+            (ClosePhase::Open, _) if self.flags.parked => false,
+            (ClosePhase::Open, ProtocolState::Http(protocol)) => {
                 // Nothing may be queued after a compressed response until that has been written.
                 let is_compressing = self.compression.is_some() && !self.queue.is_empty();
-                half.takes_input() && self.queue.bytes() <= ANSWER_BYTES_MAX && !is_compressing
+                protocol.takes_input() && self.queue.bytes() <= ANSWER_BYTES_MAX && !is_compressing
             }
-            (Phase::Open, Half::WebSocket(half)) => half.takes_input(),
-            (Phase::Open, Half::EventStream(_)) => true,
+            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => protocol.takes_input(),
+            (ClosePhase::Open, ProtocolState::EventStream(_)) => true,
         }
     }
 
@@ -184,74 +184,77 @@ impl Connection {
 
     /// Returns the bytes received of the current head, body or message, or `None` if input is being discarded.
     pub(in crate::engine) fn received_bytes(&self) -> Option<usize> {
-        match (self.course.phase(), &self.half) {
-            (Phase::Open, Half::Http(half)) if half.has_partial_head() => {
+        match (self.close_state.phase(), &self.protocol) {
+            (ClosePhase::Open, ProtocolState::Http(protocol)) if protocol.has_partial_head() => {
                 Some(self.leftover.as_ref().map_or(0, |leftover| leftover.len()))
             }
             // A few compressed bytes can take much memory, so none of them is exempt from the receive budget.
-            (Phase::Open, Half::Http(half)) if half.is_inflating() => Some(RECEIVE_BYTES_FREE + half.body_bytes()),
-            (Phase::Open, Half::Http(half)) => Some(half.body_bytes()),
-            (Phase::Open, Half::WebSocket(half)) if half.has_compressed_message() => {
-                Some(RECEIVE_BYTES_FREE + half.message_bytes())
+            (ClosePhase::Open, ProtocolState::Http(protocol)) if protocol.is_inflating() => {
+                Some(RECEIVE_BYTES_FREE + protocol.body_bytes())
             }
-            (Phase::Open, Half::WebSocket(half)) => Some(half.message_bytes()),
-            (Phase::Open, Half::EventStream(_)) | (Phase::Finishing(_) | Phase::Lingering(_) | Phase::Over, _) => None,
+            (ClosePhase::Open, ProtocolState::Http(protocol)) => Some(protocol.body_bytes()),
+            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) if protocol.has_compressed_message() => {
+                Some(RECEIVE_BYTES_FREE + protocol.message_bytes())
+            }
+            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => Some(protocol.message_bytes()),
+            (ClosePhase::Open, ProtocolState::EventStream(_))
+            | (ClosePhase::Finishing(_) | ClosePhase::Lingering(_) | ClosePhase::Over, _) => None,
         }
     }
 
     /// Returns the bytes received of an incomplete HTTP request, if there is one.
     pub(in crate::engine) fn unfinished_bytes(&self) -> Option<usize> {
-        let Half::Http(half) = &self.half else { return None };
+        let ProtocolState::Http(protocol) = &self.protocol else { return None };
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.len());
-        let unfinished = self.course.is_open() && (half.is_receiving() || half.has_partial_head());
+        let unfinished = self.close_state.is_open() && (protocol.is_receiving() || protocol.has_partial_head());
         let record = self.socket.tls().map_or(0, |tls| tls.partial().len());
-        unfinished.then(|| record + leftover + half.body_bytes())
+        unfinished.then(|| record + leftover + protocol.body_bytes())
     }
 
     /// Returns the memory held by input that is incomplete or not yet processed.
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.held_bytes());
-        let half = match &self.half {
-            Half::Http(half) => half.held_bytes(),
-            Half::WebSocket(half) if self.flags.parked => half.held_bytes() + half.parked_bytes(),
-            Half::WebSocket(half) => half.held_bytes(),
-            Half::EventStream(_) => 0,
+        let protocol = match &self.protocol {
+            ProtocolState::Http(protocol) => protocol.held_bytes(),
+            ProtocolState::WebSocket(protocol) if self.flags.parked => protocol.held_bytes() + protocol.parked_bytes(),
+            ProtocolState::WebSocket(protocol) => protocol.held_bytes(),
+            ProtocolState::EventStream(_) => 0,
         };
-        leftover + half
+        leftover + protocol
     }
 
     /// Returns the function that measures the first message in a queued piece.
     pub(in crate::engine) const fn message_len(&self) -> fn(&[u8]) -> Option<usize> {
-        match &self.half {
-            Half::WebSocket(_) => frame_len,
-            Half::EventStream(half) => event_stream::message_len(half.framing()),
-            Half::Http(_) => |_| None,
+        match &self.protocol {
+            ProtocolState::WebSocket(_) => frame_len,
+            ProtocolState::EventStream(protocol) => event_stream::message_len(protocol.framing()),
+            ProtocolState::Http(_) => |_| None,
         }
     }
 
-    pub(in crate::engine) fn reception(&self) -> Option<&Reception> {
-        match &self.half {
-            Half::Http(half) => half.reception(),
-            Half::WebSocket(half) => half.reception(),
-            Half::EventStream(_) => None,
+    pub(in crate::engine) fn upload(&self) -> Option<&UploadTimer> {
+        match &self.protocol {
+            ProtocolState::Http(protocol) => protocol.upload(),
+            ProtocolState::WebSocket(protocol) => protocol.upload(),
+            ProtocolState::EventStream(_) => None,
         }
     }
 }
 
-impl Half {
+impl ProtocolState {
     /// Returns whether further input continues a costly decompression, so that the budgets must be checked first.
     pub(in crate::engine) const fn is_inflating(&self) -> bool {
         match self {
-            Self::Http(half) => half.is_inflating(),
-            Self::WebSocket(half) => half.is_inflating(),
+            Self::Http(protocol) => protocol.is_inflating(),
+            Self::WebSocket(protocol) => protocol.is_inflating(),
             Self::EventStream(_) => false,
         }
     }
 
-    pub(in crate::engine) fn reception_mut(&mut self) -> Option<&mut Reception> {
+    pub(in crate::engine) fn upload_mut(&mut self) -> Option<&mut UploadTimer> {
         match self {
-            Self::Http(half) => half.reception_mut(),
-            Self::WebSocket(half) => half.reception_mut(),
+            Self::Http(protocol) => protocol.upload_mut(),
+            Self::WebSocket(protocol) => protocol.upload_mut(),
             Self::EventStream(_) => None,
         }
     }

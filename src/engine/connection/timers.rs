@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wheel_gets_an_entry_only_for_what_comes_earlier() {
+    fn only_an_earlier_deadline_adds_a_wheel_entry() {
         let mut timers = Timers::new();
         assert_eq!(timers.arm(), None);
         timers.set_deadline(Deadline(20));

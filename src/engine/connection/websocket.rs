@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::time::{Deadline, Now, whole_ms};
-use crate::engine::connection::reception::Reception;
 use crate::engine::connection::timers::Stagger;
+use crate::engine::connection::upload::UploadTimer;
 use crate::engine::service::{Ending, Group, Liveness, WebSocketRules, WebSocketUpgrade};
 use crate::limits::STANDSTILL_MIN;
 use crate::wire::websocket::frame::{encode_close, encode_ping, encode_pong};
@@ -29,12 +29,12 @@ pub(in crate::engine) struct WebSocket {
     rules: Arc<WebSocketRules>,
     decoder: MessageDecoder,
     /// The timer of the incomplete message.
-    reception: Option<Box<Reception>>,
+    upload: Option<Box<UploadTimer>>,
     /// The size of the message that paused this connection. The service still holds that message.
     parked_bytes: u32,
     state: WebSocketState,
     /// The peer's last activity.
-    heard_at: Now,
+    active_at: Now,
     /// The time of the last ping, or of the upgrade. With [`Liveness::Ticks`], this is the scheduled time.
     pinged_at: Now,
     stagger: Stagger,
@@ -87,10 +87,10 @@ impl WebSocket {
             group,
             decoder: MessageDecoder::new(bytes_max, first_bytes_max, rules.fragments_max as usize),
             rules,
-            reception: None,
+            upload: None,
             parked_bytes: 0,
             state: WebSocketState::Open,
-            heard_at: now,
+            active_at: now,
             pinged_at: now,
             stagger: Stagger::default(),
             is_staggered: false,
@@ -140,7 +140,7 @@ impl WebSocket {
         let step = match incoming {
             None => WebSocketStep::Need,
             Some(Incoming::Text(payload)) if open => {
-                self.reception = None;
+                self.upload = None;
                 WebSocketStep::Text(payload)
             }
             Some(Incoming::TooLarge) if open => WebSocketStep::TooLarge,
@@ -173,7 +173,7 @@ impl WebSocket {
         if self.state == WebSocketState::Open {
             self.state = WebSocketState::Closing;
             self.decoder.read_past_messages();
-            self.reception = None;
+            self.upload = None;
         }
     }
 
@@ -206,24 +206,24 @@ impl WebSocket {
     /// Reports the current message's progress to its timer. A new message gets the timeout `time`.
     pub(in crate::engine) fn note_received(&mut self, now: Now, time: Duration) {
         if self.state == WebSocketState::Open && self.decoder.is_open() {
-            let reception = self.reception.get_or_insert_with(|| Box::new(Reception::new(now, time)));
-            reception.on_bytes(self.decoder.message_bytes(), now);
+            let upload = self.upload.get_or_insert_with(|| Box::new(UploadTimer::new(now, time)));
+            upload.on_bytes(self.decoder.message_bytes(), now);
         } else {
-            self.reception = None;
+            self.upload = None;
         }
     }
 
-    pub(in crate::engine) fn reception(&self) -> Option<&Reception> {
-        self.reception.as_deref()
+    pub(in crate::engine) fn upload(&self) -> Option<&UploadTimer> {
+        self.upload.as_deref()
     }
 
-    pub(in crate::engine) fn reception_mut(&mut self) -> Option<&mut Reception> {
-        self.reception.as_deref_mut()
+    pub(in crate::engine) fn upload_mut(&mut self) -> Option<&mut UploadTimer> {
+        self.upload.as_deref_mut()
     }
 
     /// Records that the peer sent data or resumed reading.
-    pub(in crate::engine) const fn on_heard(&mut self, now: Now) {
-        self.heard_at = now;
+    pub(in crate::engine) const fn on_activity(&mut self, now: Now) {
+        self.active_at = now;
     }
 
     /// Records the queue's size after replies from [`Self::next`] were queued.
@@ -252,13 +252,13 @@ impl WebSocket {
         out: &mut Vec<u8>,
     ) -> Silence {
         if !read {
-            self.heard_at = now;
+            self.active_at = now;
         }
-        let heard_at = self.heard_at.max(awake_since);
+        let active_at = self.active_at.max(awake_since);
         let is_ping_due = self.ping_at().is_due(now);
         let is_silent = match self.rules.liveness {
-            Liveness::Silence { silence_max, .. } => heard_at.after(silence_max).is_due(now),
-            Liveness::Ticks { silence_max, .. } => is_ping_due && heard_at.after(silence_max).0 < now.0,
+            Liveness::Silence { silence_max, .. } => active_at.after(silence_max).is_due(now),
+            Liveness::Ticks { silence_max, .. } => is_ping_due && active_at.after(silence_max).0 < now.0,
         };
         if is_silent {
             return Silence::TooLong;
@@ -272,15 +272,15 @@ impl WebSocket {
                 Liveness::Ticks { every, .. } => (last_tick(due, every, now), true),
             };
         }
-        let next = self.next_look(awake_since);
+        let next = self.next_check(awake_since);
         if is_ping_due { Silence::Ping(next) } else { Silence::Until(next) }
     }
 
     /// Returns the time of the next liveness check.
-    pub(in crate::engine) fn next_look(&self, awake_since: Now) -> Deadline {
+    pub(in crate::engine) fn next_check(&self, awake_since: Now) -> Deadline {
         match self.rules.liveness {
             Liveness::Silence { silence_max, .. } => {
-                self.ping_at().min(self.heard_at.max(awake_since).after(silence_max))
+                self.ping_at().min(self.active_at.max(awake_since).after(silence_max))
             }
             Liveness::Ticks { .. } => self.ping_at(),
         }
@@ -289,9 +289,9 @@ impl WebSocket {
     fn ping_at(&self) -> Deadline {
         match self.rules.liveness {
             Liveness::Silence { ping_after, .. } => {
-                let heard_only_pong = self.is_staggered && !self.pinged_at.after(PONG_TIME).is_due(self.heard_at);
-                let wait = if heard_only_pong { ping_after } else { self.stagger.shorten(ping_after) };
-                self.heard_at.max(self.pinged_at).after(wait)
+                let got_only_pong = self.is_staggered && !self.pinged_at.after(PONG_TIME).is_due(self.active_at);
+                let wait = if got_only_pong { ping_after } else { self.stagger.shorten(ping_after) };
+                self.active_at.max(self.pinged_at).after(wait)
             }
             Liveness::Ticks { every, .. } if self.is_staggered => self.pinged_at.after(every),
             Liveness::Ticks { every, .. } => self.pinged_at.after(self.stagger.shorten(every)),
@@ -338,12 +338,12 @@ mod tests {
     }
 
     /// Feeds the input in two parts, split at `cut`. Returns the decoded steps and the replies.
-    fn drive(half: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
+    fn drive(ws: &mut WebSocket, input: &[u8], cut: usize) -> (Vec<String>, Vec<u8>) {
         let (mut log, mut out) = (Vec::new(), Vec::new());
         for piece in [&input[..cut], &input[cut..]] {
             let (mut piece, mut at) = (piece.to_vec(), 0);
             loop {
-                let (used, step) = half.next(&mut piece[at..], &mut out);
+                let (used, step) = ws.next(&mut piece[at..], &mut out);
                 at += used;
                 match step {
                     WebSocketStep::Need => break,
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_message_over_its_bound_is_told_once_and_pings_are_answered_on() {
+    fn oversized_first_message_is_reported_once_and_pings_still_get_pongs() {
         let input = [frame(0x01, &[b'x'; 51]), frame(0x89, b"p"), frame(0x80, b"x"), frame(0x88, b"")];
         check(&input.concat(), &["too large", "Peer"], b"\x8a\x01p\x88\x00");
         let input = [frame(0x81, &[b'x'; 50]), frame(0x81, &[b'x'; 100]), frame(0x88, b"")];
@@ -385,15 +385,15 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_its_time_from_its_first_byte_and_earns_more_by_content() {
-        let mut half = websocket_for(1 << 20);
+    fn message_timeout_starts_at_the_first_byte_and_content_extends_it() {
+        let mut ws = websocket_for(1 << 20);
         let mut at = |bytes: &[u8], second: u64| {
             let (mut bytes, mut used, mut out) = (bytes.to_vec(), 0, Vec::new());
             while used < bytes.len() {
-                used += half.next(&mut bytes[used..], &mut out).0;
+                used += ws.next(&mut bytes[used..], &mut out).0;
             }
-            half.note_received(Now(second * 1000), Duration::from_secs(30));
-            half.reception_mut().map(|reception| reception.deadline().0 / 1000)
+            ws.note_received(Now(second * 1000), Duration::from_secs(30));
+            ws.upload_mut().map(|upload| upload.deadline().0 / 1000)
         };
         let large = |first: u8| [&[first, 0xfe, 0x30, 0, 0, 0, 0, 0][..], &[b'x'; 0x3000]].concat();
         assert_eq!(at(&frame(0x81, b"whole"), 5), None);
@@ -403,8 +403,8 @@ mod tests {
         assert_eq!(at(&large(0x00), 44), Some(55));
         // The next message gets a new timeout.
         assert_eq!(at(&[frame(0x80, b""), vec![0x81]].concat(), 50), Some(80));
-        half.on_close_queued();
-        assert!(half.reception_mut().is_none());
+        ws.on_close_queued();
+        assert!(ws.upload_mut().is_none());
     }
 
     #[test]
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_closes_with_the_code_of_the_rfc() {
+    fn protocol_error_closes_with_the_rfc_code() {
         let (log, out) = drive(&mut websocket(), &frame(0x88, b"\x03\xed"), 0);
         assert_eq!(log, ["ProtocolError"]);
         assert_eq!(&out[2..4], 1002_u16.to_be_bytes());
@@ -424,47 +424,47 @@ mod tests {
     }
 
     #[test]
-    fn behind_our_close_only_the_peers_close_counts() {
-        let mut half = websocket();
-        half.on_close_queued();
+    fn after_our_close_frame_only_the_peers_close_is_handled() {
+        let mut ws = websocket();
+        ws.on_close_queued();
         let input = [frame(0x81, b"one"), frame(0x89, b""), frame(0x88, b"\x03\xe9")].concat();
-        assert_eq!(drive(&mut half, &input, 3), (vec!["Peer".to_owned()], Vec::new()));
+        assert_eq!(drive(&mut ws, &input, 3), (vec!["Peer".to_owned()], Vec::new()));
     }
 
     #[test]
     fn a_flood_of_pings_stops_the_input_until_the_pongs_have_left() {
-        let mut half = websocket();
+        let mut ws = websocket();
         let mut out = Vec::new();
         let ping = frame(0x89, &[0; 100]);
-        while half.takes_input() {
-            half.next(&mut ping.clone(), &mut out);
-            half.on_replies_queued(out.len() + 500);
+        while ws.takes_input() {
+            ws.next(&mut ping.clone(), &mut out);
+            ws.on_replies_queued(out.len() + 500);
         }
         assert!(out.len() <= PONG_BYTES_MAX as usize + 102);
-        half.on_sent(out.len());
-        assert!(!half.takes_input(), "500 bytes were queued in front of them");
-        half.on_sent(500);
-        assert!(half.takes_input());
+        ws.on_sent(out.len());
+        assert!(!ws.takes_input(), "500 bytes were queued in front of them");
+        ws.on_sent(500);
+        assert!(ws.takes_input());
     }
 
     #[test]
-    fn a_silent_peer_is_pinged_and_then_given_up() {
-        let (mut half, mut out) = (websocket(), Vec::new());
-        let mut at = |half: &mut WebSocket, second: u64| half.on_deadline(Now(second * 1000), Now(0), true, &mut out);
-        assert_eq!(at(&mut half, 10), Silence::Until(Deadline(30_000)));
-        assert_eq!(at(&mut half, 30), Silence::Ping(Deadline(60_000)));
-        assert_eq!(at(&mut half, 60), Silence::Ping(Deadline(90_000)));
-        assert_eq!(at(&mut half, 90), Silence::TooLong);
-        half.on_heard(Now(61_000));
-        assert_eq!(at(&mut half, 90), Silence::Until(Deadline(91_000)));
+    fn idle_peer_is_pinged_and_then_times_out() {
+        let (mut ws, mut out) = (websocket(), Vec::new());
+        let mut at = |ws: &mut WebSocket, second: u64| ws.on_deadline(Now(second * 1000), Now(0), true, &mut out);
+        assert_eq!(at(&mut ws, 10), Silence::Until(Deadline(30_000)));
+        assert_eq!(at(&mut ws, 30), Silence::Ping(Deadline(60_000)));
+        assert_eq!(at(&mut ws, 60), Silence::Ping(Deadline(90_000)));
+        assert_eq!(at(&mut ws, 90), Silence::TooLong);
+        ws.on_activity(Now(61_000));
+        assert_eq!(at(&mut ws, 90), Silence::Until(Deadline(91_000)));
         assert_eq!(out, b"\x89\x00\x89\x00");
     }
 
     #[test]
-    fn silence_counts_anew_once_the_core_runs_again() {
-        let (mut half, mut out) = (websocket(), Vec::new());
+    fn idle_time_restarts_after_a_stall_of_the_core() {
+        let (mut ws, mut out) = (websocket(), Vec::new());
         let awake_since = Now(200_000);
-        let mut at = |second: u64| half.on_deadline(Now(second * 1000), awake_since, true, &mut out);
+        let mut at = |second: u64| ws.on_deadline(Now(second * 1000), awake_since, true, &mut out);
         assert_eq!(at(200), Silence::Ping(Deadline(230_000)));
         assert_eq!(at(230), Silence::Ping(Deadline(260_000)));
         assert_eq!(at(260), Silence::Ping(Deadline(290_000)));
@@ -484,36 +484,36 @@ mod tests {
 
     #[test]
     fn a_link_dead_at_0_is_pinged_on_each_tick_and_closed_at_200() {
-        let (mut half, mut out) = (ticking(), Vec::new());
-        assert_eq!(half.next_look(Now(0)), Deadline(second(20).0));
-        half.on_heard(second(0));
+        let (mut ws, mut out) = (ticking(), Vec::new());
+        assert_eq!(ws.next_check(Now(0)), Deadline(second(20).0));
+        ws.on_activity(second(0));
         for tick in [20, 50, 80, 110, 140, 170] {
             let (before, next) = (second(tick - 1), Deadline(second(tick + 30).0));
-            assert_eq!(half.on_deadline(before, Now(0), true, &mut out), Silence::Until(Deadline(second(tick).0)));
+            assert_eq!(ws.on_deadline(before, Now(0), true, &mut out), Silence::Until(Deadline(second(tick).0)));
             // A late timer does not shift the ticks.
             let late = Now(second(tick).0 + 7);
-            assert_eq!(half.on_deadline(late, Now(0), true, &mut out), Silence::Ping(next));
+            assert_eq!(ws.on_deadline(late, Now(0), true, &mut out), Silence::Ping(next));
         }
-        assert_eq!(half.on_deadline(second(199), Now(0), true, &mut out), Silence::Until(Deadline(second(200).0)));
-        assert_eq!(half.on_deadline(second(200), Now(0), true, &mut out), Silence::TooLong);
+        assert_eq!(ws.on_deadline(second(199), Now(0), true, &mut out), Silence::Until(Deadline(second(200).0)));
+        assert_eq!(ws.on_deadline(second(200), Now(0), true, &mut out), Silence::TooLong);
         assert_eq!(out, b"\x89\x00".repeat(6));
     }
 
     #[test]
-    fn a_silence_of_just_the_time_allowed_passes_a_tick() {
+    fn peer_idle_for_exactly_the_timeout_survives_a_tick() {
         for (heard, passes) in [(20_000, true), (19_999, false)] {
-            let (mut half, mut out) = (ticking(), Vec::new());
-            half.on_heard(Now(heard));
-            let standing = half.on_deadline(Now(200_000), Now(0), true, &mut out);
-            assert_eq!(standing == Silence::TooLong, !passes, "{standing:?}");
+            let (mut ws, mut out) = (ticking(), Vec::new());
+            ws.on_activity(Now(heard));
+            let status = ws.on_deadline(Now(200_000), Now(0), true, &mut out);
+            assert_eq!(status == Silence::TooLong, !passes, "{status:?}");
         }
     }
 
     #[test]
-    fn a_core_that_stood_still_takes_up_the_ticks_where_they_are() {
-        let (mut half, mut out) = (ticking(), Vec::new());
+    fn stalled_core_skips_missed_ticks() {
+        let (mut ws, mut out) = (ticking(), Vec::new());
         let now = Now(1_000_000);
-        assert_eq!(half.on_deadline(now, now, true, &mut out), Silence::Ping(Deadline(1_020_000)));
+        assert_eq!(ws.on_deadline(now, now, true, &mut out), Silence::Ping(Deadline(1_020_000)));
         assert_eq!(out, b"\x89\x00");
     }
 
@@ -522,16 +522,16 @@ mod tests {
         for (new, has_ticks) in [(websocket as fn() -> WebSocket, false), (ticking, true)] {
             let (mut first, mut after_speaking) = (Vec::new(), Vec::new());
             for slot in 0..150 {
-                let (mut half, mut out) = (new(), Vec::new());
-                half.set_stagger(Stagger::of(slot));
-                let due = half.next_look(Now(0)).0;
+                let (mut ws, mut out) = (new(), Vec::new());
+                ws.set_stagger(Stagger::of(slot));
+                let due = ws.next_check(Now(0)).0;
                 assert!((15_000..=30_000).contains(&due));
-                assert_eq!(half.on_deadline(Now(due), Now(0), true, &mut out), Silence::Ping(Deadline(due + 30_000)));
-                half.on_heard(Now(due + 5));
-                assert_eq!(half.next_look(Now(0)).0, due + if has_ticks { 30_000 } else { 30_005 });
-                half.on_heard(Now(40_000));
+                assert_eq!(ws.on_deadline(Now(due), Now(0), true, &mut out), Silence::Ping(Deadline(due + 30_000)));
+                ws.on_activity(Now(due + 5));
+                assert_eq!(ws.next_check(Now(0)).0, due + if has_ticks { 30_000 } else { 30_005 });
+                ws.on_activity(Now(40_000));
                 first.push(due / 1000);
-                after_speaking.push(half.next_look(Now(0)).0 / 1000);
+                after_speaking.push(ws.next_check(Now(0)).0 / 1000);
             }
             for seconds in [first, after_speaking] {
                 let busiest = seconds.iter().map(|second| seconds.iter().filter(|other| *other == second).count());
@@ -541,8 +541,8 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_is_not_read_is_not_silent() {
-        let (mut half, mut out) = (websocket(), Vec::new());
-        assert_eq!(half.on_deadline(Now(95_000), Now(0), false, &mut out), Silence::Until(Deadline(125_000)));
+    fn paused_connection_does_not_count_as_idle() {
+        let (mut ws, mut out) = (websocket(), Vec::new());
+        assert_eq!(ws.on_deadline(Now(95_000), Now(0), false, &mut out), Silence::Until(Deadline(125_000)));
     }
 }

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 
 use crate::base::time::{Deadline, Now};
 use crate::base::timer_wheel::TimerWheel;
-use crate::engine::connection::Half;
+use crate::engine::connection::ProtocolState;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connections::Connections;
-use crate::engine::connections::means::Means;
 use crate::engine::connections::push::is_full;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::service::{ConnId, Pushed, Run};
 use crate::limits::Room;
 
@@ -49,30 +49,37 @@ impl Connections {
 
     /// Queues events like [`Connections::push`], and holds them back if the consumer's last event write was recent.
     #[inline(never)]
-    pub(super) fn push_delayed(&mut self, means: &mut Means, id: ConnId, run: Run, room: Room, mark: u64) -> Pushed {
-        let (now, delay) = (means.clock.now(), means.extra_limits.write_delay);
+    pub(super) fn push_delayed(
+        &mut self,
+        resources: &mut CoreResources,
+        id: ConnId,
+        run: Run,
+        room: Room,
+        mark: u64,
+    ) -> Pushed {
+        let (now, delay) = (resources.clock.now(), resources.extra_limits.write_delay);
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.takes_pushes()) else {
-            return self.push(means, id, run, Some(room), mark);
+            return self.push(resources, id, run, Some(room), mark);
         };
         let bytes = conn.queue.bytes() + run.len as usize;
         let is_quiet = conn.next_event_write.is_due(now) && !conn.membership.is_on(OnList::Held);
-        if is_quiet || self.held.is_urgent(run) || bytes > HELD_BYTES_MAX.min(means.limits.heavy_bytes() / 2) {
+        if is_quiet || self.held.is_urgent(run) || bytes > HELD_BYTES_MAX.min(resources.limits.heavy_bytes() / 2) {
             conn.next_event_write = now.after(delay);
-            return self.push(means, id, run, Some(room), mark);
+            return self.push(resources, id, run, Some(room), mark);
         }
         if !conn.flags.writable || conn.membership.is_on(OnList::Flush) {
-            return self.push(means, id, run, Some(room), mark);
+            return self.push(resources, id, run, Some(room), mark);
         }
-        if is_full(conn, run.len as usize, Some(room), &means.limits) {
+        if is_full(conn, run.len as usize, Some(room), &resources.limits) {
             return Pushed::Full;
         }
-        if !conn.queue.push(means.output.blocks(), run, mark) {
+        if !conn.queue.push(resources.output.blocks(), run, mark) {
             return Pushed::Stale;
         }
         conn.delayed_bytes = bytes as u32;
         (conn.progress_at, conn.behind_since) = (now, now);
-        if let Half::EventStream(half) = &mut conn.half {
-            half.on_pushed(now);
+        if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
+            protocol.on_pushed(now);
         }
         if conn.membership.join(OnList::Held) {
             self.held.wheel.get_or_insert_default().insert(conn.next_event_write, id);
@@ -82,18 +89,19 @@ impl Connections {
 
     /// Schedules a flush for the held consumers whose delay is over, or for all of them if delivery memory is full.
     #[inline]
-    pub(super) fn release_held(&mut self, means: &mut Means) {
+    pub(super) fn release_held(&mut self, resources: &mut CoreResources) {
         if self.held.wheel.is_some() || !self.held.urgent.is_empty() {
-            self.release_due(means);
+            self.release_due(resources);
         }
     }
 
-    fn release_due(&mut self, means: &mut Means) {
+    fn release_due(&mut self, resources: &mut CoreResources) {
         let HeldWrites { wheel, urgent, due } = &mut self.held;
         urgent.clear();
         let Some(timers) = wheel else { return };
-        let (now, delay) = (means.clock.now(), means.extra_limits.write_delay);
-        let releases_all = delay.is_zero() || means.output.blocks().bytes_in_use() > means.limits.delivery_bytes_max;
+        let (now, delay) = (resources.clock.now(), resources.extra_limits.write_delay);
+        let releases_all =
+            delay.is_zero() || resources.output.blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
         timers.advance(if releases_all { Now(u64::MAX) } else { now }, due);
         for id in due.drain(..) {
             let Some(conn) = self.all.get_mut(id) else { continue };

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tracing::debug;
 
 use self::batch::SendBatch;
-use crate::engine::connection::course::Phase;
+use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
-use crate::engine::connection::{Connection, Half};
-use crate::engine::connections::means::Means;
+use crate::engine::connection::{Connection, ProtocolState};
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::{ConnId, Ending};
 use crate::ops::metrics::{Label as _, LaggingOver};
@@ -35,36 +35,36 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The remaining budget of one flush.
 #[derive(Debug)]
-struct Flush {
+struct FlushBudget {
     calls: usize,
     bytes: usize,
 }
 
 impl Connections {
     /// Writes queued output within the budget. Consumers are written through `batch` if there is one.
-    pub(in crate::engine) fn flush(&mut self, means: &mut Means, mut batch: Option<&mut SendBatch>) {
-        let mut flush = Flush { calls: CALLS_MAX, bytes: BYTES_MAX };
-        self.release_held(means);
+    pub(in crate::engine) fn flush(&mut self, resources: &mut CoreResources, mut batch: Option<&mut SendBatch>) {
+        let mut flush = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
+        self.release_held(resources);
         // A connection that rejoins a list waits for the next flush.
         let (answers, consumers) = self.lists.flushes();
-        means.compression.compressors.begin_flush();
-        while means.compression.compressors.admits_replay()
+        resources.compression.compressors.begin_flush();
+        while resources.compression.compressors.admits_replay()
             && flush.calls > CALLS_MAX / 2
             && let Some(id) = self.lists.next_compressing()
         {
-            if let Some(mut conn) = self.find(id, means) {
+            if let Some(mut conn) = self.find(id, resources) {
                 flush.write_compressed(&mut conn, None);
             }
         }
-        self.waits.begin_flush(means.clock.exactly(), consumers);
+        self.latency.begin_flush(resources.clock.precise(), consumers);
         let mut nth = 0;
         while nth < answers + consumers && flush.has_budget() {
             let next = if nth < answers { self.lists.next_answer() } else { self.lists.next_consumer() };
-            if let Some(mut conn) = next.and_then(|id| self.find(id, means)) {
+            if let Some(mut conn) = next.and_then(|id| self.find(id, resources)) {
                 if conn.compression.is_some() {
                     flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| nth >= answers));
                     if let Some(batch) = batch.as_mut().filter(|batch| batch.is_full()) {
-                        batch.submit(self, means);
+                        batch.submit(self, resources);
                     }
                 } else if let Some(batch) = &mut batch
                     && nth >= answers
@@ -73,7 +73,7 @@ impl Connections {
                     flush.calls -= 1;
                     flush.bytes = flush.bytes.saturating_sub(conn.queue.bytes());
                     if batch.is_full() {
-                        batch.submit(self, means);
+                        batch.submit(self, resources);
                     }
                 } else {
                     flush.write(&mut conn);
@@ -82,49 +82,49 @@ impl Connections {
             nth += 1;
         }
         if let Some(batch) = batch {
-            batch.submit(self, means);
+            batch.submit(self, resources);
         }
-        self.waits.end_flush(nth.saturating_sub(answers));
+        self.latency.end_flush(nth.saturating_sub(answers));
     }
 
     /// Makes at most one write call for one connection.
-    pub(in crate::engine) fn flush_one(&mut self, id: ConnId, means: &mut Means) {
-        if let Some(mut conn) = self.find(id, means) {
-            let mut flush = Flush { calls: 1, bytes: FAIR_BYTES_MAX };
+    pub(in crate::engine) fn flush_one(&mut self, id: ConnId, resources: &mut CoreResources) {
+        if let Some(mut conn) = self.find(id, resources) {
+            let mut flush = FlushBudget { calls: 1, bytes: FAIR_BYTES_MAX };
             if conn.compression.is_some() { flush.write_compressed(&mut conn, None) } else { flush.write(&mut conn) }
         }
     }
 
     /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs.
-    pub(in crate::engine) fn reclaim_blocks(&mut self, means: &mut Means) {
-        let bytes_max = means.limits.delivery_bytes_max;
-        if means.output.blocks().bytes_in_use() <= bytes_max {
+    pub(in crate::engine) fn reclaim_blocks(&mut self, resources: &mut CoreResources) {
+        let bytes_max = resources.limits.delivery_bytes_max;
+        if resources.output.blocks().bytes_in_use() <= bytes_max {
             return;
         }
         // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
-        let age = means.output.blocks().age_to_free(bytes_max - bytes_max / 4);
+        let age = resources.output.blocks().age_to_free(bytes_max - bytes_max / 4);
         self.lists.retain_lagging(&mut self.all, |conn| {
-            detach(conn, means, age);
+            detach(conn, resources, age);
             lags(conn)
         });
         for id in self.lists.flushing() {
             if let Some(conn) = self.all.get_mut(*id) {
-                detach(conn, means, age);
+                detach(conn, resources, age);
             }
         }
     }
 
     /// Records the delivery latency of the consumers that were written in this iteration.
-    pub(in crate::engine) fn count_waits(&mut self, now: Duration, means: &Means) {
-        self.waits.end_turn(now, &means.metrics.delivery_seconds);
+    pub(in crate::engine) fn record_latency(&mut self, now: Duration, resources: &CoreResources) {
+        self.latency.end_turn(now, &resources.metrics.delivery_seconds);
     }
 
     /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
-    pub(in crate::engine) fn count_lagging(&mut self, means: &Means) {
+    pub(in crate::engine) fn count_lagging(&mut self, resources: &CoreResources) {
         if self.lists.lagging() == 0 && self.lagging_at.is_none() {
             return;
         }
-        let now = means.clock.now();
+        let now = resources.clock.now();
         if self.lagging_at.is_none_or(|at| at.is_due(now)) || self.lists.lagging() > 2 * self.all.len() + 64 {
             let mut counts = [0; LaggingOver::COUNT];
             self.lists.retain_lagging(&mut self.all, |conn| {
@@ -134,26 +134,26 @@ impl Connections {
                 }
                 lags
             });
-            LaggingOver::members().zip(counts).for_each(|(behind, count)| means.metrics.lagging.set(behind, count));
+            LaggingOver::members().zip(counts).for_each(|(behind, count)| resources.metrics.lagging.set(behind, count));
             self.lagging_at = (self.lists.lagging() > 0).then(|| now.after(COUNT_INTERVAL));
         }
         // The metric must also fall when the last consumer catches up on an idle core.
         if let Some(at) = self.lagging_at {
-            means.look_at.note(at);
+            resources.next_wakeup.note(at);
         }
     }
 }
 
-impl Flush {
+impl FlushBudget {
     const fn has_budget(&self) -> bool {
         self.calls > 0 && self.bytes > 0
     }
 
     /// Takes a connection off its flush list and writes its queue.
     fn write(&mut self, of: &mut ConnectionMut<'_>) {
-        let (conn, means) = (&mut *of.conn, &mut *of.means);
+        let (conn, resources) = (&mut *of.conn, &mut *of.resources);
         conn.membership.leave(OnList::Flush);
-        if conn.course.phase() == Phase::Over {
+        if conn.close_state.phase() == ClosePhase::Over {
             return;
         }
         let backlog_before = conn.queue.backlog_bytes();
@@ -161,7 +161,7 @@ impl Flush {
         let mut sent = 0;
         let mut result = Ok(());
         while !conn.queue.is_empty() && conn.flags.writable && sent < FAIR_BYTES_MAX && self.has_budget() {
-            match means.output.write(&mut conn.socket, &mut conn.queue) {
+            match resources.output.write(&mut conn.socket, &mut conn.queue) {
                 Ok((taken, offered)) => {
                     conn.flags.writable = taken == offered;
                     sent += taken;
@@ -174,10 +174,10 @@ impl Flush {
                 }
             }
         }
-        means.count_backlog(conn, backlog_before);
-        means.metrics.writes.add((calls_before - self.calls) as u64);
-        means.metrics.bytes_out.add(sent as u64);
-        means.trails.note_written(of.id, sent);
+        resources.count_backlog(conn, backlog_before);
+        resources.metrics.writes.add((calls_before - self.calls) as u64);
+        resources.metrics.bytes_out.add(sent as u64);
+        resources.log.note_written(of.id, sent);
         match result {
             Ok(()) => after_write(of, sent),
             Err(error) => fail(of, &error),
@@ -211,7 +211,7 @@ pub(in crate::engine) fn count_ciphertext(of: &mut ConnectionMut<'_>) {
     if unsent > 0 {
         let before = of.conn.queue.backlog_bytes();
         of.enqueue(|queue, _| queue.set_encrypted(unsent));
-        of.means.count_backlog(of.conn, before);
+        of.resources.count_backlog(of.conn, before);
     }
 }
 
@@ -219,7 +219,7 @@ pub(in crate::engine) fn count_ciphertext(of: &mut ConnectionMut<'_>) {
 #[inline(always)]
 fn after_write(of: &mut ConnectionMut<'_>, sent: usize) {
     if let Some(tls) = of.conn.socket.tls_mut()
-        && matches!(of.conn.course.phase(), Phase::Finishing(_))
+        && matches!(of.conn.close_state.phase(), ClosePhase::Finishing(_))
         && of.conn.queue.is_empty()
     {
         tls.close();
@@ -228,16 +228,16 @@ fn after_write(of: &mut ConnectionMut<'_>, sent: usize) {
     let conn = &mut *of.conn;
     conn.delayed_bytes = 0;
     if sent > 0 {
-        conn.progress_at = of.means.clock.now();
-        if let Half::WebSocket(half) = &mut conn.half {
-            half.on_sent(sent);
+        conn.progress_at = of.resources.clock.now();
+        if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
+            protocol.on_sent(sent);
         }
     }
     if conn.queue.is_empty() {
-        if std::mem::take(&mut conn.flags.tell_drained) {
+        if std::mem::take(&mut conn.flags.notify_drained) {
             of.lists.note_drained(of.id);
         }
-        if conn.course.on_written() {
+        if conn.close_state.on_written() {
             conn.socket.shut_write();
             if conn.flags.peer_ended && !conn.flags.readable {
                 of.end(Ending::Complete);
@@ -257,9 +257,9 @@ fn lags(conn: &Connection) -> bool {
     !conn.queue.is_empty() && !conn.flags.writable
 }
 
-fn detach(conn: &mut Connection, means: &mut Means, age: u64) {
+fn detach(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
     let before = conn.queue.backlog_bytes();
-    if conn.queue.detach(means.output.blocks(), age) > 0 {
-        means.count_backlog(conn, before);
+    if conn.queue.detach(resources.output.blocks(), age) > 0 {
+        resources.count_backlog(conn, before);
     }
 }

@@ -12,11 +12,11 @@ use std::collections::VecDeque;
 
 use crate::base::slab::Slab;
 use crate::engine::connection::membership::OnList;
-use crate::engine::connection::{Connection, Half};
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::service::ConnId;
 
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Lists {
+pub(in crate::engine) struct WorkLists {
     /// Connections whose input can be processed.
     input: VecDeque<ConnId>,
     /// Connections with input for a TLS handshake. These have a separate budget.
@@ -41,7 +41,7 @@ pub(in crate::engine) struct Lists {
     ended: Vec<ConnId>,
 }
 
-impl Lists {
+impl WorkLists {
     /// Returns whether there is work that no readiness event will announce.
     pub(in crate::engine) fn has_work(&self) -> bool {
         self.inputs() != (0, 0) || self.flushes() != (0, 0) || !self.compressing.is_empty() || !self.closing.is_empty()
@@ -97,9 +97,9 @@ impl Lists {
     #[inline]
     pub(super) fn schedule_flush(&mut self, id: ConnId, conn: &mut Connection) {
         if conn.flags.writable && conn.membership.join(OnList::Flush) {
-            match conn.half {
-                Half::Http(_) => self.answers.push_back(id),
-                Half::WebSocket(_) | Half::EventStream(_) => self.consumers.push_back(id),
+            match conn.protocol {
+                ProtocolState::Http(_) => self.answers.push_back(id),
+                ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => self.consumers.push_back(id),
             }
         }
     }

@@ -6,41 +6,41 @@
 //!
 //! Invariant: code that changes what a connection waits for or has to write also updates its lists and its timer.
 
-pub(super) mod answers;
+mod close;
 mod delay;
-mod ends;
 pub(super) mod flush;
+mod latency;
 mod lists;
-pub(super) mod means;
+pub(super) mod log;
 pub(super) mod opening;
 pub(super) mod outbox;
 pub(super) mod output;
 pub(super) mod pacing;
 mod push;
 mod receiving;
-pub(super) mod trails;
-mod waits;
+pub(super) mod resources;
+pub(super) mod responses;
 
 use std::ops::{Deref, DerefMut};
 
 use crate::base::slab::Slab;
 use crate::base::time::Deadline;
 use crate::engine::blocks::Blocks;
-use crate::engine::connection::course::Phase;
-use crate::engine::connection::{Connection, Half};
+use crate::engine::connection::close_state::ClosePhase;
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::delay::HeldWrites;
-use crate::engine::connections::lists::Lists;
-use crate::engine::connections::means::{Means, leave_shared_stream};
-use crate::engine::connections::waits::Waits;
+use crate::engine::connections::latency::FlushLatency;
+use crate::engine::connections::lists::WorkLists;
+use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
 use crate::engine::service::ConnId;
 use crate::engine::write_queue::WriteQueue;
 
 #[derive(Debug)]
 pub(in crate::engine) struct Connections {
     all: Slab<ConnId, Connection>,
-    lists: Lists,
+    lists: WorkLists,
     held: HeldWrites,
-    waits: Waits,
+    latency: FlushLatency,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
 }
@@ -50,35 +50,35 @@ pub(in crate::engine) struct Connections {
 pub(in crate::engine) struct ConnectionMut<'a> {
     id: ConnId,
     conn: &'a mut Connection,
-    lists: &'a mut Lists,
-    means: &'a mut Means,
+    lists: &'a mut WorkLists,
+    resources: &'a mut CoreResources,
 }
 
 impl Connections {
     pub(in crate::engine) fn new() -> Self {
-        let (lists, held, waits) = (Lists::default(), HeldWrites::default(), Waits::default());
-        Self { all: Slab::new(), lists, held, waits, lagging_at: None }
+        let (lists, held, latency) = (WorkLists::default(), HeldWrites::default(), FlushLatency::default());
+        Self { all: Slab::new(), lists, held, latency, lagging_at: None }
     }
 
-    pub(in crate::engine) fn insert(&mut self, conn: Connection, means: &mut Means) -> ConnId {
-        means.opening.unread += 1;
+    pub(in crate::engine) fn insert(&mut self, conn: Connection, resources: &mut CoreResources) -> ConnId {
+        resources.opening.unread += 1;
         self.all.insert(conn)
     }
 
     /// Removes a connection, releases its queued blocks and subtracts it from all counts.
-    pub(in crate::engine) fn remove(&mut self, id: ConnId, means: &mut Means) -> Option<Connection> {
+    pub(in crate::engine) fn remove(&mut self, id: ConnId, resources: &mut CoreResources) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
-        means.opening.unread -= usize::from(!conn.flags.known);
+        resources.opening.unread -= usize::from(!conn.flags.known);
         // `close_notify` tells the peer that nothing was cut off.
         if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
             tls.close();
         }
-        leave_shared_stream(means, &mut conn);
+        leave_shared_stream(resources, &mut conn);
         let backlog = conn.queue.backlog_bytes();
-        conn.queue.clear(means.output.blocks());
-        means.count_backlog(&conn, backlog);
-        means.count_receiving(&mut conn, 0, false);
-        means.process.unfavour(means.favour(id), means.clock.now());
+        conn.queue.clear(resources.output.blocks());
+        resources.count_backlog(&conn, backlog);
+        resources.count_receiving(&mut conn, 0, false);
+        resources.process.release_priority(resources.global_id(id), resources.clock.now());
         Some(conn)
     }
 
@@ -88,9 +88,13 @@ impl Connections {
     }
 
     #[inline]
-    pub(in crate::engine) fn find<'a>(&'a mut self, id: ConnId, means: &'a mut Means) -> Option<ConnectionMut<'a>> {
+    pub(in crate::engine) fn find<'a>(
+        &'a mut self,
+        id: ConnId,
+        resources: &'a mut CoreResources,
+    ) -> Option<ConnectionMut<'a>> {
         let conn = self.all.get_mut(id)?;
-        Some(ConnectionMut { id, conn, lists: &mut self.lists, means })
+        Some(ConnectionMut { id, conn, lists: &mut self.lists, resources })
     }
 
     pub(in crate::engine) fn iter(&self) -> impl Iterator<Item = (ConnId, &Connection)> {
@@ -110,11 +114,11 @@ impl Connections {
         self.all.len()
     }
 
-    pub(in crate::engine) const fn lists(&self) -> &Lists {
+    pub(in crate::engine) const fn lists(&self) -> &WorkLists {
         &self.lists
     }
 
-    pub(in crate::engine) const fn lists_mut(&mut self) -> &mut Lists {
+    pub(in crate::engine) const fn lists_mut(&mut self) -> &mut WorkLists {
         &mut self.lists
     }
 
@@ -150,7 +154,7 @@ impl ConnectionMut<'_> {
     /// Adds a timer wheel entry for the next deadline, if one is needed.
     pub(in crate::engine) fn arm(&mut self) {
         if let Some(at) = self.conn.timers.arm() {
-            self.means.wheel.insert(at, self.id);
+            self.resources.wheel.insert(at, self.id);
         }
     }
 
@@ -162,9 +166,9 @@ impl ConnectionMut<'_> {
     /// Handles a writable readiness event.
     pub(in crate::engine) fn on_writable(&mut self) {
         let was_full = !std::mem::replace(&mut self.conn.flags.writable, true);
-        if was_full && let Half::WebSocket(half) = &mut self.conn.half {
+        if was_full && let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol {
             // New space in a full socket shows that the peer has acknowledged data.
-            half.on_heard(self.means.clock.now());
+            protocol.on_activity(self.resources.clock.now());
         }
         // Every readiness event reports a writable socket, which is no reason to end the write delay.
         if !self.conn.queue.is_empty() && (was_full || self.conn.delayed_bytes == 0) {
@@ -174,7 +178,7 @@ impl ConnectionMut<'_> {
 
     /// Queues the bytes that `encode` writes, regardless of the close phase and the queue limit.
     pub(in crate::engine) fn queue<R>(&mut self, encode: impl FnOnce(&mut Connection, &mut Vec<u8>) -> R) -> R {
-        let (result, run) = self.means.output.encode(|out| encode(self.conn, out));
+        let (result, run) = self.resources.output.encode(|out| encode(self.conn, out));
         if let Some(run) = run {
             self.enqueue(|queue, blocks| {
                 let queued = queue.push(blocks, run, 0);
@@ -186,21 +190,21 @@ impl ConnectionMut<'_> {
 
     /// Queues an HTTP head and any content that `encode` writes with it.
     fn queue_head(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
-        if let ((), Some(run)) = self.means.output.encode(encode) {
+        if let ((), Some(run)) = self.resources.output.encode(encode) {
             self.enqueue(|queue, blocks| queue.push_head(blocks, run));
         }
     }
 
     fn enqueue(&mut self, push: impl FnOnce(&mut WriteQueue, &mut Blocks)) {
         if self.conn.queue.is_empty() {
-            self.conn.progress_at = self.means.clock.now();
+            self.conn.progress_at = self.resources.clock.now();
         }
-        push(&mut self.conn.queue, self.means.output.blocks());
+        push(&mut self.conn.queue, self.resources.output.blocks());
         self.schedule_flush();
     }
 
     fn schedule_flush(&mut self) {
-        if self.conn.course.phase() != Phase::Over {
+        if self.conn.close_state.phase() != ClosePhase::Over {
             self.lists.schedule_flush(self.id, self.conn);
         }
     }

@@ -17,12 +17,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use self::state::{StreamRequest, WaitingPublishes};
-use crate::engine::connection::Half;
+use crate::engine::connection::ProtocolState;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connections::Connections;
-use crate::engine::connections::means::Means;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::listener::waiting_clients;
-use crate::engine::mailbox::ring::{Awaited, ring};
+use crate::engine::mailbox::wakeup::{Awaited, notify};
 use crate::engine::process::{OpeningStatus, Process};
 use crate::engine::service::ConnId;
 
@@ -32,52 +32,53 @@ const ROUNDS: u8 = 3;
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Announces to the other cores that this one is about to accept connections.
-pub(in crate::engine) fn before_accept(means: &Means) {
-    status(means).is_opening.store(true, SeqCst);
+pub(in crate::engine) fn before_accept(resources: &CoreResources) {
+    status(resources).is_opening.store(true, SeqCst);
 }
 
 /// Returns whether a round has been requested that this core has not begun.
-pub(in crate::engine) fn is_round_requested(means: &Means) -> bool {
-    status(means).requested.load(SeqCst) != means.opening.round
+pub(in crate::engine) fn is_round_requested(resources: &CoreResources) -> bool {
+    status(resources).requested.load(SeqCst) != resources.opening.round
 }
 
 /// Begins the requested rounds. Returns whether there are any, in which case the next poll must not sleep.
-pub(in crate::engine) fn begin_round(means: &mut Means) -> bool {
-    let requested = status(means).requested.load(SeqCst);
-    std::mem::replace(&mut means.opening.round, requested) != requested
+pub(in crate::engine) fn begin_round(resources: &mut CoreResources) -> bool {
+    let requested = status(resources).requested.load(SeqCst);
+    std::mem::replace(&mut resources.opening.round, requested) != requested
 }
 
 /// Records that the first request of a connection asks for a stream.
-pub(in crate::engine) fn on_stream_request(means: &mut Means, conn: ConnId) {
-    let request = StreamRequest { conn, round: means.opening.round, until: means.clock.now().after(TIMEOUT) };
-    means.opening.streams.push_back(request);
+pub(in crate::engine) fn on_stream_request(resources: &mut CoreResources, conn: ConnId) {
+    let request = StreamRequest { conn, round: resources.opening.round, until: resources.clock.now().after(TIMEOUT) };
+    resources.opening.streams.push_back(request);
 }
 
 /// Returns whether a connection's first request, a publish, must wait. If so, [`end_turn`] will return `conn`.
-pub(in crate::engine) fn holds_publish(means: &mut Means, conn: ConnId) -> bool {
-    announce(means);
-    let must_wait =
-        means.opening.waiting.is_some() || !means.opening.queued.is_empty() || opening_cores(&means.process) != 0;
+pub(in crate::engine) fn holds_publish(resources: &mut CoreResources, conn: ConnId) -> bool {
+    announce(resources);
+    let must_wait = resources.opening.waiting.is_some()
+        || !resources.opening.queued.is_empty()
+        || opening_cores(&resources.process) != 0;
     if must_wait {
-        means.opening.queued.push(conn);
+        resources.opening.queued.push(conn);
     }
     must_wait
 }
 
 /// Reports this core's progress to the others. Returns the connections whose publish has waited long enough.
-pub(in crate::engine) fn end_turn(connections: &Connections, means: &mut Means) -> Vec<ConnId> {
-    finish_round(connections, means);
+pub(in crate::engine) fn end_turn(connections: &Connections, resources: &mut CoreResources) -> Vec<ConnId> {
+    finish_round(connections, resources);
     let mut released = Vec::new();
-    while means.opening.waiting.is_some() || !means.opening.queued.is_empty() {
-        let mut waiting = means.opening.waiting.take().unwrap_or_else(|| WaitingPublishes {
-            conns: std::mem::take(&mut means.opening.queued),
+    while resources.opening.waiting.is_some() || !resources.opening.queued.is_empty() {
+        let mut waiting = resources.opening.waiting.take().unwrap_or_else(|| WaitingPublishes {
+            conns: std::mem::take(&mut resources.opening.queued),
             awaited: Vec::new(),
             rounds_left: ROUNDS,
-            until: means.clock.now().after(TIMEOUT),
+            until: resources.clock.now().after(TIMEOUT),
         });
-        if !advance(&mut waiting, means) {
-            means.look_at.note(waiting.until);
-            means.opening.waiting = Some(waiting);
+        if !advance(&mut waiting, resources) {
+            resources.next_wakeup.note(waiting.until);
+            resources.opening.waiting = Some(waiting);
             break;
         }
         released.append(&mut waiting.conns);
@@ -86,12 +87,12 @@ pub(in crate::engine) fn end_turn(connections: &Connections, means: &mut Means) 
 }
 
 /// Requests the next round if the current one is finished. Returns whether the wait is over.
-fn advance(waiting: &mut WaitingPublishes, means: &Means) -> bool {
-    let process = &means.process;
-    if waiting.until.is_due(means.clock.now()) {
+fn advance(waiting: &mut WaitingPublishes, resources: &CoreResources) -> bool {
+    let process = &resources.process;
+    if waiting.until.is_due(resources.clock.now()) {
         return true;
     }
-    process.inboxes[usize::from(means.core.0)].wait_for(Awaited::ROUND);
+    process.inboxes[usize::from(resources.core.0)].wait_for(Awaited::ROUND);
     waiting.awaited.retain(|&(core, round)| process.opening[core].finished.load(SeqCst) < round);
     if waiting.awaited.is_empty() && waiting.rounds_left > 0 {
         waiting.rounds_left -= 1;
@@ -105,12 +106,13 @@ fn advance(waiting: &mut WaitingPublishes, means: &Means) -> bool {
 }
 
 /// Finishes every round that has no unanswered stream request, and wakes the cores that wait for a round.
-fn finish_round(connections: &Connections, means: &mut Means) {
-    let (order, now) = (&mut means.opening, means.clock.now());
+fn finish_round(connections: &Connections, resources: &mut CoreResources) {
+    let (order, now) = (&mut resources.opening, resources.clock.now());
     let mut finished = order.round;
     while let Some(request) = order.streams.front() {
         let is_unanswered = connections.get(request.conn).is_some_and(|conn| {
-            conn.flags.parked || matches!(&conn.half, Half::Http(half) if half.waiting() == WaitingFor::Answer)
+            conn.flags.parked
+                || matches!(&conn.protocol, ProtocolState::Http(protocol) if protocol.waiting() == WaitingFor::Answer)
         });
         if is_unanswered && !request.until.is_due(now) {
             finished = request.round.saturating_sub(1);
@@ -118,18 +120,18 @@ fn finish_round(connections: &Connections, means: &mut Means) {
         }
         order.streams.pop_front();
     }
-    announce(means);
-    if status(means).finished.load(SeqCst) < finished {
-        status(means).finished.store(finished, SeqCst);
-        ring(&means.process.inboxes, Awaited::ROUND);
+    announce(resources);
+    if status(resources).finished.load(SeqCst) < finished {
+        status(resources).finished.store(finished, SeqCst);
+        notify(&resources.process.inboxes, Awaited::ROUND);
     }
 }
 
 /// Announces to the other cores whether this one has unread connections or unanswered stream requests.
-fn announce(means: &Means) {
-    let is_opening = means.opening.unread > 0 || !means.opening.streams.is_empty();
-    if status(means).is_opening.load(SeqCst) != is_opening {
-        status(means).is_opening.store(is_opening, SeqCst);
+fn announce(resources: &CoreResources) {
+    let is_opening = resources.opening.unread > 0 || !resources.opening.streams.is_empty();
+    if status(resources).is_opening.load(SeqCst) != is_opening {
+        status(resources).is_opening.store(is_opening, SeqCst);
     }
 }
 
@@ -139,12 +141,12 @@ fn opening_cores(process: &Process) -> u64 {
         flags.enumerate().fold(0, |bits, (core, flag)| bits | u64::from(flag) << core)
     }
     let announced = || bits(process.opening.iter().map(|status| status.is_opening.load(SeqCst)));
-    let handed_over = || bits(process.entrances.get().into_iter().flatten().map(|entrance| !entrance.is_empty()));
+    let handed_over = || bits(process.handover_senders.get().into_iter().flatten().map(|sender| !sender.is_empty()));
     let listeners = process.opening.iter().map(|status| status.listeners.get().map_or(&[][..], Vec::as_slice));
     // A connection passes these places in this order, so it is seen even if it moves during the check.
     waiting_clients(listeners) | announced() | handed_over() | announced()
 }
 
-fn status(means: &Means) -> &OpeningStatus {
-    &means.process.opening[usize::from(means.core.0)]
+fn status(resources: &CoreResources) -> &OpeningStatus {
+    &resources.process.opening[usize::from(resources.core.0)]
 }

@@ -1,6 +1,6 @@
 //! Implements [`Outbox`] and [`Post`] for a core's [`Context`].
 //!
-//! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `answers.rs` and `ends.rs` do the
+//! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `responses.rs` and `close.rs` do the
 //! work.
 
 mod survey;
@@ -10,10 +10,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use crate::base::time::{Deadline, Now};
-use crate::engine::connection::Half;
+use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
-use crate::engine::connections::means::Means;
 use crate::engine::connections::pacing;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
 use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
@@ -30,57 +30,57 @@ use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 #[derive(Debug)]
 pub(in crate::engine) struct Context<M> {
     pub(in crate::engine) connections: Connections,
-    pub(in crate::engine) means: Means,
+    pub(in crate::engine) resources: CoreResources,
     pub(in crate::engine) mailbox: Mailbox<AnyMail<M>>,
     /// For each group, one bit per core whose ingest capacity the service has checked in this iteration.
     asked: Cell<[u64; GROUPS]>,
 }
 
 impl<M: Mail> Context<M> {
-    pub(in crate::engine) fn new(means: Means, mailbox: Mailbox<AnyMail<M>>) -> Self {
-        Self { connections: Connections::new(), means, mailbox, asked: Cell::default() }
+    pub(in crate::engine) fn new(resources: CoreResources, mailbox: Mailbox<AnyMail<M>>) -> Self {
+        Self { connections: Connections::new(), resources, mailbox, asked: Cell::default() }
     }
 }
 
 /// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
 pub(in crate::engine) fn end_turn<M: Mail>(context: &mut Context<M>) {
-    let Context { means, mailbox, asked, .. } = context;
+    let Context { resources, mailbox, asked, .. } = context;
     mailbox.dispatch();
     asked.take();
-    let blocks = means.output.blocks();
+    let blocks = resources.output.blocks();
     blocks.end_turn();
-    means.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
-    means.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
+    resources.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
+    resources.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
 }
 
 /// Returns the connection if it accepts pushes.
 fn open<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<ConnectionMut<'_>> {
-    context.connections.find(id, &mut context.means).filter(|conn| conn.takes_pushes())
+    context.connections.find(id, &mut context.resources).filter(|conn| conn.takes_pushes())
 }
 
 impl<M: Mail> Outbox for Context<M> {
     fn now(&self) -> Now {
-        self.means.clock.now()
+        self.resources.clock.now()
     }
 
     fn time_of_day(&self) -> SystemTime {
-        self.means.clock.time_of_day()
+        self.resources.clock.time_of_day()
     }
 
     fn core(&self) -> CoreId {
-        self.means.core
+        self.resources.core
     }
 
     fn extra_limits(&self) -> &ExtraLimits {
-        &self.means.extra_limits
+        &self.resources.extra_limits
     }
 
     fn extra_metrics(&self) -> &ExtraMetrics {
-        &self.means.extra_metrics
+        &self.resources.extra_metrics
     }
 
     fn cores(&self) -> usize {
-        self.means.process.cores()
+        self.resources.process.cores()
     }
 
     fn survey(&self) -> Option<&dyn Survey> {
@@ -92,28 +92,28 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn respond(&mut self, id: ConnId, response: Response) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.means) {
+        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.answer(&response, Ending::Complete);
         }
     }
 
     fn open_event_stream(&mut self, id: ConnId, open: EventStreamOpen) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.means) {
+        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.open_event_stream(&open);
         }
     }
 
     fn upgrade(&mut self, id: ConnId, upgrade: WebSocketUpgrade) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.means) {
+        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.upgrade(upgrade);
         }
     }
 
     fn set_heartbeat(&mut self, id: ConnId, interval: Duration) {
         let Some(mut conn) = open(self, id) else { return };
-        if let Half::EventStream(half) = &mut conn.half {
-            half.set_interval(interval);
-            let deadline = half.deadline();
+        if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
+            protocol.set_interval(interval);
+            let deadline = protocol.deadline();
             conn.set_deadline(deadline);
         }
     }
@@ -144,50 +144,50 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
-        self.means.output.blocks().write(lane, bytes)
+        self.resources.output.blocks().write(lane, bytes)
     }
 
     fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run {
         let (bytes_max, write) = framed(text);
-        self.means.output.blocks().write_with(lane, bytes_max, write)
+        self.resources.output.blocks().write_with(lane, bytes_max, write)
     }
 
     fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed {
-        if self.means.delays_writes {
-            return self.connections.push_delayed(&mut self.means, conn, run, room, mark);
+        if self.resources.delays_writes {
+            return self.connections.push_delayed(&mut self.resources, conn, run, room, mark);
         }
-        self.connections.push(&mut self.means, conn, run, Some(room), mark)
+        self.connections.push(&mut self.resources, conn, run, Some(room), mark)
     }
 
     fn mark_urgent(&mut self, run: Run) {
-        if self.means.delays_writes {
+        if self.resources.delays_writes {
             self.connections.mark_urgent(run);
         }
     }
 
     fn share_compression(&mut self, key: &mut Option<(u32, u32)>, end: u64, joiners: &mut dyn Iterator<Item = ConnId>) {
         for id in joiners {
-            if let Some(ConnectionMut { conn, means, .. }) = open(self, id)
+            if let Some(ConnectionMut { conn, resources, .. }) = open(self, id)
                 && let Some(state) = &mut conn.compression
             {
-                means.compression.compressors.join(key, state);
+                resources.compression.compressors.join(key, state);
             }
         }
         if let Some(key) = *key {
-            self.means.compression.compressors.set_end(key, end);
+            self.resources.compression.compressors.set_end(key, end);
         }
     }
 
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.connections.push_own(&mut self.means, conn, as_they_are(bytes), Some(Room::Whole), mark)
+        self.connections.push_private(&mut self.resources, conn, unframed(bytes), Some(Room::Whole), mark)
     }
 
     fn push_text(&mut self, conn: ConnId, text: &[u8], mark: u64) -> Pushed {
-        self.connections.push_own(&mut self.means, conn, framed(text), Some(Room::Whole), mark)
+        self.connections.push_private(&mut self.resources, conn, framed(text), Some(Room::Whole), mark)
     }
 
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.connections.push_own(&mut self.means, conn, as_they_are(bytes), None, mark)
+        self.connections.push_private(&mut self.resources, conn, unframed(bytes), None, mark)
     }
 
     fn queued_bytes(&self, conn: ConnId) -> usize {
@@ -202,14 +202,14 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn notify_drained(&mut self, id: ConnId) {
         if let Some(mut conn) = open(self, id) {
-            conn.flags.tell_drained = true;
+            conn.flags.notify_drained = true;
             // The notification comes from the flush, so even an empty queue must be flushed.
             conn.schedule_flush();
         }
     }
 
     fn resume(&mut self, id: ConnId) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.means) {
+        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.flags.resumed = true;
             if std::mem::take(&mut conn.flags.parked) {
                 conn.count_receiving();
@@ -219,8 +219,8 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn arm(&mut self, id: ConnId, at: Deadline) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.means)
-            && conn.course.ending().is_none()
+        if let Some(mut conn) = self.connections.find(id, &mut self.resources)
+            && conn.close_state.ending().is_none()
         {
             conn.timers.set_alarm(at);
             conn.arm();
@@ -228,7 +228,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn disarm(&mut self, id: ConnId) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.means) {
+        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
             conn.timers.set_alarm(NEVER);
         }
     }
@@ -238,11 +238,11 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn admitted(&mut self, group: Group, bytes: usize) {
-        self.means.process.pace(group).count_admitted(bytes, self.means.clock.now());
+        self.resources.process.pace(group).count_admitted(bytes, self.resources.clock.now());
     }
 
     fn admits(&self, group: Group) -> Admits {
-        pacing::admits(&self.means, &self.mailbox, group)
+        pacing::admits(&self.resources, &self.mailbox, group)
     }
 }
 
@@ -279,7 +279,7 @@ impl<M: Mail> Post<M> for Context<M> {
         let mut asked = self.asked.get();
         asked[group.index()] |= bit(to);
         self.asked.set(asked);
-        pacing::ingest_room(&self.means, &self.mailbox, to, group)
+        pacing::ingest_room(&self.resources, &self.mailbox, to, group)
     }
 }
 
@@ -303,7 +303,7 @@ fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: ExtraLane, mail: An
 }
 
 /// Returns the length of `bytes`, and a function that writes them unchanged.
-fn as_they_are(bytes: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
+fn unframed(bytes: &[u8]) -> (usize, impl FnOnce(&mut Vec<u8>)) {
     (bytes.len(), |out| out.extend_from_slice(bytes))
 }
 

@@ -56,7 +56,7 @@ impl Output {
     /// Stores what `encode` writes, for a single connection. The run is `None` if nothing was written.
     pub(super) fn encode<R>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> R) -> (R, Option<Run>) {
         let result = encode(&mut self.scratch);
-        let run = (!self.scratch.is_empty()).then(|| self.blocks.write_own(&self.scratch));
+        let run = (!self.scratch.is_empty()).then(|| self.blocks.write_private(&self.scratch));
         self.scratch.clear();
         self.scratch.shrink_to(SCRATCH_BYTES_KEPT);
         (result, run)

@@ -17,8 +17,8 @@
 //! time than its queue has left. A burst therefore waits for a reading consumer, while a stalled one does not delay a
 //! steady flow. A protocol can exempt its WebSockets (`WebSocketRules::slows`).
 //!
-//! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/ring.rs`). If only time
-//! can change the result, the core schedules a wakeup ([`LookAt`]). The cost per iteration is one check for each
+//! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/wakeup.rs`). If only time
+//! can change the result, the core schedules a wakeup ([`NextWakeup`]). The cost per iteration is one check for each
 //! connection with a large queue.
 //!
 //! [`Outbox::admits`]: crate::engine::service::Outbox::admits
@@ -27,99 +27,111 @@
 use crate::base::time::Now;
 use crate::engine::connection::Connection;
 use crate::engine::connections::Connections;
-use crate::engine::connections::means::{LookAt, Means};
+use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::mailbox::Mailbox;
-use crate::engine::mailbox::ring::{Awaited, ring};
-use crate::engine::pace::Debt;
+use crate::engine::mailbox::wakeup::{Awaited, notify};
+use crate::engine::pace::CoreBackpressure;
 use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group, Mail};
 use crate::limits::{CATCH_UP_TIME, Limits, READING_TIME};
 
 impl Connections {
     /// Computes the backpressure from this core's consumers, and publishes it for each group.
-    pub(in crate::engine) fn pace(&mut self, means: &Means) {
-        let (now, limits) = (means.clock.now(), &means.limits);
-        let mut debts = [Debt { admits: Admits::Everything, slow: false }; GROUPS];
+    pub(in crate::engine) fn pace(&mut self, resources: &CoreResources) {
+        let (now, limits) = (resources.clock.now(), &resources.limits);
+        let mut by_group = [CoreBackpressure { admits: Admits::Everything, slow: false }; GROUPS];
         self.lists.retain_heavy(&mut self.all, |conn| {
             let is_heavy = conn.queue.bytes() > limits.heavy_bytes() && conn.takes_pushes();
             if is_heavy && let Some(group) = conn.group() {
-                owe(&mut debts[group.index()], conn, now, limits, &means.look_at);
+                add_backpressure(&mut by_group[group.index()], conn, now, limits, &resources.next_wakeup);
             }
             is_heavy
         });
-        let mut in_debt = false;
-        for (group, mut debt) in Group::all().zip(debts) {
-            let pace = means.process.pace(group);
-            if !debt.slow && pace.backlog_admits(limits) != Admits::Everything {
-                debt.slow = self.has_reader_behind(group, means);
+        let mut is_congested = false;
+        for (group, mut backpressure) in Group::all().zip(by_group) {
+            let pace = resources.process.pace(group);
+            if !backpressure.slow && pace.backlog_admits(limits) != Admits::Everything {
+                backpressure.slow = self.has_reader_behind(group, resources);
             }
-            if pace.set_debt(means.core, debt) {
-                ring(&means.process.inboxes, Awaited::room(group));
+            if pace.set_backpressure(resources.core, backpressure) {
+                notify(&resources.process.inboxes, Awaited::room(group));
             }
-            in_debt |= debt.slow || debt.admits != Admits::Everything;
+            is_congested |= backpressure.slow || backpressure.admits != Admits::Everything;
         }
-        if in_debt {
-            means.metrics.congested_turns.increment();
+        if is_congested {
+            resources.metrics.congested_turns.increment();
         }
     }
 
     /// Returns whether a consumer in `group` has a backlog and is still reading.
-    fn has_reader_behind(&self, group: Group, means: &Means) -> bool {
+    fn has_reader_behind(&self, group: Group, resources: &CoreResources) -> bool {
         let reads = |id: &ConnId| {
             let conn = self.get(*id).filter(|conn| conn.group() == Some(group));
             let conn = conn.filter(|conn| conn.slows() && conn.queue.backlog_bytes() > 0 && conn.takes_pushes());
-            conn.is_some_and(|conn| is_reading(conn, means.clock.now(), &means.look_at))
+            conn.is_some_and(|conn| is_reading(conn, resources.clock.now(), &resources.next_wakeup))
         };
         self.lists.behind().any(reads)
     }
 }
 
 /// Returns which publishers may continue, given the group's consumers and fan-out queues.
-pub(super) fn admits<M: Mail>(means: &Means, mailbox: &Mailbox<M>, group: Group) -> Admits {
-    let (limits, pace) = (&means.limits, means.process.pace(group));
-    let admits = ask(mailbox, group, || {
+pub(super) fn admits<M: Mail>(resources: &CoreResources, mailbox: &Mailbox<M>, group: Group) -> Admits {
+    let (limits, pace) = (&resources.limits, resources.process.pace(group));
+    let admits = level_or_wait(mailbox, group, || {
         let mail = Admits::of(mailbox.most_fanout_bytes(group), limits.fanout_bytes_max());
-        pace.admits(limits, means.clock.now()).min(mail)
+        pace.admits(limits, resources.clock.now()).min(mail)
     });
     if admits != Admits::Everything
-        && let Some(more_at) = pace.more_at(limits)
+        && let Some(eases_at) = pace.eases_at(limits)
     {
-        means.look_at.note(more_at);
+        resources.next_wakeup.note(eases_at);
     }
     admits
 }
 
 /// Returns which of the group's publishers may send to the ingest queue of core `to`.
-pub(super) fn ingest_room<M: Mail>(means: &Means, mailbox: &Mailbox<M>, to: CoreId, group: Group) -> Admits {
-    ask(mailbox, group, || Admits::of(mailbox.ingest_bytes(to, group), means.limits.stage_bytes()))
+pub(super) fn ingest_room<M: Mail>(
+    resources: &CoreResources,
+    mailbox: &Mailbox<M>,
+    to: CoreId,
+    group: Group,
+) -> Admits {
+    level_or_wait(mailbox, group, || Admits::of(mailbox.ingest_bytes(to, group), resources.limits.stage_bytes()))
 }
 
 /// Computes a backpressure level. If it is restrictive, registers for a wakeup and computes it again, to avoid a race.
-fn ask<M: Mail>(mailbox: &Mailbox<M>, group: Group, judge: impl Fn() -> Admits) -> Admits {
-    let admits = judge();
+fn level_or_wait<M: Mail>(mailbox: &Mailbox<M>, group: Group, level: impl Fn() -> Admits) -> Admits {
+    let admits = level();
     if admits == Admits::Everything {
         return admits;
     }
     mailbox.inbox().wait_for(Awaited::room(group));
-    judge()
+    level()
 }
 
 /// Adds the backpressure from one connection with a large queue.
-fn owe(debt: &mut Debt, conn: &Connection, now: Now, limits: &Limits, look_at: &LookAt) {
+fn add_backpressure(
+    backpressure: &mut CoreBackpressure,
+    conn: &Connection,
+    now: Now,
+    limits: &Limits,
+    next_wakeup: &NextWakeup,
+) {
     let is_quarter_full = conn.queue.bytes() > conn.queue_bytes_max(limits) / 4;
     if conn.flags.writable {
-        debt.admits = debt.admits.min(if is_quarter_full { Admits::Nothing } else { Admits::Little });
+        backpressure.admits = backpressure.admits.min(if is_quarter_full { Admits::Nothing } else { Admits::Little });
     } else {
-        debt.slow |= conn.slows() && is_quarter_full && is_reading(conn, now, look_at);
+        backpressure.slow |= conn.slows() && is_quarter_full && is_reading(conn, now, next_wakeup);
     }
 }
 
 /// Returns whether a consumer is still reading, and schedules a wakeup for when that expires.
-fn is_reading(conn: &Connection, now: Now, look_at: &LookAt) -> bool {
-    let patience = conn.behind_since.after(CATCH_UP_TIME);
-    let until = if conn.flags.writable { patience } else { patience.min(conn.progress_at.after(READING_TIME)) };
+fn is_reading(conn: &Connection, now: Now, next_wakeup: &NextWakeup) -> bool {
+    let catch_up_until = conn.behind_since.after(CATCH_UP_TIME);
+    let until =
+        if conn.flags.writable { catch_up_until } else { catch_up_until.min(conn.progress_at.after(READING_TIME)) };
     let reads = !until.is_due(now);
     if reads {
-        look_at.note(until);
+        next_wakeup.note(until);
     }
     reads
 }

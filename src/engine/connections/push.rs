@@ -2,9 +2,9 @@
 //!
 //! [`Connections::push`] runs once per event and consumer. It looks the connection up once and touches little else.
 
-use crate::engine::connection::{Connection, Half};
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::Connections;
-use crate::engine::connections::means::Means;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::service::{ConnId, Pushed, Run};
 use crate::limits::{Limits, Room};
 
@@ -12,25 +12,32 @@ impl Connections {
     /// Queues a run. Without `room`, the queue's limit does not apply.
     // A real call adds 3 % to a delivery's instructions, and the compiler does not inline it reliably.
     #[inline(always)]
-    pub(super) fn push(&mut self, means: &mut Means, id: ConnId, run: Run, room: Option<Room>, mark: u64) -> Pushed {
+    pub(super) fn push(
+        &mut self,
+        resources: &mut CoreResources,
+        id: ConnId,
+        run: Run,
+        room: Option<Room>,
+        mark: u64,
+    ) -> Pushed {
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.takes_pushes()) else {
-            return self.why_not(id);
+            return self.rejection(id);
         };
-        if is_full(conn, run.len as usize, room, &means.limits) {
+        if is_full(conn, run.len as usize, room, &resources.limits) {
             return Pushed::Full;
         }
-        let now = means.clock.now();
+        let now = resources.clock.now();
         if conn.queue.is_empty() {
             conn.progress_at = now;
             conn.behind_since = now;
         }
-        if !conn.queue.push(means.output.blocks(), run, mark) {
+        if !conn.queue.push(resources.output.blocks(), run, mark) {
             return Pushed::Stale;
         }
-        if let Half::EventStream(half) = &mut conn.half {
-            half.on_pushed(now);
+        if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
+            protocol.on_pushed(now);
         }
-        if conn.queue.bytes() > means.limits.heavy_bytes() {
+        if conn.queue.bytes() > resources.limits.heavy_bytes() {
             self.lists.note_heavy(id, conn);
         }
         self.lists.schedule_flush(id, conn);
@@ -38,9 +45,9 @@ impl Connections {
     }
 
     /// Queues at most `bytes` from `write` for this connection alone. Without `room`, the queue's limit does not apply.
-    pub(super) fn push_own(
+    pub(super) fn push_private(
         &mut self,
-        means: &mut Means,
+        resources: &mut CoreResources,
         id: ConnId,
         (bytes, write): (usize, impl FnOnce(&mut Vec<u8>)),
         room: Option<Room>,
@@ -48,20 +55,22 @@ impl Connections {
     ) -> Pushed {
         // Checking first avoids storing bytes that would be rejected.
         match self.get(id).filter(|conn| conn.takes_pushes()) {
-            None => self.why_not(id),
-            Some(conn) if is_full(conn, bytes, room, &means.limits) => Pushed::Full,
+            None => self.rejection(id),
+            Some(conn) if is_full(conn, bytes, room, &resources.limits) => Pushed::Full,
             Some(_) => {
-                let run = means.output.blocks().write_own_with(bytes, write);
-                self.push(means, id, run, None, mark)
+                let run = resources.output.blocks().write_private_with(bytes, write);
+                self.push(resources, id, run, None, mark)
             }
         }
     }
 
     /// Returns why a connection accepts no pushes.
     #[cold]
-    fn why_not(&self, id: ConnId) -> Pushed {
+    fn rejection(&self, id: ConnId) -> Pushed {
         match self.get(id) {
-            Some(conn) if conn.course.is_open() && matches!(conn.half, Half::Http(_)) => Pushed::NotOpen,
+            Some(conn) if conn.close_state.is_open() && matches!(conn.protocol, ProtocolState::Http(_)) => {
+                Pushed::NotOpen
+            }
             _ => Pushed::Gone,
         }
     }

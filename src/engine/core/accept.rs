@@ -16,13 +16,13 @@ use tracing::debug;
 
 use crate::base::time::Deadline;
 use crate::engine::connection::Connection;
-use crate::engine::connections::answers::write_refusal;
 use crate::engine::connections::opening;
 use crate::engine::connections::outbox::Context;
-use crate::engine::core::hosted::Hosted;
-use crate::engine::core::input::Intake;
+use crate::engine::connections::responses::write_refusal;
+use crate::engine::core::host::ServiceHost;
+use crate::engine::core::input::SocketReader;
+use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::listener::{Accepted, Acceptor};
-use crate::engine::reached::Limit;
 use crate::engine::service::{ConnId, CoreId, Ending, HttpFault, Service};
 use crate::engine::socket::Socket;
 use crate::engine::token;
@@ -36,23 +36,23 @@ const GUESTS_MAX: usize = 256;
 
 /// Channels that pass accepted sockets to less loaded cores. The sockets are already counted.
 #[derive(Debug)]
-pub(in crate::engine) struct Migration {
+pub(in crate::engine) struct SocketHandover {
     pub(in crate::engine) to: Vec<Sender<TcpStream>>,
     pub(in crate::engine) incoming: Receiver<TcpStream>,
 }
 
 /// A core's listener, handover channels and guests.
 #[derive(Debug)]
-pub(super) struct Acceptance {
+pub(super) struct AcceptState {
     acceptor: Acceptor,
-    migration: Migration,
+    handover: SocketHandover,
     /// Oldest first. Some entries may be stale.
     guests: VecDeque<ConnId>,
 }
 
-impl Acceptance {
-    pub(super) const fn new(acceptor: Acceptor, migration: Migration) -> Self {
-        Self { acceptor, migration, guests: VecDeque::new() }
+impl AcceptState {
+    pub(super) const fn new(acceptor: Acceptor, handover: SocketHandover) -> Self {
+        Self { acceptor, handover, guests: VecDeque::new() }
     }
 
     pub(super) fn on_ready(&mut self) {
@@ -69,31 +69,41 @@ impl Acceptance {
     }
 
     /// Returns whether sockets from other cores wait to be registered.
-    pub(super) fn is_given_connections(&self) -> bool {
-        !self.migration.incoming.is_empty()
+    pub(super) fn has_handovers(&self) -> bool {
+        !self.handover.incoming.is_empty()
     }
 
     /// Accepts up to [`ACCEPTS_MAX`] connections, and registers those that other cores have passed to this one.
-    pub(super) fn accept<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake, registry: &Registry) {
-        if !self.is_ready() && self.retry_at().is_none() && !self.is_given_connections() {
+    pub(super) fn accept<S: Service>(
+        &mut self,
+        host: &mut ServiceHost<S>,
+        reader: &mut SocketReader,
+        registry: &Registry,
+    ) {
+        if !self.is_ready() && self.retry_at().is_none() && !self.has_handovers() {
             return;
         }
-        opening::before_accept(&hosted.context().means);
+        opening::before_accept(&host.context().resources);
         for _ in 0..ACCEPTS_MAX {
-            if !self.accept_next(hosted, intake, registry) {
+            if !self.accept_next(host, reader, registry) {
                 break;
             }
         }
-        while let Ok(stream) = self.migration.incoming.try_recv() {
-            take_on(hosted, registry, stream);
+        while let Ok(stream) = self.handover.incoming.try_recv() {
+            register_counted(host, registry, stream);
         }
     }
 
     /// Empties the accept queue and stops listening. An inherited listener's queue is left for the next process.
-    pub(super) fn accept_all<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake, registry: &Registry) {
-        if !self.acceptor.is_given() {
+    pub(super) fn accept_all<S: Service>(
+        &mut self,
+        host: &mut ServiceHost<S>,
+        reader: &mut SocketReader,
+        registry: &Registry,
+    ) {
+        if !self.acceptor.is_inherited() {
             self.acceptor.on_ready();
-            while self.accept_next(hosted, intake, registry) {}
+            while self.accept_next(host, reader, registry) {}
         }
         self.acceptor.close(registry);
     }
@@ -104,70 +114,75 @@ impl Acceptance {
     }
 
     /// Accepts one connection. Returns false if there was none.
-    fn accept_next<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake, registry: &Registry) -> bool {
-        let now = hosted.now();
-        let (process, core) = (&hosted.context().means.process, hosted.context().means.core);
+    fn accept_next<S: Service>(
+        &mut self,
+        host: &mut ServiceHost<S>,
+        reader: &mut SocketReader,
+        registry: &Registry,
+    ) -> bool {
+        let now = host.now();
+        let (process, core) = (&host.context().resources.process, host.context().resources.core);
         match self.acceptor.accept(now) {
             Accepted::Nothing => return false,
             Accepted::WithoutDescriptor(stream) => {
-                process.reached.note(Limit::Descriptors, now);
-                self.hear(hosted, intake, registry, stream);
+                process.limit_warnings.note(ProcessLimit::Descriptors, now);
+                self.register_guest(host, reader, registry, stream);
             }
             Accepted::OnLastDescriptor(stream) => {
-                process.reached.note(Limit::Descriptors, now);
-                self.let_go_of_eldest(hosted, intake);
-                hosted.remove_ended();
+                process.limit_warnings.note(ProcessLimit::Descriptors, now);
+                self.close_oldest_guest(host, reader);
+                host.remove_ended();
                 self.acceptor.refill();
                 if self.acceptor.has_reserve() {
-                    self.hear(hosted, intake, registry, stream);
+                    self.register_guest(host, reader, registry, stream);
                 } else {
-                    turn_away_at_once(hosted, intake, stream);
+                    reject_unread(host, reader, stream);
                     self.acceptor.refill();
                 }
             }
-            Accepted::Connection(stream) => match process.place(core) {
+            Accepted::Connection(stream) => match process.assign_core(core) {
                 None => {
-                    process.reached.note(Limit::Connections, now);
-                    self.hear(hosted, intake, registry, stream);
+                    process.limit_warnings.note(ProcessLimit::Connections, now);
+                    self.register_guest(host, reader, registry, stream);
                 }
-                Some(place) if place == core => take_on(hosted, registry, stream),
-                Some(place) => self.hand_over(hosted, place, stream),
+                Some(target) if target == core => register_counted(host, registry, stream),
+                Some(target) => self.hand_over(host, target, stream),
             },
         }
         true
     }
 
-    fn hand_over<S: Service>(&self, hosted: &Hosted<S>, core: CoreId, stream: TcpStream) {
-        let means = &hosted.context().means;
-        let sent = self.migration.to.get(usize::from(core.0)).is_some_and(|to| to.send(stream).is_ok());
+    fn hand_over<S: Service>(&self, host: &ServiceHost<S>, core: CoreId, stream: TcpStream) {
+        let resources = &host.context().resources;
+        let sent = self.handover.to.get(usize::from(core.0)).is_some_and(|to| to.send(stream).is_ok());
         if !sent {
-            means.process.unplace(core);
+            resources.process.release_connection(core);
             return;
         }
-        means.metrics.handed_over.increment();
-        if let Some(inbox) = means.process.inboxes.get(usize::from(core.0)) {
+        resources.metrics.handed_over.increment();
+        if let Some(inbox) = resources.process.inboxes.get(usize::from(core.0)) {
             inbox.wake();
         }
     }
 
     /// Registers a guest, and closes the oldest one if there are too many.
-    fn hear<S: Service>(
+    fn register_guest<S: Service>(
         &mut self,
-        hosted: &mut Hosted<S>,
-        intake: &mut Intake,
+        host: &mut ServiceHost<S>,
+        reader: &mut SocketReader,
         registry: &Registry,
         stream: TcpStream,
     ) {
         if self.guests.len() >= GUESTS_MAX {
-            self.guests.retain(|guest| hosted.context().connections.get(*guest).is_some());
+            self.guests.retain(|guest| host.context().connections.get(*guest).is_some());
         }
         if self.guests.len() >= GUESTS_MAX {
-            self.let_go_of_eldest(hosted, intake);
+            self.close_oldest_guest(host, reader);
         }
-        if let Some(id) = register(hosted, registry, stream) {
+        if let Some(id) = register(host, registry, stream) {
             self.guests.push_back(id);
-            let until = hosted.now().after(CLOSE_TIME);
-            if let Some(mut conn) = hosted.find(id) {
+            let until = host.now().after(CLOSE_TIME);
+            if let Some(mut conn) = host.find(id) {
                 conn.set_deadline(until);
             }
         }
@@ -175,77 +190,77 @@ impl Acceptance {
 
     /// Closes the oldest guest. Reads it first, because its request may have arrived, and because closing with unread
     /// input sends a reset, which makes some clients lose the response.
-    fn let_go_of_eldest<S: Service>(&mut self, hosted: &mut Hosted<S>, intake: &mut Intake) {
-        let connections = &hosted.context().connections;
-        let mut eldest = std::iter::from_fn(|| self.guests.pop_front());
-        let Some(id) = eldest.find(|id| connections.get(*id).is_some()) else { return };
+    fn close_oldest_guest<S: Service>(&mut self, host: &mut ServiceHost<S>, reader: &mut SocketReader) {
+        let connections = &host.context().connections;
+        let mut oldest = std::iter::from_fn(|| self.guests.pop_front());
+        let Some(id) = oldest.find(|id| connections.get(*id).is_some()) else { return };
         // A TLS handshake would be costly, and could not finish any more.
-        if let Some(mut conn) = hosted.find(id).filter(|conn| !conn.socket.is_handshaking()) {
+        if let Some(mut conn) = host.find(id).filter(|conn| !conn.socket.is_handshaking()) {
             conn.flags.readable = true;
-            intake.read_one(hosted, id);
+            reader.read_one(host, id);
         }
-        if hosted.context().connections.get(id).is_some_and(|conn| conn.course.is_open()) {
-            hosted.turn_away(id);
+        if host.context().connections.get(id).is_some_and(|conn| conn.close_state.is_open()) {
+            host.reject_busy(id);
         }
-        let context = hosted.context_mut();
-        context.connections.flush_one(id, &mut context.means);
-        if let Some(mut conn) = hosted.find(id) {
+        let context = host.context_mut();
+        context.connections.flush_one(id, &mut context.resources);
+        if let Some(mut conn) = host.find(id) {
             conn.end(Ending::Refused);
         }
     }
 }
 
 /// Registers a connection that already counts towards the limit.
-fn take_on<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpStream) {
-    let id = register(hosted, registry, stream);
-    let means = &hosted.context().means;
+fn register_counted<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) {
+    let id = register(host, registry, stream);
+    let resources = &host.context().resources;
     let Some(id) = id else {
-        means.process.unplace(means.core);
+        resources.process.release_connection(resources.core);
         return;
     };
-    means.metrics.accepted.increment();
-    means.metrics.connections.raise(ConnectionKind::Http);
-    let is_tls = hosted.context().connections.get(id).is_some_and(|conn| conn.socket.is_handshaking());
-    let time = if is_tls { means.limits.head_time } else { means.limits.keep_alive_time };
+    resources.metrics.accepted.increment();
+    resources.metrics.connections.raise(ConnectionKind::Http);
+    let is_tls = host.context().connections.get(id).is_some_and(|conn| conn.socket.is_handshaking());
+    let time = if is_tls { resources.limits.head_time } else { resources.limits.keep_alive_time };
     // During a shutdown, the connection may have missed the closing of idle connections.
-    let time = if means.draining { CLOSE_TIME } else { time };
-    let until = means.clock.now().after(time);
-    if let Some(mut conn) = hosted.find(id) {
+    let time = if resources.draining { CLOSE_TIME } else { time };
+    let until = resources.clock.now().after(time);
+    if let Some(mut conn) = host.find(id) {
         conn.flags.counted = true;
         conn.set_deadline(until);
     }
 }
 
 /// Rejects a connection without waiting for its request, because its file descriptor is needed.
-fn turn_away_at_once<S: Service>(hosted: &mut Hosted<S>, intake: &mut Intake, stream: TcpStream) {
-    let (terms, response) = (hosted.service().terms(None), hosted.service().refusal(HttpFault::Busy, None));
-    let means = &mut hosted.context_mut().means;
-    means.metrics.refused.increment();
-    let Ok(mut socket) = Socket::accepted(stream, means.process.tls.get()) else { return };
+fn reject_unread<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
+    let (terms, response) = (host.service().terms(None), host.service().refusal(HttpFault::Busy, None));
+    let resources = &mut host.context_mut().resources;
+    resources.metrics.refused.increment();
+    let Ok(mut socket) = Socket::accepted(stream, resources.process.tls.get()) else { return };
     debug!(peer = socket.peer().map(display), "connection rejected: out of file descriptors");
     // A TLS client could not read a refusal without a handshake, and the descriptor is needed now.
-    if !socket.is_handshaking() && write_refusal(&mut socket, means, &terms, &response) {
-        intake.discard(&mut socket);
+    if !socket.is_handshaking() && write_refusal(&mut socket, resources, &terms, &response) {
+        reader.discard(&mut socket);
     }
 }
 
-fn register<S: Service>(hosted: &mut Hosted<S>, registry: &Registry, stream: TcpStream) -> Option<ConnId> {
-    let context = hosted.context_mut();
-    let socket = Socket::accepted(stream, context.means.process.tls.get());
+fn register<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) -> Option<ConnId> {
+    let context = host.context_mut();
+    let socket = Socket::accepted(stream, context.resources.process.tls.get());
     let mut socket = socket.inspect_err(|error| debug!(%error, "cannot start a TLS session")).ok()?;
-    if let Some(proxies) = context.means.process.proxy.trusted.get() {
+    if let Some(proxies) = context.resources.process.proxy.trusted.get() {
         socket.allow_proxy_header(proxies).ok()?;
     }
-    let id = context.connections.insert(Connection::new(socket, context.means.clock.now()), &mut context.means);
-    let mut conn = context.connections.find(id, &mut context.means)?;
+    let id = context.connections.insert(Connection::new(socket, context.resources.clock.now()), &mut context.resources);
+    let mut conn = context.connections.find(id, &mut context.resources)?;
     if let Err(error) = conn.socket.register(registry, token::of(id)) {
         debug!(%error, "cannot register the connection with the event loop");
-        context.connections.remove(id, &mut context.means);
+        context.connections.remove(id, &mut context.resources);
         return None;
     }
-    let Context { connections, means, .. } = context;
+    let Context { connections, resources, .. } = context;
     if let Some(conn) = connections.get(id) {
-        means.trails.begin(id, &conn.socket, means.clock.now());
+        resources.log.begin(id, &conn.socket, resources.clock.now());
     }
     Some(id)
 }

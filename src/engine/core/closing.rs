@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::connections::means::Means;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::socket::Socket;
 
 /// Sockets closed per iteration: about a millisecond.
@@ -25,26 +25,26 @@ impl CloseQueue {
     }
 
     /// Takes a socket that counts toward the connection limit, and closes it now if the budget allows.
-    pub(super) fn push(&mut self, socket: Socket, means: &Means) {
+    pub(super) fn push(&mut self, socket: Socket, resources: &CoreResources) {
         self.sockets.push_back(socket);
-        self.close_some(means);
+        self.close_some(resources);
     }
 
     /// Spends what is left of this iteration's budget, and renews it.
-    pub(super) fn end_turn(&mut self, means: &Means) {
+    pub(super) fn end_turn(&mut self, resources: &CoreResources) {
         if !self.is_empty() {
-            self.close_some(means);
+            self.close_some(resources);
         }
         self.closed_this_turn = 0;
     }
 
     /// Closes the oldest sockets. A draining core closes all of them, because it may exit after any iteration.
-    fn close_some(&mut self, means: &Means) {
-        while (self.closed_this_turn < CLOSES_PER_TURN || means.draining)
+    fn close_some(&mut self, resources: &CoreResources) {
+        while (self.closed_this_turn < CLOSES_PER_TURN || resources.draining)
             && let Some(socket) = self.sockets.pop_front()
         {
             self.closed_this_turn += 1;
-            means.process.unplace(means.core);
+            resources.process.release_connection(resources.core);
             socket.close();
         }
     }

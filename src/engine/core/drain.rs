@@ -27,19 +27,19 @@ use tracing::debug;
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection::http::{Http, WaitingFor};
 use crate::engine::connection::membership::OnList;
-use crate::engine::connection::{Connection, Half};
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::Connections;
-use crate::engine::core::hosted::Hosted;
+use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service, WebSocketClose, Work};
 use crate::limits::CLOSE_TIME;
 
 /// How often a draining core checks conditions that no event announces.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long idle connections stay open, so that a request in transit gets a response. At most half the drain timeout.
 const IDLE_TIME: Duration = Duration::from_millis(100);
 /// An incomplete request must make progress within the drain timeout divided by this.
-const STANDING_SHARE: u32 = 50;
+const STALL_TIME_DIVISOR: u32 = 50;
 /// The minimum time for the last stage: the close timeout, plus time to send the closing messages and notice the
 /// expiry.
 const LEAVE_TIME: Duration = CLOSE_TIME.saturating_add(Duration::from_millis(500));
@@ -63,8 +63,8 @@ pub(super) struct Drain {
     /// Incomplete requests and their received bytes at the last check, sorted.
     unfinished: Vec<(ConnId, usize)>,
     /// The interval between checks for stalled requests.
-    look_interval: Duration,
-    look_at: Deadline,
+    check_interval: Duration,
+    check_at: Deadline,
     until: Deadline,
 }
 
@@ -103,7 +103,7 @@ enum DrainStep {
 
 /// An action that the drain applies to all of a core's connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Measure {
+enum DrainAction {
     /// Close HTTP connections that have no request.
     CloseIdle,
     /// Also reject incomplete requests.
@@ -114,48 +114,48 @@ enum Measure {
 
 impl Drain {
     /// Starts the shutdown, with the port still open.
-    pub(super) fn begin<S: Service>(hosted: &mut Hosted<S>) -> Self {
-        let now = hosted.now();
-        let means = &mut hosted.context_mut().means;
-        let (drain_time, work_time) = (means.limits.drain_time, means.limits.drain_work_time());
-        means.draining = true;
-        means.hears_late = work_time.is_some();
-        hosted.call(|service, context| service.on_drain(context));
+    pub(super) fn begin<S: Service>(host: &mut ServiceHost<S>) -> Self {
+        let now = host.now();
+        let resources = &mut host.context_mut().resources;
+        let (drain_time, work_time) = (resources.limits.drain_time, resources.limits.drain_work_time());
+        resources.draining = true;
+        resources.hears_late = work_time.is_some();
+        host.call(|service, context| service.on_drain(context));
         let work_until = now.after(work_time.unwrap_or_default());
-        let behind = |time| Now(work_until.0).after(time);
+        let after_work = |time| Now(work_until.0).after(time);
         Self {
             stage: DrainStage::Work(work_until),
             idle_until: None,
-            bodies_until: behind(drain_time / 2),
+            bodies_until: after_work(drain_time / 2),
             unfinished: Vec::new(),
-            look_interval: drain_time / STANDING_SHARE,
-            look_at: Deadline(now.0),
-            until: behind(drain_time),
+            check_interval: drain_time / STALL_TIME_DIVISOR,
+            check_at: Deadline(now.0),
+            until: after_work(drain_time),
         }
     }
 
     /// Returns whether the port must be closed now. Also reports to the other cores whether this one is busy.
-    pub(super) fn closes_port<S: Service>(&self, hosted: &Hosted<S>) -> bool {
+    pub(super) fn closes_port<S: Service>(&self, host: &ServiceHost<S>) -> bool {
         let DrainStage::Work(until) = self.stage else { return false };
-        let means = &hosted.context().means;
-        until.is_due(hosted.now()) || !means.process.tell_work(means.core, is_at_work(hosted))
+        let resources = &host.context().resources;
+        until.is_due(host.now()) || !resources.process.report_busy(resources.core, is_busy(host))
     }
 
     /// Enters the sweep stage, after the port has been closed.
-    pub(super) fn sweep<S: Service>(&mut self, hosted: &mut Hosted<S>) {
-        let now = hosted.now();
-        let means = &mut hosted.context_mut().means;
-        means.hears_late = false;
-        let drain_time = means.limits.drain_time;
+    pub(super) fn sweep<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+        let now = host.now();
+        let resources = &mut host.context_mut().resources;
+        resources.hears_late = false;
+        let drain_time = resources.limits.drain_time;
         self.stage = DrainStage::Sweep(now.after(drain_time / 10));
         self.idle_until = Some(now.after(IDLE_TIME.min(drain_time / 2)));
-        for id in ids(&hosted.context().connections) {
-            let Some(mut conn) = hosted.find(id) else { continue };
-            if let Some(linger) = conn.course.linger_mut() {
+        for id in ids(&host.context().connections) {
+            let Some(mut conn) = host.find(id) else { continue };
+            if let Some(linger) = conn.close_state.linger_mut() {
                 linger.shorten(CLOSE_TIME);
                 let until = linger.deadline(now);
                 conn.set_deadline(until);
-            } else if conn.course.is_open() && matches!(conn.half, Half::Http(_)) {
+            } else if conn.close_state.is_open() && matches!(conn.protocol, ProtocolState::Http(_)) {
                 // Input that has already arrived needs a response, even if its readiness event has not been seen.
                 conn.flags.readable = true;
             }
@@ -165,15 +165,15 @@ impl Drain {
 
     /// Advances through all completed stages. `expects_more` means that other cores have handed over sockets that are
     /// not registered yet. Returns the outcome once the core can exit.
-    pub(super) fn go_on<S: Service>(&mut self, hosted: &mut Hosted<S>, expects_more: bool) -> Option<Outcome> {
+    pub(super) fn advance<S: Service>(&mut self, host: &mut ServiceHost<S>, expects_more: bool) -> Option<Outcome> {
         loop {
-            hosted.remove_ended();
-            match self.next_stage(hosted, expects_more) {
+            host.remove_ended();
+            match self.next_stage(host, expects_more) {
                 DrainStep::To(stage) => {
-                    debug!(core = hosted.context().means.core.0, ?stage, "shutting down: {}", stage.activity());
+                    debug!(core = host.context().resources.core.0, ?stage, "shutting down: {}", stage.activity());
                     self.stage = stage;
                     if stage == DrainStage::Leave {
-                        let (now, drain_time) = (hosted.now(), hosted.context().means.limits.drain_time);
+                        let (now, drain_time) = (host.now(), host.context().resources.limits.drain_time);
                         self.until = self.until.min(now.after(drain_time)).max(now.after(LEAVE_TIME));
                     }
                 }
@@ -187,54 +187,54 @@ impl Drain {
     pub(super) fn deadline(&self, now: Now) -> Deadline {
         match self.stage {
             DrainStage::Leave => self.until,
-            _ => now.after(LOOK).min(self.until),
+            _ => now.after(POLL_INTERVAL).min(self.until),
         }
     }
 
-    fn next_stage<S: Service>(&mut self, hosted: &mut Hosted<S>, expects_more: bool) -> DrainStep {
-        let now = hosted.now();
+    fn next_stage<S: Service>(&mut self, host: &mut ServiceHost<S>, expects_more: bool) -> DrainStep {
+        let now = host.now();
         if self.idle_until.take_if(|until| until.is_due(now)).is_some() {
-            take_measure(hosted, Measure::CloseIdle);
+            apply_to_all(host, DrainAction::CloseIdle);
         }
-        self.refuse_standing(hosted);
-        let context = hosted.context();
-        let (cores, connections) = (context.means.process.cores(), context.connections.len());
+        self.refuse_stalled(host);
+        let context = host.context();
+        let (cores, connections) = (context.resources.process.cores(), context.connections.len());
         if self.stage == DrainStage::Leave && connections == 0 && !expects_more {
             return DrainStep::Done(Outcome::Drained);
         }
         if self.until.is_due(now) {
-            debug!(core = context.means.core.0, connections, "graceful shutdown timed out on this thread");
+            debug!(core = context.resources.core.0, connections, "graceful shutdown timed out on this thread");
             return DrainStep::Done(Outcome::TimedOut);
         }
-        let work_left = has_work_left(hosted);
+        let work_left = has_work_left(host);
         match self.stage {
             DrainStage::Sweep(until) if context.connections.lists().inputs() == (0, 0) || until.is_due(now) => {
                 DrainStep::To(DrainStage::Answer)
             }
             DrainStage::Answer => {
                 if self.bodies_until.is_due(now) {
-                    take_measure(hosted, Measure::RefuseUnfinished);
+                    apply_to_all(host, DrainAction::RefuseUnfinished);
                 }
-                if is_at_work(hosted) {
+                if is_busy(host) {
                     return DrainStep::Wait;
                 }
-                hosted.context_mut().mailbox.end_ingest();
+                host.context_mut().mailbox.end_ingest();
                 DrainStep::To(DrainStage::Own)
             }
-            DrainStage::Own if hosted.ends().ingest == cores && !work_left && hosted.service().is_quiescent() => {
-                hosted.context_mut().mailbox.end_fanout();
+            DrainStage::Own if host.ends().ingest == cores && !work_left && host.service().is_quiescent() => {
+                host.context_mut().mailbox.end_fanout();
                 DrainStep::To(DrainStage::Deliver)
             }
             DrainStage::Deliver
-                if hosted.ends().fanout == cores
+                if host.ends().fanout == cores
                     && !work_left
                     && (self.idle_until.is_none()
-                        || !is_any_http(hosted, |half| half.waiting() == WaitingFor::Request)) =>
+                        || !is_any_http(host, |protocol| protocol.waiting() == WaitingFor::Request)) =>
             {
-                if hosted.say_goodbye() != Work::Idle {
+                if host.say_goodbye() != Work::Idle {
                     return DrainStep::Wait;
                 }
-                take_measure(hosted, Measure::CloseAll);
+                apply_to_all(host, DrainAction::CloseAll);
                 DrainStep::To(DrainStage::Leave)
             }
             DrainStage::Work(_) | DrainStage::Sweep(_) | DrainStage::Own | DrainStage::Deliver | DrainStage::Leave => {
@@ -244,73 +244,77 @@ impl Drain {
     }
 
     /// Periodically rejects incomplete requests that have made no progress. Unread input counts as progress.
-    fn refuse_standing<S: Service>(&mut self, hosted: &mut Hosted<S>) {
-        let now = hosted.now();
-        if !self.look_at.is_due(now) {
+    fn refuse_stalled<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+        let now = host.now();
+        if !self.check_at.is_due(now) {
             return;
         }
-        self.look_at = now.after(self.look_interval);
+        self.check_at = now.after(self.check_interval);
         let before = std::mem::take(&mut self.unfinished);
-        let mut standing = Vec::new();
-        for (id, conn) in hosted.context().connections.iter() {
+        let mut stalled = Vec::new();
+        for (id, conn) in host.context().connections.iter() {
             let Some(bytes) = conn.unfinished_bytes() else { continue };
             if !has_unread(conn) && before.binary_search(&(id, bytes)).is_ok() {
-                standing.push(id);
+                stalled.push(id);
             } else {
                 self.unfinished.push((id, bytes));
             }
         }
-        for id in standing {
-            hosted.refuse(id, HttpFault::Draining);
+        for id in stalled {
+            host.refuse(id, HttpFault::Draining);
         }
     }
 }
 
-fn has_work_left<S: Service>(hosted: &Hosted<S>) -> bool {
-    hosted.work() != Work::Idle || hosted.context().mailbox.has_mail()
+fn has_work_left<S: Service>(host: &ServiceHost<S>) -> bool {
+    host.work() != Work::Idle || host.context().mailbox.has_mail()
 }
 
 /// Returns whether the core has pending work, an unanswered request or an incomplete body.
-fn is_at_work<S: Service>(hosted: &Hosted<S>) -> bool {
-    has_work_left(hosted) || !hosted.service().is_quiescent() || is_any_http(hosted, Http::is_receiving)
+fn is_busy<S: Service>(host: &ServiceHost<S>) -> bool {
+    has_work_left(host) || !host.service().is_quiescent() || is_any_http(host, Http::is_receiving)
 }
 
 fn has_unread(conn: &Connection) -> bool {
     conn.membership.is_on(OnList::Input) || conn.membership.is_on(OnList::Starved)
 }
 
-fn is_any_http<S: Service>(hosted: &Hosted<S>, is: impl Fn(&Http) -> bool) -> bool {
-    let mut connections = hosted.context().connections.iter().filter(|(_, conn)| conn.course.is_open());
-    connections.any(|(_, conn)| matches!(&conn.half, Half::Http(half) if is(half)))
+fn is_any_http<S: Service>(host: &ServiceHost<S>, is: impl Fn(&Http) -> bool) -> bool {
+    let mut connections = host.context().connections.iter().filter(|(_, conn)| conn.close_state.is_open());
+    connections.any(|(_, conn)| matches!(&conn.protocol, ProtocolState::Http(protocol) if is(protocol)))
 }
 
-fn take_measure<S: Service>(hosted: &mut Hosted<S>, measure: Measure) {
-    for id in ids(&hosted.context().connections) {
-        apply(hosted, measure, id);
+fn apply_to_all<S: Service>(host: &mut ServiceHost<S>, action: DrainAction) {
+    for id in ids(&host.context().connections) {
+        apply(host, action, id);
     }
 }
 
-fn apply<S: Service>(hosted: &mut Hosted<S>, measure: Measure, id: ConnId) {
-    let Some(mut conn) = hosted.find(id).filter(|conn| conn.course.is_open()) else { return };
-    let waiting = match &conn.half {
-        Half::Http(half) => half.waiting(),
+fn apply<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId) {
+    let Some(mut conn) = host.find(id).filter(|conn| conn.close_state.is_open()) else { return };
+    let waiting = match &conn.protocol {
+        ProtocolState::Http(protocol) => protocol.waiting(),
         // A connection that is already closing has its own timeout.
-        Half::EventStream(_) | Half::WebSocket(_) if measure != Measure::CloseAll || !conn.takes_pushes() => return,
-        Half::EventStream(_) => return conn.end_event_stream(b""),
-        Half::WebSocket(_) => {
+        ProtocolState::EventStream(_) | ProtocolState::WebSocket(_)
+            if action != DrainAction::CloseAll || !conn.takes_pushes() =>
+        {
+            return;
+        }
+        ProtocolState::EventStream(_) => return conn.end_event_stream(b""),
+        ProtocolState::WebSocket(_) => {
             return conn.close_websocket(WebSocketClose { code: 1001, reason: "" }, Ending::Service);
         }
     };
-    match (measure, waiting) {
+    match (action, waiting) {
         (_, WaitingFor::Request) if conn.queue.is_empty() => conn.end(Ending::Drain),
         (_, WaitingFor::Request | WaitingFor::Discard) => conn.finish(Ending::Drain),
-        (Measure::CloseIdle, _) | (Measure::RefuseUnfinished, WaitingFor::Answer) => {}
-        (Measure::CloseAll, WaitingFor::Answer) => {
+        (DrainAction::CloseIdle, _) | (DrainAction::RefuseUnfinished, WaitingFor::Answer) => {}
+        (DrainAction::CloseAll, WaitingFor::Answer) => {
             // No response can come any more, so the connection would block the shutdown.
             debug_assert!(false, "a quiescent service has answered every request");
-            hosted.refuse(id, HttpFault::Draining);
+            host.refuse(id, HttpFault::Draining);
         }
-        (_, WaitingFor::Head | WaitingFor::Body) => hosted.refuse(id, HttpFault::Draining),
+        (_, WaitingFor::Head | WaitingFor::Body) => host.refuse(id, HttpFault::Draining),
     }
 }
 

@@ -10,13 +10,13 @@
 use std::collections::VecDeque;
 
 use crate::base::time::Now;
-use crate::engine::connection::Half;
-use crate::engine::connection::course::Phase;
+use crate::engine::connection::ProtocolState;
+use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::websocket::Silence;
 use crate::engine::connections::ConnectionMut;
-use crate::engine::core::hosted::Hosted;
+use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service};
 use crate::limits::{CLOSE_TIME, PEER_SILENCE_MAX};
 
@@ -34,11 +34,11 @@ pub(super) struct Expiry {
     /// Connections whose timer has expired and has not been handled yet, oldest first.
     expired: VecDeque<ConnId>,
     /// Connections whose timers wait for their pending I/O.
-    late: Vec<Late>,
+    postponed: Vec<PostponedTimer>,
 }
 
 #[derive(Debug)]
-struct Late {
+struct PostponedTimer {
     id: ConnId,
     /// The remaining postponements.
     turns: usize,
@@ -51,9 +51,9 @@ impl Expiry {
     }
 
     /// Handles a limited number of expired timers. Puts connections that may have unread input on the input list.
-    pub(super) fn expire<S: Service>(&mut self, hosted: &mut Hosted<S>) {
-        let now = hosted.now();
-        hosted.context_mut().means.wheel.advance(now, &mut self.due);
+    pub(super) fn expire<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+        let now = host.now();
+        host.context_mut().resources.wheel.advance(now, &mut self.due);
         if !self.due.is_empty() {
             self.expired.extend(self.due.drain(..));
         }
@@ -61,53 +61,53 @@ impl Expiry {
         while left > 0
             && let Some(id) = self.expired.pop_front()
         {
-            let Some(mut conn) = hosted.find(id) else { continue };
+            let Some(mut conn) = host.find(id) else { continue };
             if !conn.timers.on_entry(now) {
                 continue;
             }
             left -= 1;
-            if has_a_turn_first(&mut conn, now) {
-                self.late.push(Late { id, turns: TURNS_MAX });
+            if schedule_io_first(&mut conn, now) {
+                self.postponed.push(PostponedTimer { id, turns: TURNS_MAX });
             } else {
-                judge(hosted, id);
+                fire_timers(host, id);
             }
         }
     }
 
     /// Handles the postponed timers of connections that have been read and written since.
-    pub(super) fn judge_late<S: Service>(&mut self, hosted: &mut Hosted<S>) {
-        self.late.retain_mut(|late| {
-            let waits = hosted.find(late.id).is_some_and(|mut conn| late.awaits_its_turn(&mut conn));
+    pub(super) fn fire_postponed<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+        self.postponed.retain_mut(|postponed| {
+            let waits = host.find(postponed.id).is_some_and(|mut conn| postponed.still_awaits_io(&mut conn));
             if !waits {
-                judge(hosted, late.id);
+                fire_timers(host, postponed.id);
             }
             waits
         });
     }
 }
 
-impl Late {
-    fn awaits_its_turn(&mut self, conn: &mut ConnectionMut<'_>) -> bool {
+impl PostponedTimer {
+    fn still_awaits_io(&mut self, conn: &mut ConnectionMut<'_>) -> bool {
         let was_read = !std::mem::replace(&mut conn.flags.unread, true);
         if conn.membership.is_on(OnList::Input) && !was_read {
             return true;
         }
         // Still being on a list means that the I/O exceeded one iteration's budget.
         self.turns -= 1;
-        self.turns > 0 && has_a_turn(conn)
+        self.turns > 0 && has_pending_io(conn)
     }
 }
 
-fn has_a_turn(conn: &ConnectionMut<'_>) -> bool {
+fn has_pending_io(conn: &ConnectionMut<'_>) -> bool {
     conn.membership.is_on(OnList::Input) || conn.membership.is_on(OnList::Flush)
 }
 
-fn has_a_turn_first(conn: &mut ConnectionMut<'_>, now: Now) -> bool {
+fn schedule_io_first(conn: &mut ConnectionMut<'_>, now: Now) -> bool {
     // Input never affects an SSE stream's timers.
-    if conn.course.is_open() && matches!(conn.half, Half::EventStream(_)) {
+    if conn.close_state.is_open() && matches!(conn.protocol, ProtocolState::EventStream(_)) {
         return false;
     }
-    if conn.flags.has_spoken && !conn.timers.deadline().is_due(now) {
+    if conn.flags.has_sent_message && !conn.timers.deadline().is_due(now) {
         return false;
     }
     // The readiness event may not have been polled yet. A connection without input is not scheduled, because it could
@@ -115,50 +115,50 @@ fn has_a_turn_first(conn: &mut ConnectionMut<'_>, now: Now) -> bool {
     conn.flags.readable = conn.flags.readable || conn.socket.has_input();
     conn.flags.unread = true;
     conn.schedule_input();
-    has_a_turn(conn)
+    has_pending_io(conn)
 }
 
-fn judge<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
-    let now = hosted.now();
-    let Some(mut conn) = hosted.find(id) else { return };
+fn fire_timers<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+    let now = host.now();
+    let Some(mut conn) = host.find(id) else { return };
     let due = conn.timers.take_due(now);
     if due.alarm {
-        hosted.call(|service, context| service.on_alarm(context, id));
+        host.call(|service, context| service.on_alarm(context, id));
     }
     if due.deadline {
-        on_deadline(hosted, id);
+        on_deadline(host, id);
     }
-    if let Some(mut conn) = hosted.find(id) {
+    if let Some(mut conn) = host.find(id) {
         conn.arm();
     }
 }
 
-fn on_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
-    let Some(conn) = hosted.context().connections.get(id) else { return };
-    match (conn.course.phase(), &conn.half) {
-        (Phase::Open, Half::Http(_)) => on_http_deadline(hosted, id),
-        (Phase::Open, Half::WebSocket(_)) => on_websocket_deadline(hosted, id),
-        (Phase::Open, Half::EventStream(_)) => on_event_stream_deadline(hosted, id),
-        (Phase::Finishing(_) | Phase::Lingering(_), _) => on_linger_deadline(hosted, id),
-        (Phase::Over, _) => {}
+fn on_deadline<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+    let Some(conn) = host.context().connections.get(id) else { return };
+    match (conn.close_state.phase(), &conn.protocol) {
+        (ClosePhase::Open, ProtocolState::Http(_)) => on_http_deadline(host, id),
+        (ClosePhase::Open, ProtocolState::WebSocket(_)) => on_websocket_deadline(host, id),
+        (ClosePhase::Open, ProtocolState::EventStream(_)) => on_event_stream_deadline(host, id),
+        (ClosePhase::Finishing(_) | ClosePhase::Lingering(_), _) => on_linger_deadline(host, id),
+        (ClosePhase::Over, _) => {}
     }
 }
 
-fn on_http_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
-    let (now, keep_alive_time) = (hosted.now(), hosted.context().means.limits.keep_alive_time);
-    let Some(mut conn) = hosted.find(id) else { return };
-    let Half::Http(half) = &conn.half else { return };
+fn on_http_deadline<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+    let (now, keep_alive_time) = (host.now(), host.context().resources.limits.keep_alive_time);
+    let Some(mut conn) = host.find(id) else { return };
+    let ProtocolState::Http(protocol) = &conn.protocol else { return };
     let read_until = conn.progress_at.after(keep_alive_time);
-    match half.waiting() {
+    match protocol.waiting() {
         WaitingFor::Answer => {}
-        WaitingFor::Request | WaitingFor::Head if !conn.flags.counted => hosted.turn_away(id),
-        WaitingFor::Request if conn.socket.is_handshaking() => hosted.refuse(id, HttpFault::Timeout),
-        WaitingFor::Head => hosted.refuse(id, HttpFault::Timeout),
+        WaitingFor::Request | WaitingFor::Head if !conn.flags.counted => host.reject_busy(id),
+        WaitingFor::Request if conn.socket.is_handshaking() => host.refuse(id, HttpFault::Timeout),
+        WaitingFor::Head => host.refuse(id, HttpFault::Timeout),
         WaitingFor::Body => {
-            if !hosted.judge_reception(id)
-                && let Some(mut conn) = hosted.find(id)
+            if !host.check_upload(id)
+                && let Some(mut conn) = host.find(id)
             {
-                conn.watch_reception();
+                conn.schedule_upload_check();
             }
         }
         // The client is still reading a long response.
@@ -170,23 +170,25 @@ fn on_http_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     }
 }
 
-fn on_websocket_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
-    if hosted.judge_reception(id) {
+fn on_websocket_deadline<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+    if host.check_upload(id) {
         return;
     }
-    let (now, means) = (hosted.now(), &hosted.context().means);
-    let (awake_since, draining) = (means.clock.awake_since(), means.draining);
-    let Some(mut conn) = hosted.find(id) else { return };
+    let (now, resources) = (host.now(), &host.context().resources);
+    let (awake_since, draining) = (resources.clock.awake_since(), resources.draining);
+    let Some(mut conn) = host.find(id) else { return };
     let is_read = conn.takes_input() && !conn.membership.is_on(OnList::Starved);
-    let silence = conn.queue(|conn, out| match &mut conn.half {
-        Half::WebSocket(half) if half.is_open() => Some(half.on_deadline(now, awake_since, is_read, out)),
+    let silence = conn.queue(|conn, out| match &mut conn.protocol {
+        ProtocolState::WebSocket(protocol) if protocol.is_open() => {
+            Some(protocol.on_deadline(now, awake_since, is_read, out))
+        }
         _ => None,
     });
     match silence {
         Some(Silence::TooLong) => conn.end(Ending::Silent),
         Some(Silence::Ping(next) | Silence::Until(next)) => {
             conn.set_deadline(next);
-            conn.watch_reception();
+            conn.schedule_upload_check();
         }
         // The close handshake's timeout counts from the last write progress.
         None => {
@@ -202,9 +204,9 @@ fn on_websocket_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
     }
 }
 
-fn on_event_stream_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
-    let (now, awake_since) = (hosted.now(), hosted.context().means.clock.awake_since());
-    let Some(mut conn) = hosted.find(id) else { return };
+fn on_event_stream_deadline<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+    let (now, awake_since) = (host.now(), host.context().resources.clock.awake_since());
+    let Some(mut conn) = host.find(id) else { return };
     // The kernel times out a TCP peer that accepts no data, but not the peer of a Unix socket.
     let stuck_since = conn.progress_at.max(conn.behind_since).max(awake_since);
     if !conn.queue.is_empty() && !conn.flags.may_stall && stuck_since.after(PEER_SILENCE_MAX).is_due(now) {
@@ -212,19 +214,19 @@ fn on_event_stream_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
         return;
     }
     let next = conn.queue(|conn, out| {
-        let Half::EventStream(half) = &mut conn.half else { return None };
-        half.on_deadline(now, conn.queue.is_empty(), out);
-        Some(half.deadline())
+        let ProtocolState::EventStream(protocol) = &mut conn.protocol else { return None };
+        protocol.on_deadline(now, conn.queue.is_empty(), out);
+        Some(protocol.deadline())
     });
     if let Some(next) = next {
         conn.set_deadline(next);
     }
 }
 
-fn on_linger_deadline<S: Service>(hosted: &mut Hosted<S>, id: ConnId) {
-    let now = hosted.now();
-    let Some(mut conn) = hosted.find(id) else { return };
-    let (Phase::Finishing(linger) | Phase::Lingering(linger)) = conn.course.phase() else { return };
+fn on_linger_deadline<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
+    let now = host.now();
+    let Some(mut conn) = host.find(id) else { return };
+    let (ClosePhase::Finishing(linger) | ClosePhase::Lingering(linger)) = conn.close_state.phase() else { return };
     let until = linger.deadline(conn.progress_at);
     if linger.is_extensible() && !until.is_due(now) {
         conn.set_deadline(until);

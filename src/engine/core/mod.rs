@@ -9,7 +9,7 @@ mod closing;
 pub(super) mod drain;
 mod expiry;
 mod feed;
-mod hosted;
+mod host;
 mod input;
 
 use std::io;
@@ -26,17 +26,17 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connections::flush::batch::SendBatch;
-use crate::engine::connections::means::{LookAt, Means};
+use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::opening;
 use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::outbox::{Context, end_turn};
 use crate::engine::connections::output::{CompressedOutput, Output};
-use crate::engine::connections::trails::Trails;
-use crate::engine::core::accept::{Acceptance, Migration};
+use crate::engine::connections::resources::{CoreResources, NextWakeup};
+use crate::engine::core::accept::{AcceptState, SocketHandover};
 use crate::engine::core::drain::{Drain, Outcome};
 use crate::engine::core::expiry::Expiry;
-use crate::engine::core::hosted::Hosted;
-use crate::engine::core::input::Intake;
+use crate::engine::core::host::ServiceHost;
+use crate::engine::core::input::SocketReader;
 use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
 use crate::engine::process::Process;
@@ -51,13 +51,13 @@ const EVENTS_MAX: usize = 1024;
 
 /// The arguments of [`Core::new`].
 #[derive(Debug)]
-pub(in crate::engine) struct Parts<M> {
+pub(in crate::engine) struct CoreParts<M> {
     pub(in crate::engine) core: CoreId,
     pub(in crate::engine) poll: Poll,
     pub(in crate::engine) listeners: Vec<TcpListener>,
     pub(in crate::engine) process: Arc<Process>,
     pub(in crate::engine) mailbox: Mailbox<AnyMail<M>>,
-    pub(in crate::engine) migration: Migration,
+    pub(in crate::engine) handover: SocketHandover,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     pub(in crate::engine) extra_metrics: Arc<ExtraMetrics>,
     pub(in crate::engine) clock: Clock,
@@ -66,11 +66,11 @@ pub(in crate::engine) struct Parts<M> {
 }
 
 pub(in crate::engine) struct Core<S: Service> {
-    hosted: Hosted<S>,
+    host: ServiceHost<S>,
     poll: Poll,
-    acceptance: Acceptance,
+    accept_state: AcceptState,
     expiry: Expiry,
-    intake: Intake,
+    reader: SocketReader,
     /// `Some` if consumers are written through io_uring.
     batch: Option<SendBatch>,
     /// Set once a graceful shutdown has begun.
@@ -82,14 +82,14 @@ pub(in crate::engine) struct Core<S: Service> {
 }
 
 impl<S: Service> Core<S> {
-    pub(in crate::engine) fn new(parts: Parts<S::Mail>, service: S) -> io::Result<Self> {
-        let Parts { core, poll, listeners, process, mailbox, migration, metrics, extra_metrics, clock, is_watched } =
+    pub(in crate::engine) fn new(parts: CoreParts<S::Mail>, service: S) -> io::Result<Self> {
+        let CoreParts { core, poll, listeners, process, mailbox, handover, metrics, extra_metrics, clock, is_watched } =
             parts;
-        let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_given)?;
+        let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_inherited)?;
         process.opening[usize::from(core.0)].listeners.get_or_init(|| acceptor.listeners());
         let (wheel, output) = (TimerWheel::new(), Output::default());
         let extra_limits = service.extra_limits();
-        let means = Means {
+        let resources = CoreResources {
             clock,
             core,
             limits: Arc::new(process.limits.clone()),
@@ -104,16 +104,16 @@ impl<S: Service> Core<S> {
             opening: OpeningOrder::default(),
             draining: false,
             hears_late: false,
-            trails: Trails::new(is_watched),
+            log: ConnectionLog::new(is_watched),
             cuts: Vec::new(),
-            look_at: LookAt::default(),
+            next_wakeup: NextWakeup::default(),
         };
         Ok(Self {
-            hosted: Hosted::new(service, Context::new(means, mailbox)),
+            host: ServiceHost::new(service, Context::new(resources, mailbox)),
             poll,
-            acceptance: Acceptance::new(acceptor, migration),
+            accept_state: AcceptState::new(acceptor, handover),
             expiry: Expiry::default(),
-            intake: Intake::new(),
+            reader: SocketReader::new(),
             batch: None,
             drain: None,
             reloads: 0,
@@ -135,7 +135,7 @@ impl<S: Service> Core<S> {
         loop {
             self.poll(&mut events)?;
             if let Some(outcome) = self.turn(&events) {
-                self.hosted.end();
+                self.host.end();
                 return Ok(outcome);
             }
         }
@@ -143,37 +143,37 @@ impl<S: Service> Core<S> {
 
     /// Runs one iteration of the event loop. The parent module describes its steps.
     fn turn(&mut self, events: &Events) -> Option<Outcome> {
-        let Context { means, mailbox, .. } = self.hosted.context();
-        means.metrics.turns.increment();
-        means.look_at.clear();
-        mailbox.inbox().answer_ring();
+        let Context { resources, mailbox, .. } = self.host.context();
+        resources.metrics.turns.increment();
+        resources.next_wakeup.clear();
+        mailbox.inbox().clear_notification();
         events.iter().for_each(|event| self.note(event));
         self.follow_reloads();
-        self.acceptance.accept(&mut self.hosted, &mut self.intake, self.poll.registry());
+        self.accept_state.accept(&mut self.host, &mut self.reader, self.poll.registry());
         self.begin_drain();
-        self.expiry.expire(&mut self.hosted);
-        self.intake.read(&mut self.hosted);
-        self.hosted.remove_ended();
-        self.hosted.exchange_mail();
-        self.hosted.remove_ended();
-        let Context { connections, means, .. } = self.hosted.context_mut();
-        connections.flush(means, self.batch.as_mut());
-        self.expiry.judge_late(&mut self.hosted);
-        self.hosted.tell_drained();
-        self.hosted.cut_backlogs();
-        let Context { connections, means, .. } = self.hosted.context_mut();
-        connections.reclaim_blocks(means);
-        connections.count_lagging(means);
-        connections.pace(means);
-        self.hosted.remove_ended();
-        self.hosted.close_sockets();
-        let context = self.hosted.context_mut();
-        for publisher in opening::end_turn(&context.connections, &mut context.means) {
+        self.expiry.expire(&mut self.host);
+        self.reader.read(&mut self.host);
+        self.host.remove_ended();
+        self.host.exchange_mail();
+        self.host.remove_ended();
+        let Context { connections, resources, .. } = self.host.context_mut();
+        connections.flush(resources, self.batch.as_mut());
+        self.expiry.fire_postponed(&mut self.host);
+        self.host.notify_drained();
+        self.host.cut_backlogs();
+        let Context { connections, resources, .. } = self.host.context_mut();
+        connections.reclaim_blocks(resources);
+        connections.count_lagging(resources);
+        connections.pace(resources);
+        self.host.remove_ended();
+        self.host.close_sockets();
+        let context = self.host.context_mut();
+        for publisher in opening::end_turn(&context.connections, &mut context.resources) {
             context.resume(publisher);
         }
-        let expects_more = self.acceptance.is_given_connections();
-        let outcome = self.drain.as_mut().and_then(|drain| drain.go_on(&mut self.hosted, expects_more));
-        end_turn(self.hosted.context_mut());
+        let expects_more = self.accept_state.has_handovers();
+        let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
+        end_turn(self.host.context_mut());
         outcome
     }
 
@@ -181,9 +181,9 @@ impl<S: Service> Core<S> {
     fn note(&mut self, event: &Event) {
         match event.token() {
             token::WAKER => {}
-            token::LISTENER => self.acceptance.on_ready(),
+            token::LISTENER => self.accept_state.on_ready(),
             connection => {
-                let Some(mut conn) = self.hosted.find(token::connection(connection)) else { return };
+                let Some(mut conn) = self.host.find(token::connection(connection)) else { return };
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     conn.flags.readable = true;
                     conn.flags.peer_ended |= event.is_read_closed();
@@ -198,26 +198,26 @@ impl<S: Service> Core<S> {
 
     /// Starts the graceful shutdown if it was requested, and closes the port when that is due.
     fn begin_drain(&mut self) {
-        let context = self.hosted.context();
-        if context.means.process.orders.close_port.load(Ordering::Relaxed) {
-            self.acceptance.close_port(self.poll.registry());
+        let context = self.host.context();
+        if context.resources.process.control.close_port.load(Ordering::Relaxed) {
+            self.accept_state.close_port(self.poll.registry());
         }
-        if self.drain.is_none() && context.means.process.orders.drain.load(Ordering::Acquire) {
-            debug!(core = context.means.core.0, connections = context.connections.len(), "core started draining");
-            self.drain = Some(Drain::begin(&mut self.hosted));
+        if self.drain.is_none() && context.resources.process.control.drain.load(Ordering::Acquire) {
+            debug!(core = context.resources.core.0, connections = context.connections.len(), "core started draining");
+            self.drain = Some(Drain::begin(&mut self.host));
         }
-        if let Some(drain) = self.drain.as_mut().filter(|drain| drain.closes_port(&self.hosted)) {
-            self.acceptance.accept_all(&mut self.hosted, &mut self.intake, self.poll.registry());
-            drain.sweep(&mut self.hosted);
+        if let Some(drain) = self.drain.as_mut().filter(|drain| drain.closes_port(&self.host)) {
+            self.accept_state.accept_all(&mut self.host, &mut self.reader, self.poll.registry());
+            drain.sweep(&mut self.host);
         }
     }
 
     /// Applies new settings if a reload was requested.
     fn follow_reloads(&mut self) {
-        let reloads = self.hosted.context().means.process.orders.reloads.load(Ordering::Acquire);
+        let reloads = self.host.context().resources.process.control.reloads.load(Ordering::Acquire);
         if reloads != self.reloads {
             self.reloads = reloads;
-            self.hosted.reload();
+            self.host.reload();
         }
     }
 
@@ -226,26 +226,26 @@ impl<S: Service> Core<S> {
     fn poll(&mut self, events: &mut Events) -> io::Result<()> {
         let turn_ended = self.read_clock(Some(Duration::ZERO));
         if let Some(began) = self.turn_began {
-            let Context { connections, means, .. } = self.hosted.context_mut();
-            means.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
-            connections.count_waits(turn_ended, means);
+            let Context { connections, resources, .. } = self.host.context_mut();
+            resources.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
+            connections.record_latency(turn_ended, resources);
         }
-        let begins_round = opening::begin_round(&mut self.hosted.context_mut().means);
+        let begins_round = opening::begin_round(&mut self.host.context_mut().resources);
         let mut timeout = if begins_round { Some(Duration::ZERO) } else { self.timeout() };
         let sleeps = timeout != Some(Duration::ZERO);
         if sleeps {
-            self.hosted.context().mailbox.inbox().before_sleep();
+            self.host.context().mailbox.inbox().before_sleep();
             if self.has_outside_work() {
                 timeout = Some(Duration::ZERO);
             }
         }
         let result = self.poll.poll(events, timeout);
         if sleeps {
-            self.hosted.context().mailbox.inbox().after_sleep();
+            self.host.context().mailbox.inbox().after_sleep();
         }
         // An unlimited sleep has no deadline to miss, so it is never treated as a stall.
         self.turn_began = Some(self.read_clock(timeout));
-        self.hosted.context_mut().means.clock.read_time_of_day();
+        self.host.context_mut().resources.clock.read_time_of_day();
         match result {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
             result => result,
@@ -253,44 +253,45 @@ impl<S: Service> Core<S> {
     }
 
     fn read_clock(&mut self, asleep: Option<Duration>) -> Duration {
-        let means = &mut self.hosted.context_mut().means;
-        means.clock.read(means.core, asleep)
+        let resources = &mut self.host.context_mut().resources;
+        resources.clock.read(resources.core, asleep)
     }
 
     /// Returns the poll timeout, or `None` to sleep until an event arrives.
     fn timeout(&self) -> Option<Duration> {
-        let context = self.hosted.context();
+        let context = self.host.context();
         let lists = context.connections.lists();
         let busy = lists.has_work()
-            || self.hosted.has_sockets_to_close()
+            || self.host.has_sockets_to_close()
             || self.expiry.has_work()
-            || self.acceptance.is_ready()
-            || self.hosted.work() == Work::Left
-            || (lists.is_starving() && context.means.process.has_room())
+            || self.accept_state.is_ready()
+            || self.host.work() == Work::Left
+            || (lists.is_starving() && context.resources.process.has_room())
             || context.mailbox.has_mail();
         if busy {
             return Some(Duration::ZERO);
         }
-        let now = self.hosted.now();
+        let now = self.host.now();
         let timers = [
-            context.means.wheel.next_deadline(),
+            context.resources.wheel.next_deadline(),
             context.connections.next_release(),
-            self.hosted.service().next_deadline(),
+            self.host.service().next_deadline(),
         ];
         let drain = self.drain.as_ref().map(|drain| drain.deadline(now));
-        let deadlines = [self.acceptance.retry_at(), drain, context.means.look_at.get()].into_iter().chain(timers);
+        let deadlines =
+            [self.accept_state.retry_at(), drain, context.resources.next_wakeup.get()].into_iter().chain(timers);
         let sleep = |deadline: Deadline| Duration::from_millis(deadline.0.saturating_sub(now.0));
         deadlines.flatten().min().map(sleep)
     }
 
     /// Returns whether another thread has left work for this core.
     fn has_outside_work(&self) -> bool {
-        let context = self.hosted.context();
+        let context = self.host.context();
         context.mailbox.has_mail()
-            || context.mailbox.inbox().is_rung()
-            || opening::is_round_requested(&context.means)
-            || self.acceptance.is_given_connections()
-            || (self.drain.is_none() && context.means.process.orders.drain.load(Ordering::Acquire))
-            || context.means.process.orders.reloads.load(Ordering::Acquire) != self.reloads
+            || context.mailbox.inbox().is_notified()
+            || opening::is_round_requested(&context.resources)
+            || self.accept_state.has_handovers()
+            || (self.drain.is_none() && context.resources.process.control.drain.load(Ordering::Acquire))
+            || context.resources.process.control.reloads.load(Ordering::Acquire) != self.reloads
     }
 }

@@ -11,7 +11,7 @@
 //!   then checks the flag. With a fence on both sides, at least one sees the other.
 
 pub(super) mod post;
-pub(super) mod ring;
+pub(super) mod wakeup;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering, fence};
@@ -20,7 +20,7 @@ use std::vec;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::Waker;
 
-use crate::engine::mailbox::ring::{Awaited, recount, ring};
+use crate::engine::mailbox::wakeup::{Awaited, notify, recount};
 use crate::engine::service::{Admits, CoreId, GROUPS, Group, Mail, Undone};
 
 /// A lane's unprocessed bytes, by backpressure group.
@@ -36,7 +36,7 @@ pub(in crate::engine) struct Inbox {
     /// The [`Awaited`] bits that the core waits for.
     awaited: AtomicU8,
     /// An awaited condition has occurred since the core's iteration began.
-    rung: AtomicBool,
+    notified: AtomicBool,
     pub(in crate::engine) ingest_bytes: Depths,
     pub(in crate::engine) fanout_bytes: Depths,
 }
@@ -48,7 +48,7 @@ impl Inbox {
             sleeping: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             awaited: AtomicU8::new(0),
-            rung: AtomicBool::new(false),
+            notified: AtomicBool::new(false),
             ingest_bytes: [const { AtomicUsize::new(0) }; GROUPS],
             fanout_bytes: [const { AtomicUsize::new(0) }; GROUPS],
         }
@@ -100,7 +100,7 @@ pub(in crate::engine) struct Mailbox<M> {
 
 /// An item received from a lane.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::engine) enum Letter<M> {
+pub(in crate::engine) enum LaneItem<M> {
     /// A message and its sender.
     Mail(CoreId, M),
     /// One core has ended the lane, and will send only replies.
@@ -109,45 +109,45 @@ pub(in crate::engine) enum Letter<M> {
 
 /// A received item that still has its weight.
 #[derive(Debug)]
-enum NextMail<M> {
-    Mail(CoreId, Weighed<M>),
+enum WeightedItem<M> {
+    Mail(CoreId, WeightedMail<M>),
     End,
 }
 
 #[derive(Debug)]
 struct MailLane<M> {
     outgoing: Vec<Outgoing<M>>,
-    incoming: Receiver<Bag<M>>,
+    incoming: Receiver<MailBatch<M>>,
     /// This core has sent its end marker.
     ended: bool,
     /// The batch that is being read.
-    open: Option<(CoreId, vec::IntoIter<Weighed<M>>)>,
+    open: Option<(CoreId, vec::IntoIter<WeightedMail<M>>)>,
 }
 
 #[derive(Debug)]
 struct Outgoing<M> {
-    channel: Sender<Bag<M>>,
-    filling: Vec<Weighed<M>>,
+    channel: Sender<MailBatch<M>>,
+    filling: Vec<WeightedMail<M>>,
 }
 
 /// A message with its weight at sending. Exactly that weight is subtracted later, even if the message has changed.
 #[derive(Debug)]
-pub(in crate::engine) struct Weighed<M> {
+pub(in crate::engine) struct WeightedMail<M> {
     pub(in crate::engine) mail: M,
     pub(in crate::engine) bytes: usize,
 }
 
 /// An entry of a lane's channel.
 #[derive(Debug)]
-pub(in crate::engine) enum Bag<M> {
+pub(in crate::engine) enum MailBatch<M> {
     /// A sender and its messages.
-    Mail(CoreId, Vec<Weighed<M>>),
+    Mail(CoreId, Vec<WeightedMail<M>>),
     /// A core's end marker.
     End,
 }
 
 /// Senders into one lane of every core.
-pub(in crate::engine) type Senders<M> = Arc<[Sender<Bag<M>>]>;
+pub(in crate::engine) type Senders<M> = Arc<[Sender<MailBatch<M>>]>;
 
 /// Creates a connected mailbox for each core, with the capacities in `bounds`. Also returns senders into the ingest and
 /// fan-out lanes, for other threads.
@@ -193,7 +193,7 @@ impl<M: Mail> Mailbox<M> {
         if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
             let bytes = mail.weight();
             inbox.ingest_bytes[mail.group().index()].fetch_add(bytes, Ordering::Relaxed);
-            self.ingest.fill(to, Weighed { mail, bytes });
+            self.ingest.fill(to, WeightedMail { mail, bytes });
         }
     }
 
@@ -202,7 +202,7 @@ impl<M: Mail> Mailbox<M> {
         if let Some(inbox) = self.inboxes.get(usize::from(to.0)) {
             let bytes = mail.weight();
             inbox.fanout_bytes[mail.group().index()].fetch_add(bytes, Ordering::Relaxed);
-            self.fanout.fill(to, Weighed { mail, bytes });
+            self.fanout.fill(to, WeightedMail { mail, bytes });
         }
     }
 
@@ -232,7 +232,7 @@ impl<M: Mail> Mailbox<M> {
     }
 
     /// Subtracts the last received message from its lane's depth, now that the service has handled it.
-    fn count_off(&mut self) {
+    fn subtract_taken(&mut self) {
         if let Some((group, taken)) = self.taken.take() {
             self.count(group, taken, Undone::default());
         }
@@ -247,14 +247,14 @@ impl<M: Mail> Mailbox<M> {
         for (depths, before, now, bytes_max) in lanes {
             let admits = |bytes| Admits::of(bytes, bytes_max);
             if recount(&depths[group.index()], before, now, admits) {
-                ring(&self.inboxes, Awaited::room(group));
+                notify(&self.inboxes, Awaited::room(group));
             }
         }
     }
 
     /// Sends all non-empty batches and wakes their receivers.
     pub(in crate::engine) fn dispatch(&mut self) {
-        self.count_off();
+        self.subtract_taken();
         for (to, inbox) in self.inboxes.iter().enumerate() {
             let ingest = self.ingest.dispatch(self.core, to);
             let fanout = self.fanout.dispatch(self.core, to);
@@ -264,31 +264,31 @@ impl<M: Mail> Mailbox<M> {
         }
     }
 
-    pub(in crate::engine) fn next_ingest(&mut self) -> Option<Letter<M>> {
-        self.count_off();
+    pub(in crate::engine) fn next_ingest(&mut self) -> Option<LaneItem<M>> {
+        self.subtract_taken();
         // The caller limits the number of messages, not of batches.
         let next = self.ingest.next(&mut { usize::MAX })?;
         Some(self.take(next, |bytes| Undone { ingest: bytes, fanout: 0 }))
     }
 
     /// Returns the number of unopened batches in the fan-out lane.
-    pub(in crate::engine) fn fanout_bags(&self) -> usize {
+    pub(in crate::engine) fn fanout_batches(&self) -> usize {
         self.fanout.incoming.len()
     }
 
-    /// Returns the next fan-out item. Opens at most `bags` further batches, and counts them down.
-    pub(in crate::engine) fn next_fanout(&mut self, bags: &mut usize) -> Option<Letter<M>> {
-        self.count_off();
-        let next = self.fanout.next(bags)?;
+    /// Returns the next fan-out item. Opens at most `batches` further batches, and counts them down.
+    pub(in crate::engine) fn next_fanout(&mut self, batches: &mut usize) -> Option<LaneItem<M>> {
+        self.subtract_taken();
+        let next = self.fanout.next(batches)?;
         Some(self.take(next, |bytes| Undone { ingest: 0, fanout: bytes }))
     }
 
-    fn take(&mut self, next: NextMail<M>, of_lane: fn(usize) -> Undone) -> Letter<M> {
+    fn take(&mut self, next: WeightedItem<M>, of_lane: fn(usize) -> Undone) -> LaneItem<M> {
         match next {
-            NextMail::End => Letter::End,
-            NextMail::Mail(from, Weighed { mail, bytes }) => {
+            WeightedItem::End => LaneItem::End,
+            WeightedItem::Mail(from, WeightedMail { mail, bytes }) => {
                 self.taken = Some((mail.group(), of_lane(bytes)));
-                Letter::Mail(from, mail)
+                LaneItem::Mail(from, mail)
             }
         }
     }
@@ -327,7 +327,7 @@ impl<M> Drop for Mailbox<M> {
 }
 
 impl<M> MailLane<M> {
-    fn fill(&mut self, to: CoreId, mail: Weighed<M>) {
+    fn fill(&mut self, to: CoreId, mail: WeightedMail<M>) {
         if let Some(outgoing) = self.outgoing.get_mut(usize::from(to.0)) {
             outgoing.filling.push(mail);
         }
@@ -338,34 +338,34 @@ impl<M> MailLane<M> {
         let Some(outgoing) = self.outgoing.get_mut(to).filter(|outgoing| !outgoing.filling.is_empty()) else {
             return false;
         };
-        outgoing.channel.send(Bag::Mail(from, std::mem::take(&mut outgoing.filling))).is_ok()
+        outgoing.channel.send(MailBatch::Mail(from, std::mem::take(&mut outgoing.filling))).is_ok()
     }
 
-    /// Returns the next item. Opens at most `bags` further batches.
-    fn next(&mut self, bags: &mut usize) -> Option<NextMail<M>> {
+    /// Returns the next item. Opens at most `batches` further batches.
+    fn next(&mut self, batches: &mut usize) -> Option<WeightedItem<M>> {
         loop {
-            if let Some((from, bag)) = &mut self.open {
-                if let Some(weighed) = bag.next() {
-                    return Some(NextMail::Mail(*from, weighed));
+            if let Some((from, batch)) = &mut self.open {
+                if let Some(weighted) = batch.next() {
+                    return Some(WeightedItem::Mail(*from, weighted));
                 }
                 self.open = None;
             }
-            *bags = bags.checked_sub(1)?;
+            *batches = batches.checked_sub(1)?;
             match self.incoming.try_recv().ok()? {
-                Bag::Mail(from, bag) => self.open = Some((from, bag.into_iter())),
-                Bag::End => return Some(NextMail::End),
+                MailBatch::Mail(from, batch) => self.open = Some((from, batch.into_iter())),
+                MailBatch::End => return Some(WeightedItem::End),
             }
         }
     }
 
     fn has_mail(&self) -> bool {
-        self.open.as_ref().is_some_and(|(_, bag)| bag.len() > 0) || !self.incoming.is_empty()
+        self.open.as_ref().is_some_and(|(_, batch)| batch.len() > 0) || !self.incoming.is_empty()
     }
 
     fn end(&mut self) {
         self.ended = true;
         for outgoing in &self.outgoing {
-            let _gone = outgoing.channel.send(Bag::End);
+            let _gone = outgoing.channel.send(MailBatch::End);
         }
     }
 }
@@ -424,10 +424,10 @@ mod tests {
         cores[0].send_ingest(ONE, Note(3));
         cores[0].end_ingest();
         for weight in 1..=3 {
-            assert_eq!(cores[1].next_ingest(), Some(Letter::Mail(CoreId(0), Note(weight))));
+            assert_eq!(cores[1].next_ingest(), Some(LaneItem::Mail(CoreId(0), Note(weight))));
         }
-        assert_eq!(cores[1].next_ingest(), Some(Letter::End));
-        assert_eq!(cores[0].next_ingest(), Some(Letter::End), "the end goes to every core");
+        assert_eq!(cores[1].next_ingest(), Some(LaneItem::End));
+        assert_eq!(cores[0].next_ingest(), Some(LaneItem::End), "the end goes to every core");
     }
 
     #[test]
@@ -449,19 +449,19 @@ mod tests {
     #[test]
     fn no_more_is_taken_than_was_there() {
         let (_polls, mut cores) = pair();
-        for bag in [[1, 2], [3, 4]] {
-            bag.into_iter().for_each(|weight| cores[0].send_fanout(ONE, Note(weight)));
+        for batch in [[1, 2], [3, 4]] {
+            batch.into_iter().for_each(|weight| cores[0].send_fanout(ONE, Note(weight)));
             cores[0].dispatch();
         }
-        let mut bags = cores[1].fanout_bags();
+        let mut batches = cores[1].fanout_batches();
         for weight in 1..=4 {
-            assert_eq!(cores[1].next_fanout(&mut bags), Some(Letter::Mail(CoreId(0), Note(weight))));
+            assert_eq!(cores[1].next_fanout(&mut batches), Some(LaneItem::Mail(CoreId(0), Note(weight))));
             // Messages arrive as fast as they are received.
             cores[0].send_fanout(ONE, Note(5));
             cores[0].dispatch();
         }
-        assert_eq!(cores[1].next_fanout(&mut bags), None, "which is for the next turn");
-        assert!(cores[1].has_mail() && cores[1].fanout_bags() == 4);
+        assert_eq!(cores[1].next_fanout(&mut batches), None, "which is for the next turn");
+        assert!(cores[1].has_mail() && cores[1].fanout_batches() == 4);
     }
 
     #[test]
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sleeper_is_woken() {
+    fn only_a_sleeping_core_is_woken() {
         let (mut polls, mut cores) = pair();
         let mut events = Events::with_capacity(4);
         let zero = Some(std::time::Duration::ZERO);

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::engine::mailbox::{Bag, Depths, Inbox, Senders, Weighed};
+use crate::engine::mailbox::{Depths, Inbox, MailBatch, Senders, WeightedMail};
 use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
 use crate::engine::service::{Admits, CoreId, Group, Mail};
 
@@ -73,7 +73,7 @@ impl<M: Mail> Poster<M> {
         let (Some(inbox), Some(channel)) = (self.inboxes.get(index), lane.get(index)) else { return };
         let (bytes, group) = (mail.weight(), mail.group().index());
         depth(inbox)[group].fetch_add(bytes, Ordering::Relaxed);
-        let _gone = channel.send(Bag::Mail(CoreId::OUTSIDE, vec![Weighed { mail, bytes }]));
+        let _gone = channel.send(MailBatch::Mail(CoreId::OUTSIDE, vec![WeightedMail { mail, bytes }]));
         inbox.wake();
     }
 

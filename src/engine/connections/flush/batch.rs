@@ -9,9 +9,9 @@ use std::os::fd::RawFd;
 
 use super::{after_write, fail, keep_unsent};
 use crate::engine::connection::Connection;
-use crate::engine::connection::course::Phase;
+use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
-use crate::engine::connections::means::Means;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::ConnId;
 use crate::engine::socket::ring::SendRing;
@@ -56,13 +56,14 @@ impl SendBatch {
 
     /// Adds a connection's queue to the batch. Returns false if the caller must write it instead.
     pub(super) fn stage(&mut self, of: &mut ConnectionMut<'_>) -> bool {
-        let (conn, blocks) = (&mut *of.conn, of.means.output.blocks());
+        let (conn, blocks) = (&mut *of.conn, of.resources.output.blocks());
         if !conn.membership.leave(OnList::Flush) {
             // A stale entry. Its connection may be in the batch already.
             return true;
         }
         let len = conn.queue.bytes();
-        let is_ready = conn.flags.writable && conn.course.phase() != Phase::Over && conn.queue.encrypted() == 0;
+        let is_ready =
+            conn.flags.writable && conn.close_state.phase() != ClosePhase::Over && conn.queue.encrypted() == 0;
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
             return false;
         }
@@ -102,11 +103,11 @@ impl SendBatch {
     }
 
     /// Sends everything that is staged, and advances each queue by what its socket took.
-    pub(super) fn submit(&mut self, connections: &mut Connections, means: &mut Means) {
+    pub(super) fn submit(&mut self, connections: &mut Connections, resources: &mut CoreResources) {
         if self.sends.is_empty() {
             return;
         }
-        let blocks = &*means.output.blocks();
+        let blocks = &*resources.output.blocks();
         let bytes = |send: &StagedSend| match &send.staged {
             Some(range) => &self.staged[range.clone()],
             None => connections.get(send.id).map_or(&[][..], |conn| conn.queue.first_part(blocks)),
@@ -114,7 +115,7 @@ impl SendBatch {
         let sends: Vec<_> = self.sends.iter().map(|send| (send.socket, bytes(send))).collect();
         self.ring.send_all(&sends, &mut self.results);
         for (send, &result) in self.sends.drain(..).zip(&self.results) {
-            let Some(mut conn) = connections.find(send.id, means) else { continue };
+            let Some(mut conn) = connections.find(send.id, resources) else { continue };
             let staged = &self.staged[send.staged.unwrap_or_default()];
             match usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result)) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => fail(&mut conn, &error),
@@ -127,22 +128,22 @@ impl SendBatch {
 
 /// Accounts for a send of which the socket took `taken` bytes.
 fn settle(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
-    let (conn, means) = (&mut *of.conn, &mut *of.means);
+    let (conn, resources) = (&mut *of.conn, &mut *of.resources);
     let backlog_before = conn.queue.backlog_bytes();
     if conn.compression.is_some() {
         keep_unsent(conn, &staged[taken..]);
     } else {
         let done = if conn.socket.tls().is_some() { conn.queue.bytes() } else { taken };
-        conn.queue.advance(means.output.blocks(), done);
+        conn.queue.advance(resources.output.blocks(), done);
         if let Some(tls) = conn.socket.tls_mut().filter(|_| taken < staged.len()) {
             tls.keep(&staged[taken..]);
             conn.queue.set_encrypted(staged.len() - taken);
         }
         conn.flags.writable = conn.queue.is_empty();
     }
-    means.count_backlog(conn, backlog_before);
-    means.metrics.writes.increment();
-    means.metrics.bytes_out.add(taken as u64);
-    means.trails.note_written(of.id, taken);
+    resources.count_backlog(conn, backlog_before);
+    resources.metrics.writes.increment();
+    resources.metrics.bytes_out.add(taken as u64);
+    resources.log.note_written(of.id, taken);
     after_write(of, taken);
 }

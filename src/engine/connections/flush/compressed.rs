@@ -6,59 +6,59 @@
 use std::io;
 
 use super::batch::SendBatch;
-use super::{Flush, after_write, fail, keep_unsent};
+use super::{FlushBudget, after_write, fail, keep_unsent};
 use crate::engine::compression::EncodeJob;
-use crate::engine::connection::course::Phase;
+use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
-use crate::engine::connection::{Connection, Half};
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
-use crate::engine::connections::means::{Means, leave_shared_stream};
 use crate::engine::connections::output::CompressedOutput;
+use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
 use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 
 /// Compressing a byte uses as much of a flush's budget as writing this many bytes.
 const COMPRESSION_COST: usize = 64;
 
-impl Flush {
+impl FlushBudget {
     /// Writes the start of a compressed connection's queue, through `batch` if there is one.
     #[inline(never)]
     pub(super) fn write_compressed(&mut self, of: &mut ConnectionMut<'_>, batch: Option<&mut SendBatch>) {
         let is_stale = !of.conn.membership.leave(OnList::Flush) && batch.is_some();
-        if is_stale || of.conn.course.phase() == Phase::Over {
+        if is_stale || of.conn.close_state.phase() == ClosePhase::Over {
             return;
         }
         if of.conn.queue.encrypted() == 0 && of.conn.compression.as_ref().is_none_or(|state| state.is_finished()) {
-            leave_shared_stream(of.means, of.conn);
+            leave_shared_stream(of.resources, of.conn);
             of.conn.compression = None;
             return self.write(of);
         }
         if of.conn.queue.is_empty() || !of.conn.flags.writable {
             return after_write(of, 0);
         }
-        let (conn, means) = (&mut *of.conn, &mut *of.means);
+        let (conn, resources) = (&mut *of.conn, &mut *of.resources);
         let backlog_before = conn.queue.backlog_bytes();
         self.calls = self.calls.saturating_sub(1);
         let result = if conn.queue.encrypted() > 0 {
             write_unsent(conn)
         } else {
-            let work = encode(conn, means);
-            let encoded = &means.compression.encoded;
+            let work = encode(conn, resources);
+            let encoded = &resources.compression.encoded;
             self.bytes = self.bytes.saturating_sub(work * COMPRESSION_COST + encoded.len());
             if encoded.is_empty() {
                 return of.lists.wait_for_compressor(of.id, conn);
             }
             match batch.map(|batch| batch.stage_encoded(of.id, conn, encoded)) {
-                Some(Ok(())) => return means.count_backlog(conn, backlog_before),
+                Some(Ok(())) => return resources.count_backlog(conn, backlog_before),
                 Some(Err(error)) => Err(error),
-                None => write_encoded(conn, &mut means.compression),
+                None => write_encoded(conn, &mut resources.compression),
             }
         };
-        means.count_backlog(conn, backlog_before);
+        resources.count_backlog(conn, backlog_before);
         match result {
             Ok(taken) => {
-                means.metrics.writes.increment();
-                means.metrics.bytes_out.add(taken as u64);
-                means.trails.note_written(of.id, taken);
+                resources.metrics.writes.increment();
+                resources.metrics.bytes_out.add(taken as u64);
+                resources.log.note_written(of.id, taken);
                 after_write(of, taken);
             }
             Err(error) => fail(of, &error),
@@ -67,23 +67,23 @@ impl Flush {
 }
 
 /// Moves the start of the queue into the core's buffer. Returns the work that was spent on a shared stream.
-fn encode(conn: &mut Connection, means: &mut Means) -> usize {
-    let CompressedOutput { compressors, encoded, .. } = &mut means.compression;
+fn encode(conn: &mut Connection, resources: &mut CoreResources) -> usize {
+    let CompressedOutput { compressors, encoded, .. } = &mut resources.compression;
     encoded.clear();
     let Some(state) = &mut conn.compression else { return 0 };
-    let heartbeat = if let Half::EventStream(half) = &conn.half { half.heartbeat() } else { &[] };
+    let heartbeat = if let ProtocolState::EventStream(protocol) = &conn.protocol { protocol.heartbeat() } else { &[] };
     let queued = conn.queue.bytes();
-    let job = EncodeJob { state, queue: &mut conn.queue, heartbeat, now: means.clock.now() };
-    let work = compressors.encode(job, means.output.blocks(), encoded);
+    let job = EncodeJob { state, queue: &mut conn.queue, heartbeat, now: resources.clock.now() };
+    let work = compressors.encode(job, resources.output.blocks(), encoded);
     let used = queued - conn.queue.bytes();
-    if let Half::WebSocket(half) = &mut conn.half {
+    if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
         // The socket will report only the encoded length.
-        half.on_sent(used.saturating_sub(encoded.len()));
+        protocol.on_sent(used.saturating_sub(encoded.len()));
     }
-    means.extra_metrics.compression_input_bytes.add(used as u64);
-    means.extra_metrics.compression_output_bytes.add(encoded.len() as u64);
+    resources.extra_metrics.compression_input_bytes.add(used as u64);
+    resources.extra_metrics.compression_output_bytes.add(encoded.len() as u64);
     if work > 0 {
-        means.extra_metrics.compressors.set(compressors.in_use() as u64);
+        resources.extra_metrics.compressors.set(compressors.in_use() as u64);
     }
     work
 }

@@ -17,16 +17,16 @@ impl<M: Mail> Survey for Context<M> {
     }
 
     fn facts(&self, id: ConnId) -> Option<ConnectionFacts> {
-        let conn = self.connections.get(id).filter(|conn| conn.course.is_open())?;
-        let now = self.means.clock.now();
+        let conn = self.connections.get(id).filter(|conn| conn.close_state.is_open())?;
+        let now = self.resources.clock.now();
         let since = |then: Now| Duration::from_millis(now.0.saturating_sub(then.0));
-        let trail = self.means.trails.get(id);
+        let details = self.resources.log.get(id);
         let queued_bytes = conn.queue.bytes();
         Some(ConnectionFacts {
             kind: conn.kind(),
-            age: trail.map_or(Duration::ZERO, |trail| since(trail.opened)),
-            bytes_in: trail.map_or(0, |trail| trail.bytes_in),
-            bytes_out: trail.map_or(0, |trail| trail.bytes_out),
+            age: details.map_or(Duration::ZERO, |details| since(details.opened)),
+            bytes_in: details.map_or(0, |details| details.bytes_in),
+            bytes_out: details.map_or(0, |details| details.bytes_out),
             queued_bytes,
             backlog_bytes: conn.queue.backlog_bytes(),
             lag: if queued_bytes == 0 { Duration::ZERO } else { since(conn.behind_since) },
@@ -35,11 +35,11 @@ impl<M: Mail> Survey for Context<M> {
     }
 
     fn came_from(&self, id: ConnId) -> (Option<String>, Option<&str>) {
-        let Some(trail) = self.means.trails.get(id) else { return (None, None) };
-        (trail.peer.map(|peer| peer.to_string()), Some(&*trail.request).filter(|request| !request.is_empty()))
+        let Some(details) = self.resources.log.get(id) else { return (None, None) };
+        (details.peer.map(|peer| peer.to_string()), Some(&*details.request).filter(|request| !request.is_empty()))
     }
 
     fn cuts(&self) -> &VecDeque<CutConnection> {
-        self.means.trails.cuts()
+        self.resources.log.cuts()
     }
 }

@@ -5,22 +5,22 @@
 use std::io::ErrorKind;
 
 use super::on_end;
-use crate::engine::core::hosted::Hosted;
+use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::Received;
 use crate::engine::socket::proxy::{HEADER_BYTES_MAX, ProxyHeader};
 
 /// Consumes the header if all of it has arrived. Returns the number of bytes read, or `None` if no more will come.
 #[cold]
-pub(super) fn read_header<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
-    let (buffer, now) = (buffer.get_mut(..HEADER_BYTES_MAX)?, hosted.now());
-    let mut conn = hosted.find(id)?;
+pub(super) fn read_header<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
+    let (buffer, now) = (buffer.get_mut(..HEADER_BYTES_MAX)?, host.now());
+    let mut conn = host.find(id)?;
     let (header, has_ended) = match conn.socket.peek(buffer) {
         Ok(bytes) => (ProxyHeader::parse(&buffer[..bytes]), bytes == 0 || conn.flags.peer_ended),
         Err(error) => (ProxyHeader::Partial, error.kind() != ErrorKind::WouldBlock),
     };
     match header {
-        ProxyHeader::Partial if has_ended => on_end(hosted, id),
+        ProxyHeader::Partial if has_ended => on_end(host, id),
         ProxyHeader::Partial => {
             conn.flags.readable = false;
             return Some(0);
@@ -28,7 +28,7 @@ pub(super) fn read_header<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer
         ProxyHeader::Invalid => {
             let peer = conn.socket.peer();
             conn.end(Ending::ProtocolError);
-            hosted.context().means.process.proxy.warn("it is malformed or longer than 16 KiB", peer, now);
+            host.context().resources.process.proxy.warn("it is malformed or longer than 16 KiB", peer, now);
         }
         ProxyHeader::Complete { bytes, client } => {
             if bytes > 0 && conn.socket.read(&mut buffer[..bytes]).ok() != Some(Received::Bytes(bytes)) {
@@ -37,8 +37,8 @@ pub(super) fn read_header<S: Service>(hosted: &mut Hosted<S>, id: ConnId, buffer
             }
             conn.socket.set_proxied_client(client);
             // Restarting the record gives the log and the admin API the client's address.
-            let context = hosted.context_mut();
-            context.means.trails.begin(id, &context.connections.get(id)?.socket, now);
+            let context = host.context_mut();
+            context.resources.log.begin(id, &context.connections.get(id)?.socket, now);
             return Some(bytes);
         }
     }

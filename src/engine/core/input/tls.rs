@@ -6,9 +6,9 @@
 use tracing::debug;
 
 use super::{note_received, on_bytes, on_end, receive};
-use crate::engine::connection::reception::CONNECTION_BYTES_MAX;
+use crate::engine::connection::upload::CONNECTION_BYTES_MAX;
 use crate::engine::connections::flush::count_ciphertext;
-use crate::engine::core::hosted::Hosted;
+use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service};
 use crate::engine::socket::tls::RECORD_BYTES_MAX;
 
@@ -24,10 +24,15 @@ pub(super) struct TlsReader {
 
 impl TlsReader {
     /// Reads up to `room` bytes and processes them. Returns their number, or `None` if no more will come.
-    pub(super) fn read_once<S: Service>(&mut self, hosted: &mut Hosted<S>, id: ConnId, room: usize) -> Option<usize> {
-        let tls = hosted.context().connections.get(id)?.socket.tls()?;
+    pub(super) fn read_once<S: Service>(
+        &mut self,
+        host: &mut ServiceHost<S>,
+        id: ConnId,
+        room: usize,
+    ) -> Option<usize> {
+        let tls = host.context().connections.get(id)?.socket.tls()?;
         if tls.has_peer_closed() {
-            on_end(hosted, id);
+            on_end(host, id);
             return None;
         }
         let (held, was_handshaking) = (tls.partial().len(), tls.is_handshaking());
@@ -36,18 +41,18 @@ impl TlsReader {
         }
         self.ciphertext[..held].copy_from_slice(tls.partial());
         let room = room.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
-        let read = receive(hosted, id, &mut self.ciphertext[held..held + room])?;
+        let read = receive(host, id, &mut self.ciphertext[held..held + room])?;
         if read == 0 {
             return Some(0);
         }
         let input = &mut self.ciphertext[..held + read];
-        let mut conn = hosted.find(id)?;
+        let mut conn = host.find(id)?;
         let tls = conn.socket.tls_mut()?;
         if tls.is_plain_http(input) {
             conn.socket.abandon_tls();
-            hosted.context().means.metrics.tls_handshake_failures.increment();
-            hosted.explain_proxy_header(id, input);
-            hosted.refuse(id, HttpFault::Malformed("this port requires TLS; use https:// or wss://"));
+            host.context().resources.metrics.tls_handshake_failures.increment();
+            host.explain_proxy_header(id, input);
+            host.refuse(id, HttpFault::Malformed("this port requires TLS; use https:// or wss://"));
             return Some(read);
         }
         self.plaintext.clear();
@@ -55,9 +60,9 @@ impl TlsReader {
             debug!(peer = conn.socket.peer().map(display), %error, "closing a connection after a TLS error");
             conn.end(Ending::ProtocolError);
             if was_handshaking {
-                hosted.explain_proxy_header(id, input);
+                host.explain_proxy_header(id, input);
             }
-            hosted.context().means.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
+            host.context().resources.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
             return None;
         }
         let (is_established, is_resumed) = (was_handshaking && !tls.is_handshaking(), tls.is_resumed());
@@ -67,24 +72,24 @@ impl TlsReader {
         }
         count_ciphertext(&mut conn);
         if is_established {
-            on_established(hosted, id, is_resumed);
+            on_established(host, id, is_resumed);
         }
         if !self.plaintext.is_empty() {
-            on_bytes(hosted, id, &mut self.plaintext);
+            on_bytes(host, id, &mut self.plaintext);
         }
-        note_received(hosted, id, read);
+        note_received(host, id, read);
         Some(read)
     }
 }
 
 /// Counts a completed handshake and replaces its timeout with the keep-alive timeout.
-fn on_established<S: Service>(hosted: &mut Hosted<S>, id: ConnId, is_resumed: bool) {
-    let means = &hosted.context().means;
-    means.metrics.tls_handshakes.increment();
-    means.metrics.tls_resumptions.add(u64::from(is_resumed));
-    let until = means.clock.now().after(means.limits.keep_alive_time);
-    if !means.draining
-        && let Some(mut conn) = hosted.find(id).filter(|conn| conn.flags.counted && conn.course.is_open())
+fn on_established<S: Service>(host: &mut ServiceHost<S>, id: ConnId, is_resumed: bool) {
+    let resources = &host.context().resources;
+    resources.metrics.tls_handshakes.increment();
+    resources.metrics.tls_resumptions.add(u64::from(is_resumed));
+    let until = resources.clock.now().after(resources.limits.keep_alive_time);
+    if !resources.draining
+        && let Some(mut conn) = host.find(id).filter(|conn| conn.flags.counted && conn.close_state.is_open())
     {
         conn.set_deadline(until);
     }

@@ -1,7 +1,7 @@
 //! The progress of closing a connection, and the reason for it.
 //!
 //! Invariants:
-//! - The [`Phase`] only moves forward.
+//! - The [`ClosePhase`] only moves forward.
 //! - The first reason is kept. It may be set while the connection is still open, as when a WebSocket waits for the
 //!   peer's close frame.
 
@@ -12,14 +12,14 @@ use crate::engine::service::Ending;
 use crate::limits::DISCARD_BYTES_MAX;
 
 #[derive(Debug)]
-pub(in crate::engine) struct Course {
-    phase: Phase,
+pub(in crate::engine) struct CloseState {
+    phase: ClosePhase,
     ending: Option<Ending>,
 }
 
 /// The steps of closing a connection, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) enum Phase {
+pub(in crate::engine) enum ClosePhase {
     Open,
     /// The remaining queue is being written. Input is discarded.
     Finishing(Linger),
@@ -33,19 +33,19 @@ pub(in crate::engine) enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) struct Linger {
     /// The timeout, counted from the last write progress.
-    patience_ms: u32,
+    timeout_ms: u32,
     /// Write progress does not extend the timeout.
     strict: bool,
     /// The input bytes that may still be discarded.
     discard_bytes: u32,
 }
 
-impl Course {
+impl CloseState {
     pub(in crate::engine) const fn new() -> Self {
-        Self { phase: Phase::Open, ending: None }
+        Self { phase: ClosePhase::Open, ending: None }
     }
 
-    pub(in crate::engine) const fn phase(&self) -> Phase {
+    pub(in crate::engine) const fn phase(&self) -> ClosePhase {
         self.phase
     }
 
@@ -56,11 +56,11 @@ impl Course {
 
     #[inline]
     pub(in crate::engine) const fn is_open(&self) -> bool {
-        matches!(self.phase, Phase::Open)
+        matches!(self.phase, ClosePhase::Open)
     }
 
     /// Records the reason for closing. Returns false if there already is one.
-    pub(in crate::engine) const fn decide(&mut self, ending: Ending) -> bool {
+    pub(in crate::engine) const fn set_reason(&mut self, ending: Ending) -> bool {
         let is_first = self.ending.is_none();
         if is_first {
             self.ending = Some(ending);
@@ -68,54 +68,54 @@ impl Course {
         is_first
     }
 
-    /// Enters [`Phase::Finishing`]. Returns false if the connection was not open.
+    /// Enters [`ClosePhase::Finishing`]. Returns false if the connection was not open.
     pub(in crate::engine) const fn finish(&mut self, linger: Linger) -> bool {
         let was_open = self.is_open();
         if was_open {
-            self.phase = Phase::Finishing(linger);
+            self.phase = ClosePhase::Finishing(linger);
         }
         was_open
     }
 
-    /// Handles an emptied write queue. Returns whether the connection entered [`Phase::Lingering`].
+    /// Handles an emptied write queue. Returns whether the connection entered [`ClosePhase::Lingering`].
     pub(in crate::engine) const fn on_written(&mut self) -> bool {
-        let Phase::Finishing(linger) = self.phase else { return false };
-        self.phase = Phase::Lingering(linger);
+        let ClosePhase::Finishing(linger) = self.phase else { return false };
+        self.phase = ClosePhase::Lingering(linger);
         true
     }
 
-    /// Enters [`Phase::Over`]. Returns false if the connection was already in that phase.
+    /// Enters [`ClosePhase::Over`]. Returns false if the connection was already in that phase.
     pub(in crate::engine) const fn end(&mut self) -> bool {
-        let was_over = matches!(self.phase, Phase::Over);
-        self.phase = Phase::Over;
+        let was_over = matches!(self.phase, ClosePhase::Over);
+        self.phase = ClosePhase::Over;
         !was_over
     }
 
     pub(in crate::engine) const fn linger_mut(&mut self) -> Option<&mut Linger> {
         match &mut self.phase {
-            Phase::Finishing(linger) | Phase::Lingering(linger) => Some(linger),
-            Phase::Open | Phase::Over => None,
+            ClosePhase::Finishing(linger) | ClosePhase::Lingering(linger) => Some(linger),
+            ClosePhase::Open | ClosePhase::Over => None,
         }
     }
 }
 
 impl Linger {
     /// Creates limits with a timeout that write progress extends. Up to [`DISCARD_BYTES_MAX`] of input are discarded.
-    pub(in crate::engine) fn new(patience: Duration) -> Self {
-        Self { patience_ms: milliseconds(patience), strict: false, discard_bytes: DISCARD_BYTES_MAX as u32 }
+    pub(in crate::engine) fn new(timeout: Duration) -> Self {
+        Self { timeout_ms: milliseconds(timeout), strict: false, discard_bytes: DISCARD_BYTES_MAX as u32 }
     }
 
     /// Creates limits with a timeout that write progress does not extend.
-    pub(in crate::engine) fn strict(patience: Duration) -> Self {
-        Self { strict: true, ..Self::new(patience) }
+    pub(in crate::engine) fn strict(timeout: Duration) -> Self {
+        Self { strict: true, ..Self::new(timeout) }
     }
 
-    pub(in crate::engine) fn shorten(&mut self, patience: Duration) {
-        self.patience_ms = self.patience_ms.min(milliseconds(patience));
+    pub(in crate::engine) fn shorten(&mut self, timeout: Duration) {
+        self.timeout_ms = self.timeout_ms.min(milliseconds(timeout));
     }
 
     pub(in crate::engine) fn deadline(self, progress_at: Now) -> Deadline {
-        progress_at.after(Duration::from_millis(u64::from(self.patience_ms)))
+        progress_at.after(Duration::from_millis(u64::from(self.timeout_ms)))
     }
 
     pub(in crate::engine) const fn is_extensible(self) -> bool {
@@ -130,8 +130,8 @@ impl Linger {
     }
 }
 
-fn milliseconds(patience: Duration) -> u32 {
-    u32::try_from(patience.as_millis()).unwrap_or(u32::MAX)
+fn milliseconds(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -139,17 +139,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_only_moves_on_and_keeps_its_first_reason() {
+    fn close_phase_only_advances_and_keeps_the_first_reason() {
         let linger = Linger::new(Duration::from_secs(1));
-        let mut course = Course::new();
-        assert!(!course.on_written(), "nothing written is the last");
-        assert!(course.decide(Ending::Timeout) && course.is_open());
-        assert!(course.finish(linger) && !course.finish(Linger::strict(Duration::ZERO)));
-        assert!(course.on_written() && !course.on_written());
-        assert_eq!(course.phase(), Phase::Lingering(linger));
-        assert!(!course.decide(Ending::Peer));
-        assert!(course.end() && !course.end() && !course.finish(linger));
-        assert_eq!((course.phase(), course.ending()), (Phase::Over, Some(Ending::Timeout)));
+        let mut close_state = CloseState::new();
+        assert!(!close_state.on_written(), "nothing written is the last");
+        assert!(close_state.set_reason(Ending::Timeout) && close_state.is_open());
+        assert!(close_state.finish(linger) && !close_state.finish(Linger::strict(Duration::ZERO)));
+        assert!(close_state.on_written() && !close_state.on_written());
+        assert_eq!(close_state.phase(), ClosePhase::Lingering(linger));
+        assert!(!close_state.set_reason(Ending::Peer));
+        assert!(close_state.end() && !close_state.end() && !close_state.finish(linger));
+        assert_eq!((close_state.phase(), close_state.ending()), (ClosePhase::Over, Some(Ending::Timeout)));
     }
 
     #[test]

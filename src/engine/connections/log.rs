@@ -22,10 +22,13 @@ use crate::wire::http1::RequestHead;
 use crate::wire::json;
 use crate::wire::url::Target;
 
+/// The released log target, which log filters may name.
+const LOG_TARGET: &str = "aep_relay::engine::connections::trails";
+
 /// The details of a core's connections, and its recent disconnects.
 #[derive(Debug)]
-pub(in crate::engine) struct Trails {
-    by_slot: Vec<Option<Box<Trail>>>,
+pub(in crate::engine) struct ConnectionLog {
+    by_slot: Vec<Option<Box<ConnectionRecord>>>,
     cuts: VecDeque<CutConnection>,
     is_watched: bool,
 }
@@ -34,7 +37,7 @@ pub(in crate::engine) struct Trails {
 const CUTS_KEPT: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Trail {
+pub(super) struct ConnectionRecord {
     pub(super) peer: Option<SocketAddr>,
     pub(super) opened: Now,
     /// Method and path of the last request.
@@ -45,7 +48,7 @@ pub(super) struct Trail {
     pub(super) bytes_out: u64,
 }
 
-impl Trails {
+impl ConnectionLog {
     /// With `is_watched`, details are recorded at any log level.
     pub(in crate::engine) const fn new(is_watched: bool) -> Self {
         Self { by_slot: Vec::new(), cuts: VecDeque::new(), is_watched }
@@ -53,7 +56,7 @@ impl Trails {
 
     /// Starts recording a new connection, if details are wanted.
     pub(in crate::engine) fn begin(&mut self, id: ConnId, socket: &Socket, now: Now) {
-        if !self.is_watched && !enabled!(Level::DEBUG) {
+        if !self.is_watched && !enabled!(target: LOG_TARGET, Level::DEBUG) {
             return;
         }
         let slot = id.slot as usize;
@@ -61,32 +64,33 @@ impl Trails {
             self.by_slot.resize_with(slot + 1, || None);
         }
         if let Some(place) = self.by_slot.get_mut(slot) {
-            *place = Some(Box::new(Trail { peer: socket.peer(), opened: now, ..Trail::default() }));
+            *place =
+                Some(Box::new(ConnectionRecord { peer: socket.peer(), opened: now, ..ConnectionRecord::default() }));
         }
     }
 
-    pub(super) fn get(&self, id: ConnId) -> Option<&Trail> {
+    pub(super) fn get(&self, id: ConnId) -> Option<&ConnectionRecord> {
         self.by_slot.get(id.slot as usize)?.as_deref()
     }
 
-    fn of(&mut self, id: ConnId) -> Option<&mut Trail> {
+    fn get_mut(&mut self, id: ConnId) -> Option<&mut ConnectionRecord> {
         self.by_slot.get_mut(id.slot as usize)?.as_deref_mut()
     }
 
     /// Returns whether the connection's end will be logged.
-    pub(in crate::engine) fn has(&mut self, id: ConnId) -> bool {
-        enabled!(Level::DEBUG) && self.of(id).is_some()
+    pub(in crate::engine) fn will_log(&mut self, id: ConnId) -> bool {
+        enabled!(target: LOG_TARGET, Level::DEBUG) && self.get_mut(id).is_some()
     }
 
     pub(in crate::engine) fn note_request(&mut self, id: ConnId, head: &RequestHead<'_>) {
-        if let Some(trail) = self.of(id) {
-            trail.request = excerpt(&format!("{} {}", head.method, Target::parse(head.target).path));
+        if let Some(details) = self.get_mut(id) {
+            details.request = excerpt(&format!("{} {}", head.method, Target::parse(head.target).path));
         }
     }
 
     pub(super) fn note_close(&mut self, id: ConnId, reason: &str) {
-        if let Some(trail) = self.of(id) {
-            trail.close = excerpt(reason);
+        if let Some(details) = self.get_mut(id) {
+            details.close = excerpt(reason);
         }
     }
 
@@ -107,19 +111,20 @@ impl Trails {
     /// Kept out of line, so that unrecorded reads and writes cost only one comparison.
     #[cold]
     fn count(&mut self, id: ConnId, bytes_in: usize, bytes_out: usize) {
-        if let Some(trail) = self.of(id) {
-            trail.bytes_in += bytes_in as u64;
-            trail.bytes_out += bytes_out as u64;
+        if let Some(details) = self.get_mut(id) {
+            details.bytes_in += bytes_in as u64;
+            details.bytes_out += bytes_out as u64;
         }
     }
 
     /// Logs an error response.
-    pub(super) fn tell_refusal(&mut self, core: CoreId, id: ConnId, response: &Response) {
-        if let Some(trail) = self.of(id) {
+    pub(super) fn log_refusal(&mut self, core: CoreId, id: ConnId, response: &Response) {
+        if let Some(details) = self.get_mut(id) {
             debug!(
+                target: LOG_TARGET,
                 conn = %ConnName(core, id),
-                peer = trail.peer.map(display),
-                request = trail.request.as_str(),
+                peer = details.peer.map(display),
+                request = details.request.as_str(),
                 status = response.status,
                 code = code_of(&response.body).as_deref(),
                 "request refused"
@@ -129,17 +134,18 @@ impl Trails {
 
     /// Logs a closed connection and drops its details.
     pub(in crate::engine) fn end(&mut self, core: CoreId, id: ConnId, conn: &Connection, ending: Ending, who: &Who) {
-        let Some(trail) = self.by_slot.get_mut(id.slot as usize).and_then(Option::take) else { return };
+        let Some(details) = self.by_slot.get_mut(id.slot as usize).and_then(Option::take) else { return };
         debug!(
+            target: LOG_TARGET,
             conn = %ConnName(core, id),
-            peer = trail.peer.map(display),
+            peer = details.peer.map(display),
             kind = conn.kind().word(),
             agent = who.agent.as_deref(),
-            request = some(&trail.request),
+            request = non_empty(&details.request),
             reason = ending.word(),
-            close = some(&trail.close),
-            bytes_in = trail.bytes_in,
-            bytes_out = trail.bytes_out,
+            close = non_empty(&details.close),
+            bytes_in = details.bytes_in,
+            bytes_out = details.bytes_out,
             "connection closed"
         );
     }
@@ -148,7 +154,7 @@ impl Trails {
     /// client's identity is added later in the iteration.
     pub(super) fn cut(&self, id: ConnId, conn: &Connection, ending: Ending, clock: &Clock) -> Option<CutConnection> {
         let since = |then: Now| Duration::from_millis(clock.now().0.saturating_sub(then.0));
-        (self.is_watched || enabled!(Level::INFO)).then(|| CutConnection {
+        (self.is_watched || enabled!(target: LOG_TARGET, Level::INFO)).then(|| CutConnection {
             conn: id,
             at: clock.time_of_day(),
             peer: conn.socket.peer(),
@@ -162,8 +168,9 @@ impl Trails {
     }
 
     /// Logs a disconnect, and keeps it for the admin API.
-    pub(in crate::engine) fn tell_cut(&mut self, core: CoreId, cut: CutConnection) {
+    pub(in crate::engine) fn log_cut(&mut self, core: CoreId, cut: CutConnection) {
         info!(
+            target: LOG_TARGET,
             conn = %ConnName(core, cut.conn),
             peer = cut.peer.map(display),
             kind = cut.kind.word(),
@@ -189,7 +196,7 @@ impl Trails {
     }
 }
 
-fn some(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
@@ -206,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_refusal_only_the_code_is_told() {
+    fn only_the_code_of_an_error_body_is_logged() {
         let code = |body: &str| code_of(body.as_bytes());
         assert_eq!(code(r#"{"error":"invalid-event","detail":"time: required","line":1}"#).unwrap(), "invalid-event");
         assert_eq!(code(r#"{"error":{"code":"busy","message":"m"}}"#).unwrap(), "busy");

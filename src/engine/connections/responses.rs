@@ -9,9 +9,9 @@ use crate::engine::connection::event_stream::EventStream;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::timers::Stagger;
 use crate::engine::connection::websocket::WebSocket;
-use crate::engine::connection::{Connection, Half};
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
-use crate::engine::connections::means::Means;
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::service::{Ending, EventStreamOpen, Response, Terms, WebSocketUpgrade};
 use crate::engine::socket::Socket;
 use crate::limits::DISCARD_TIME;
@@ -34,22 +34,22 @@ const COMPRESSED_BODY_BYTES_MIN: usize = 1 << 10;
 impl ConnectionMut<'_> {
     /// Responds to the pending request. `ending` is the recorded reason if the response closes the connection.
     pub(in crate::engine) fn answer(&mut self, response: &Response, ending: Ending) {
-        let (draining, date) = (self.means.draining, self.means.clock.date());
+        let (draining, date) = (self.resources.draining, self.resources.clock.date());
         // A proxy may abandon a refused upload and reuse the connection. The next client's request would then be
         // discarded as the rest of the body.
-        let leaves_body =
-            response.status >= 400 && matches!(&self.conn.half, Half::Http(half) if half.has_unread_content());
+        let leaves_body = response.status >= 400
+            && matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_content());
         let close = response.close || leaves_body || draining || !self.conn.flags.counted;
         if response.status >= 400 {
-            self.means.trails.tell_refusal(self.means.core, self.id, response);
+            self.resources.log.log_refusal(self.resources.core, self.id, response);
         }
-        let read_at = if let Half::Http(half) = &self.conn.half { half.read_at() } else { None };
+        let read_at = if let ProtocolState::Http(protocol) = &self.conn.protocol { protocol.read_at() } else { None };
         let compresses = response.body.len() >= COMPRESSED_BODY_BYTES_MIN
             && response.status == 200
             && offer(self.conn).gzip
             && response.fields.contains(&VARY);
         let Some((mut to, terms)) = take_request(self.conn, close) else { return };
-        let fields = [self.means.count_answer(terms.as_ref(), response.status), &response.fields];
+        let fields = [self.resources.count_answer(terms.as_ref(), response.status), &response.fields];
         if compresses && !to.head {
             // The length is not known in advance, and HTTP/1.0 has no chunks.
             to.keep_alive &= to.version == Version::Http11;
@@ -60,7 +60,7 @@ impl ConnectionMut<'_> {
             self.queue(|_, out| encode_response(out, to, date, response.status, fields, &response.body));
         }
         if let Some(read_at) = read_at.filter(|_| response.status == ACCEPTED) {
-            self.means.metrics.publish_seconds.observe(self.means.clock.since(read_at));
+            self.resources.metrics.publish_seconds.observe(self.resources.clock.since(read_at));
         }
         if to.keep_alive {
             self.await_request();
@@ -71,17 +71,18 @@ impl ConnectionMut<'_> {
 
     /// Starts the timeout for the next request, or for discarding the rest of the body.
     pub(in crate::engine) fn await_request(&mut self) {
-        let discarding = matches!(&self.conn.half, Half::Http(half) if half.waiting() == WaitingFor::Discard);
-        let time = if discarding { DISCARD_TIME } else { self.means.limits.keep_alive_time };
-        self.set_deadline(self.means.clock.now().after(time));
+        let discarding =
+            matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.waiting() == WaitingFor::Discard);
+        let time = if discarding { DISCARD_TIME } else { self.resources.limits.keep_alive_time };
+        self.set_deadline(self.resources.clock.now().after(time));
         self.schedule_input();
     }
 
     /// Responds with 101 and switches to WebSocket. A request with a body gets 400, because the body would be read as
     /// frames.
     pub(in crate::engine) fn upgrade(&mut self, upgrade: WebSocketUpgrade) {
-        let (now, date) = (self.means.clock.now(), self.means.clock.date());
-        if matches!(&self.conn.half, Half::Http(half) if half.has_unread_content()) {
+        let (now, date) = (self.resources.clock.now(), self.resources.clock.date());
+        if matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_content()) {
             let refusal = Response { status: 400, fields: Vec::new(), body: (&b""[..]).into(), close: true };
             return self.answer(&refusal, Ending::ProtocolError);
         }
@@ -90,38 +91,38 @@ impl ConnectionMut<'_> {
         // The device relay's frames carry secrets, so they are neither compressed nor delayed.
         let is_activity = terms.as_ref().is_some_and(|terms| terms.endpoint == Endpoint::Socket);
         let deflate = offer.deflate.filter(|_| is_activity);
-        let mut fields = Cow::Borrowed(self.means.count_answer(terms.as_ref(), 101));
+        let mut fields = Cow::Borrowed(self.resources.count_answer(terms.as_ref(), 101));
         if let Some(deflate) = deflate {
             fields.to_mut().push(("sec-websocket-extensions", deflate.response().into()));
         }
         self.queue_head(|out| encode_switch_to_websocket(out, &upgrade.accept, date, &fields));
-        let mut half = WebSocket::new(upgrade, now);
-        half.set_stagger(Stagger::of(self.id.slot));
+        let mut protocol = WebSocket::new(upgrade, now);
+        protocol.set_stagger(Stagger::of(self.id.slot));
         if let Some(deflate) = deflate {
-            half.accept_compressed();
+            protocol.accept_compressed();
             let coding = Coding::WebSocket { takeover: deflate.takeover };
             self.conn.compression = Some(CompressionState::new(coding, GzipChecksum::default()));
         }
         self.conn.flags.delays = is_activity;
-        let look_at = half.next_look(now);
-        speak(self, Half::WebSocket(half));
-        self.set_deadline(look_at);
+        let check_at = protocol.next_check(now);
+        switch_protocol(self, ProtocolState::WebSocket(protocol));
+        self.set_deadline(check_at);
         self.schedule_input();
     }
 
     /// Responds with an SSE stream. Further input is discarded.
     pub(super) fn open_event_stream(&mut self, open: &EventStreamOpen) {
-        let (now, date) = (self.means.clock.now(), self.means.clock.date());
+        let (now, date) = (self.resources.clock.now(), self.resources.clock.date());
         let offer = offer(self.conn);
         let Some((to, terms)) = take_request(self.conn, true) else { return };
         let endpoint = terms.as_ref().map(|terms| terms.endpoint);
-        let may_compress =
-            self.means.extra_limits.compression && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
+        let may_compress = self.resources.extra_limits.compression
+            && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
         let mut own_fields = Cow::Borrowed(&open.fields[..]);
         if may_compress {
             own_fields.to_mut().push(VARY);
         }
-        let fields = [self.means.count_answer(terms.as_ref(), 200), &own_fields];
+        let fields = [self.resources.count_answer(terms.as_ref(), 200), &own_fields];
         let framing = StreamFraming::of(to.version);
         if may_compress && offer.gzip {
             self.queue_gzip_head(to, fields, framing, open.first);
@@ -132,16 +133,16 @@ impl ConnectionMut<'_> {
             });
         }
         self.conn.flags.delays = endpoint == Some(Endpoint::Stream);
-        let half = EventStream::new(open, framing, now, self.id.slot);
-        let deadline = half.deadline();
-        speak(self, Half::EventStream(half));
+        let protocol = EventStream::new(open, framing, now, self.id.slot);
+        let deadline = protocol.deadline();
+        switch_protocol(self, ProtocolState::EventStream(protocol));
         self.set_deadline(deadline);
         self.schedule_input();
     }
 
     /// Queues the head of a gzip response and its `first` content. Further content must be queued framed as `input`.
     fn queue_gzip_head(&mut self, to: ReplyTo, fields: [&[Field]; 2], input: StreamFraming, first: &[u8]) {
-        let (date, output) = (self.means.clock.date(), StreamFraming::of(to.version));
+        let (date, output) = (self.resources.clock.date(), StreamFraming::of(to.version));
         let mut checksum = GzipChecksum::default();
         self.queue_head(|out| {
             encode_event_stream_head(out, to, date, [fields[0], &[fields[1], &[GZIP]].concat()]);
@@ -153,27 +154,27 @@ impl ConnectionMut<'_> {
 
 /// Returns the compression that the response to the current request may use.
 fn offer(conn: &Connection) -> CompressionOffer {
-    match &conn.half {
-        Half::Http(half) => half.offer(),
-        Half::WebSocket(_) | Half::EventStream(_) => CompressionOffer::NONE,
+    match &conn.protocol {
+        ProtocolState::Http(protocol) => protocol.offer(),
+        ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => CompressionOffer::NONE,
     }
 }
 
 /// Switches the connection's protocol, and moves its gauge and backlog counts along.
-fn speak(conn: &mut ConnectionMut<'_>, half: Half) {
-    let (process, metrics) = (&conn.means.process, &conn.means.metrics);
+fn switch_protocol(conn: &mut ConnectionMut<'_>, protocol: ProtocolState) {
+    let (process, metrics) = (&conn.resources.process, &conn.resources.metrics);
     metrics.connections.lower(conn.conn.kind());
     let backlog = conn.conn.queue.backlog_bytes();
     process.count_backlog(conn.conn.group(), backlog, 0);
-    conn.conn.half = half;
+    conn.conn.protocol = protocol;
     process.count_backlog(conn.conn.group(), 0, backlog);
     metrics.connections.raise(conn.conn.kind());
 }
 
 /// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.
 fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
-    let Half::Http(half) = &mut conn.half else { return None };
-    let request = half.answer(close);
+    let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
+    let request = protocol.answer(close);
     debug_assert!(request.is_some(), "a request is answered once");
     request
 }
@@ -182,17 +183,18 @@ fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<T
 /// holds unless the socket is broken.
 pub(in crate::engine) fn write_refusal(
     socket: &mut Socket,
-    means: &mut Means,
+    resources: &mut CoreResources,
     terms: &Terms,
     response: &Response,
 ) -> bool {
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
-    let (date, fields) = (means.clock.date(), [means.count_answer(Some(terms), response.status), &response.fields]);
+    let (date, fields) =
+        (resources.clock.date(), [resources.count_answer(Some(terms), response.status), &response.fields]);
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
-    let (taken, all) = means.output.write_at_once(socket, encode);
-    means.metrics.writes.increment();
-    means.metrics.bytes_out.add(taken as u64);
+    let (taken, all) = resources.output.write_at_once(socket, encode);
+    resources.metrics.writes.increment();
+    resources.metrics.bytes_out.add(taken as u64);
     socket.shut_write();
     all
 }

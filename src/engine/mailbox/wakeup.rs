@@ -1,7 +1,7 @@
 //! Wakes the cores that wait for a count to fall below its limit, so that they need not poll.
 //!
 //! A core that finds a count at its limit calls [`Inbox::wait_for`] and then checks again. A core that lowers the count
-//! then calls [`ring`]. With a fence on both sides, at least one sees the other. A woken core must register again.
+//! then calls [`notify`]. With a fence on both sides, at least one sees the other. A woken core must register again.
 
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 
@@ -34,27 +34,27 @@ impl Inbox {
     }
 
     /// Returns whether an awaited condition has occurred.
-    pub(in crate::engine) fn is_rung(&self) -> bool {
-        self.rung.load(Ordering::Relaxed)
+    pub(in crate::engine) fn is_notified(&self) -> bool {
+        self.notified.load(Ordering::Relaxed)
     }
 
     /// Clears the notification at the start of an iteration, which checks all conditions again.
-    pub(in crate::engine) fn answer_ring(&self) {
-        if self.is_rung() {
-            self.rung.store(false, Ordering::Relaxed);
+    pub(in crate::engine) fn clear_notification(&self) {
+        if self.is_notified() {
+            self.notified.store(false, Ordering::Relaxed);
             fence(Ordering::SeqCst);
         }
     }
 }
 
 /// Wakes all cores that wait for `awaited`. The caller must first store the change.
-pub(in crate::engine) fn ring(inboxes: &[Inbox], awaited: Awaited) {
+pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: Awaited) {
     fence(Ordering::SeqCst);
     for inbox in inboxes {
         let waits = |bits: u8| bits & awaited.0 != 0;
         if waits(inbox.awaited.load(Ordering::Relaxed)) && waits(inbox.awaited.fetch_and(!awaited.0, Ordering::Relaxed))
         {
-            inbox.rung.store(true, Ordering::Relaxed);
+            inbox.notified.store(true, Ordering::Relaxed);
             inbox.wake();
         }
     }
@@ -88,23 +88,23 @@ mod tests {
     const ROOM: Awaited = Awaited(1);
 
     #[test]
-    fn who_waits_for_it_is_rung_once_and_nobody_else() {
+    fn only_waiting_cores_are_notified_and_only_once() {
         let inbox = || Inbox::new(Waker::new(Poll::new().unwrap().registry(), Token(0)).unwrap());
         let inboxes = [inbox(), inbox(), inbox()];
         inboxes[0].wait_for(ROOM);
         inboxes[1].wait_for(Awaited::RECEIVING);
-        let rung = || inboxes.each_ref().map(Inbox::is_rung);
-        ring(&inboxes, ROOM);
-        assert_eq!(rung(), [true, false, false]);
-        inboxes[0].answer_ring();
-        ring(&inboxes, ROOM);
-        assert_eq!(rung(), [false; 3], "who has had its turn asks anew");
-        ring(&inboxes, Awaited::RECEIVING);
-        assert_eq!(rung(), [false, true, false]);
+        let notified = || inboxes.each_ref().map(Inbox::is_notified);
+        notify(&inboxes, ROOM);
+        assert_eq!(notified(), [true, false, false]);
+        inboxes[0].clear_notification();
+        notify(&inboxes, ROOM);
+        assert_eq!(notified(), [false; 3], "who has had its turn asks anew");
+        notify(&inboxes, Awaited::RECEIVING);
+        assert_eq!(notified(), [false, true, false]);
     }
 
     #[test]
-    fn a_count_rings_when_it_falls_below_a_bound() {
+    fn recount_reports_a_fall_below_a_threshold() {
         let total = AtomicUsize::new(0);
         let recount = |before, now| recount(&total, before, now, |bytes| Admits::of(bytes, 100));
         assert!(!recount(0, 120) && !recount(20, 10) && !recount(10, 10));

@@ -6,12 +6,12 @@
 use std::sync::atomic::Ordering;
 
 use crate::engine::compression::END_MARKER;
-use crate::engine::connection::Half;
-use crate::engine::connection::course::Linger;
+use crate::engine::connection::ProtocolState;
+use crate::engine::connection::close_state::Linger;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::ConnectionMut;
-use crate::engine::connections::means::leave_shared_stream;
+use crate::engine::connections::resources::leave_shared_stream;
 use crate::engine::service::{Ending, WebSocketClose};
 use crate::limits::{CLOSE_TIME, DISCARD_TIME};
 use crate::wire::http1::StreamFraming;
@@ -21,10 +21,10 @@ use crate::wire::websocket::frame::encode_close;
 impl ConnectionMut<'_> {
     /// Writes the remaining queue, then waits a limited time for the peer to close.
     pub(in crate::engine) fn finish(&mut self, ending: Ending) {
-        let linger = match self.conn.half {
+        let linger = match self.conn.protocol {
             _ if !self.conn.flags.counted => Linger::strict(CLOSE_TIME),
             // A client may not read an error response until it has finished sending its request, so it gets longer.
-            Half::Http(_) if !self.means.draining => Linger::new(DISCARD_TIME),
+            ProtocolState::Http(_) if !self.resources.draining => Linger::new(DISCARD_TIME),
             _ => Linger::new(CLOSE_TIME),
         };
         self.finish_within(ending, linger);
@@ -32,24 +32,24 @@ impl ConnectionMut<'_> {
 
     /// Ends the connection at once, without writing its queue.
     pub(in crate::engine) fn end(&mut self, ending: Ending) {
-        if self.conn.course.end() {
-            self.decide_end(ending);
+        if self.conn.close_state.end() {
+            self.begin_close(ending);
             self.lists.note_ended(self.id);
         }
     }
 
     /// Ends a connection whose peer took too long to read the last bytes. Counts it if it loses data in a drain.
     pub(in crate::engine) fn give_up(&mut self, ending: Ending) {
-        if self.means.draining && !self.conn.queue.is_empty() {
-            self.means.process.cut_in_drain.fetch_add(1, Ordering::Relaxed);
+        if self.resources.draining && !self.conn.queue.is_empty() {
+            self.resources.process.cut_in_drain.fetch_add(1, Ordering::Relaxed);
         }
         self.end(ending);
     }
 
     /// Ends an SSE stream after its queued data. `last`, which may be empty, is the final message.
     pub(in crate::engine) fn end_event_stream(&mut self, last: &[u8]) {
-        let Half::EventStream(half) = &self.conn.half else { return };
-        let framing = half.framing();
+        let ProtocolState::EventStream(protocol) = &self.conn.protocol else { return };
+        let framing = protocol.framing();
         self.queue(|_, out| framing.encode(out, last));
         self.queue_body_end(framing);
         self.finish(Ending::Complete);
@@ -68,51 +68,51 @@ impl ConnectionMut<'_> {
 
     /// Queues our close frame and waits for the peer's.
     pub(in crate::engine) fn close_websocket(&mut self, close: WebSocketClose<'_>, ending: Ending) {
-        let Half::WebSocket(half) = &mut self.conn.half else { return };
-        half.on_close_queued();
-        self.means.trails.note_close(self.id, close.reason);
+        let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol else { return };
+        protocol.on_close_queued();
+        self.resources.log.note_close(self.id, close.reason);
         let code = CloseCode::from_wire(close.code);
         debug_assert!(code.is_some(), "a close code that may travel");
         self.queue(|_, out| encode_close(out, code, close.reason));
         self.conn.flags.parked = false;
         self.conn.membership.leave(OnList::Starved);
-        self.decide_end(ending);
+        self.begin_close(ending);
         self.count_receiving();
-        self.set_deadline(self.means.clock.now().after(CLOSE_TIME));
+        self.set_deadline(self.resources.clock.now().after(CLOSE_TIME));
         self.schedule_input();
     }
 
     /// Disconnects a consumer and discards its queue, except for a partly sent message.
     pub(super) fn cut(&mut self, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         let conn = &mut *self.conn;
-        self.means.cuts.extend(self.means.trails.cut(self.id, conn, ending, &self.means.clock));
+        self.resources.cuts.extend(self.resources.log.cut(self.id, conn, ending, &self.resources.clock));
         let backlog = conn.queue.backlog_bytes();
         let message_len = conn.message_len();
-        conn.queue.cut(self.means.output.blocks(), message_len);
-        self.means.count_backlog(conn, backlog);
+        conn.queue.cut(self.resources.output.blocks(), message_len);
+        self.resources.count_backlog(conn, backlog);
         // The mark of a truncated piece no longer gives its offset in the stream.
-        leave_shared_stream(self.means, conn);
-        match &conn.half {
-            Half::WebSocket(_) => {
+        leave_shared_stream(self.resources, conn);
+        match &conn.protocol {
+            ProtocolState::WebSocket(_) => {
                 self.queue(|_, out| out.extend_from_slice(last));
                 self.close_websocket(close, ending);
                 self.conn.flags.strict = true;
             }
-            Half::EventStream(half) => {
-                let framing = half.framing();
+            ProtocolState::EventStream(protocol) => {
+                let framing = protocol.framing();
                 self.queue_body_end(framing);
                 self.finish_within(ending, Linger::strict(CLOSE_TIME));
             }
-            Half::Http(_) => {}
+            ProtocolState::Http(_) => {}
         }
     }
 
     fn finish_within(&mut self, ending: Ending, linger: Linger) {
-        if self.conn.course.finish(linger) {
+        if self.conn.close_state.finish(linger) {
             self.conn.leftover = None;
             self.conn.membership.leave(OnList::Starved);
-            self.decide_end(ending);
-            self.set_deadline(linger.deadline(self.means.clock.now()));
+            self.begin_close(ending);
+            self.set_deadline(linger.deadline(self.resources.clock.now()));
             self.count_receiving();
             self.schedule_flush();
             self.schedule_input();
@@ -120,8 +120,8 @@ impl ConnectionMut<'_> {
     }
 
     /// Records the reason for closing, unless there is one. Cancels the service's timer and queues its notification.
-    fn decide_end(&mut self, ending: Ending) {
-        if self.conn.course.decide(ending) {
+    fn begin_close(&mut self, ending: Ending) {
+        if self.conn.close_state.set_reason(ending) {
             self.conn.timers.set_alarm(NEVER);
             if self.conn.flags.known {
                 self.lists.note_closing(self.id);

@@ -8,41 +8,44 @@
 use tracing::debug;
 
 use crate::base::time::Now;
-use crate::engine::connection::Half;
-use crate::engine::connection::reception::Standing;
+use crate::engine::connection::ProtocolState;
+use crate::engine::connection::upload::UploadStatus;
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::outbox::Context;
 use crate::engine::core::closing::CloseQueue;
-use crate::engine::mailbox::Letter;
-use crate::engine::reached::Limit;
+use crate::engine::limit_warnings::ProcessLimit;
+use crate::engine::mailbox::LaneItem;
 use crate::engine::service::extra::AnyMail;
 use crate::engine::service::{
     ConnId, CoreId, CutConnection, Ending, HttpFault, LateInput, Outbox, Service, WebSocketClose, Who, Work,
 };
 
+/// The released log target, which log filters may name.
+const LOG_TARGET: &str = "aep_relay::engine::core::hosted";
+
 /// The ingest messages processed per iteration. Fan-out messages have no such limit, because they free capacity.
-const INGEST_LETTERS_MAX: usize = 512;
+const INGEST_MESSAGES_MAX: usize = 512;
 
 #[derive(Debug)]
-pub(super) struct Hosted<S: Service> {
+pub(super) struct ServiceHost<S: Service> {
     service: S,
     context: Context<S::Mail>,
     /// The last result of `on_turn`, or [`Work::Left`] if the service has been called since.
     work: Work,
-    ends: Ends,
+    ends: LaneEnds,
     closing: CloseQueue,
 }
 
 /// How many cores have ended each lane. End markers can arrive before this core has seen the shutdown request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Ends {
+pub(super) struct LaneEnds {
     pub(super) ingest: usize,
     pub(super) fanout: usize,
 }
 
-impl<S: Service> Hosted<S> {
+impl<S: Service> ServiceHost<S> {
     pub(super) fn new(service: S, context: Context<S::Mail>) -> Self {
-        Self { service, context, work: Work::Idle, ends: Ends::default(), closing: CloseQueue::default() }
+        Self { service, context, work: Work::Idle, ends: LaneEnds::default(), closing: CloseQueue::default() }
     }
 
     pub(super) const fn service(&self) -> &S {
@@ -58,11 +61,11 @@ impl<S: Service> Hosted<S> {
     }
 
     pub(super) const fn now(&self) -> Now {
-        self.context.means.clock.now()
+        self.context.resources.clock.now()
     }
 
     pub(super) fn find(&mut self, id: ConnId) -> Option<ConnectionMut<'_>> {
-        self.context.connections.find(id, &mut self.context.means)
+        self.context.connections.find(id, &mut self.context.resources)
     }
 
     /// Calls the service, and keeps the core awake until the next `on_turn`.
@@ -74,16 +77,16 @@ impl<S: Service> Hosted<S> {
     /// Applies reloaded settings to the service and the engine.
     pub(super) fn reload(&mut self) {
         if let Some(limits) = self.call(|service, _| service.on_reload()) {
-            self.context.means.limits = limits;
+            self.context.resources.limits = limits;
         }
-        self.context.means.extra_limits = self.service.extra_limits();
-        self.context.means.delays_writes = !self.context.means.extra_limits.write_delay.is_zero();
+        self.context.resources.extra_limits = self.service.extra_limits();
+        self.context.resources.delays_writes = !self.context.resources.extra_limits.write_delay.is_zero();
     }
 
     /// Returns whether to pass `input` to the service. This is always true outside a shutdown.
-    pub(super) fn hears(&self, input: LateInput<'_>) -> bool {
-        let means = &self.context.means;
-        !means.draining || (means.hears_late && self.service.hears_late(input))
+    pub(super) fn passes_to_service(&self, input: LateInput<'_>) -> bool {
+        let resources = &self.context.resources;
+        !resources.draining || (resources.hears_late && self.service.hears_late(input))
     }
 
     pub(super) fn end(self) {
@@ -102,25 +105,25 @@ impl<S: Service> Hosted<S> {
         self.refuse_with(id, fault, None);
     }
 
-    /// Refuses a request like [`Hosted::refuse`], with `response` instead of the service's usual one.
+    /// Refuses a request like [`ServiceHost::refuse`], with `response` instead of the service's usual one.
     pub(super) fn refuse_with(
         &mut self,
         id: ConnId,
         fault: HttpFault,
         response: Option<crate::engine::service::Response>,
     ) {
-        let Some(mut conn) = self.context.connections.find(id, &mut self.context.means) else { return };
+        let Some(mut conn) = self.context.connections.find(id, &mut self.context.resources) else { return };
         if conn.socket.is_handshaking() {
             // No response can be sent before the TLS handshake is complete.
             conn.end(ending_of(fault));
-            return self.context.means.metrics.tls_handshake_failures.increment();
+            return self.context.resources.metrics.tls_handshake_failures.increment();
         }
-        let Half::Http(half) = &mut conn.half else { return };
-        half.fail();
-        if !half.has_terms() {
-            half.set_terms(self.service.terms(None));
+        let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
+        protocol.fail();
+        if !protocol.has_terms() {
+            protocol.set_terms(self.service.terms(None));
         }
-        let response = response.unwrap_or_else(|| self.service.refusal(fault, half.is_heard().then_some(id)));
+        let response = response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_passed_on().then_some(id)));
         conn.answer(&response, ending_of(fault));
     }
 
@@ -128,35 +131,36 @@ impl<S: Service> Hosted<S> {
     #[cold]
     pub(super) fn explain_proxy_header(&self, id: ConnId, input: &[u8]) {
         let peer = || self.context.connections.get(id)?.socket.peer();
-        self.context.means.process.proxy.explain_refusal(input, peer, self.now());
+        self.context.resources.process.proxy.explain_refusal(input, peer, self.now());
     }
 
     /// Rejects a connection because the relay is at its connection limit.
-    pub(super) fn turn_away(&mut self, id: ConnId) {
-        self.context.means.metrics.refused.increment();
+    pub(super) fn reject_busy(&mut self, id: ConnId) {
+        self.context.resources.metrics.refused.increment();
         self.refuse(id, HttpFault::Busy);
     }
 
     /// Enforces the timeouts of a connection's upload. Returns whether the upload was rejected.
-    pub(super) fn judge_reception(&mut self, id: ConnId) -> bool {
+    pub(super) fn check_upload(&mut self, id: ConnId) -> bool {
         let Some(mut conn) = self.find(id) else { return false };
-        let (fault, close, ending) = match conn.judge_reception() {
-            None | Some(Standing::Good) => return false,
-            Some(Standing::TooSlow) => {
+        let (fault, close, ending) = match conn.check_upload() {
+            None | Some(UploadStatus::Good) => return false,
+            Some(UploadStatus::TooSlow) => {
                 let reason = "AEP_BODY_TIME: timed out while receiving the message";
                 (HttpFault::Timeout, WebSocketClose { code: 1008, reason }, Ending::Timeout)
             }
-            Some(Standing::NoRoom) => {
+            Some(UploadStatus::NoRoom) => {
                 let reason = "AEP_RECEIVE_BYTES: receive buffers are full; reconnect and resend the message";
                 (HttpFault::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
             }
         };
         debug!(
+            target: LOG_TARGET,
             slot = id.slot,
             ?fault,
             "rejected a request body or message: the sender is too slow or the receive buffers are full"
         );
-        if matches!(conn.half, Half::Http(_)) {
+        if matches!(conn.protocol, ProtocolState::Http(_)) {
             self.refuse(id, fault);
         } else {
             conn.close_websocket(close, ending);
@@ -168,9 +172,9 @@ impl<S: Service> Hosted<S> {
 
     /// Notifies the service of closing connections, and removes those that have ended.
     pub(super) fn remove_ended(&mut self) {
-        while let Some(cut) = self.context.means.cuts.pop() {
+        while let Some(cut) = self.context.resources.cuts.pop() {
             let cut = CutConnection { who: self.service.who(cut.conn), ..cut };
-            self.context.means.trails.tell_cut(self.context.means.core, cut);
+            self.context.resources.log.log_cut(self.context.resources.core, cut);
         }
         // A callback may close further connections.
         loop {
@@ -178,17 +182,17 @@ impl<S: Service> Hosted<S> {
                 self.call(|service, context| service.on_closing(context, id));
             }
             let Some(id) = self.context.connections.lists_mut().next_ended() else { break };
-            let means = &mut self.context.means;
-            let who = if means.trails.has(id) { self.service.who(id) } else { Who::default() };
-            let Some(conn) = self.context.connections.remove(id, means) else { continue };
-            let ending = conn.course.ending().unwrap_or(Ending::Peer);
+            let resources = &mut self.context.resources;
+            let who = if resources.log.will_log(id) { self.service.who(id) } else { Who::default() };
+            let Some(conn) = self.context.connections.remove(id, resources) else { continue };
+            let ending = conn.close_state.ending().unwrap_or(Ending::Peer);
             if conn.flags.counted {
-                means.metrics.connections.lower(conn.kind());
+                resources.metrics.connections.lower(conn.kind());
             }
-            means.metrics.endings.increment(ending);
-            means.trails.end(means.core, id, &conn, ending, &who);
+            resources.metrics.endings.increment(ending);
+            resources.log.end(resources.core, id, &conn, ending, &who);
             if conn.flags.counted {
-                self.closing.push(conn.socket, means);
+                self.closing.push(conn.socket, resources);
             } else {
                 conn.socket.close();
             }
@@ -200,7 +204,7 @@ impl<S: Service> Hosted<S> {
 
     /// Closes the next sockets of removed connections. Called once per iteration.
     pub(super) fn close_sockets(&mut self) {
-        self.closing.end_turn(&self.context.means);
+        self.closing.end_turn(&self.context.resources);
     }
 
     pub(super) fn has_sockets_to_close(&self) -> bool {
@@ -208,7 +212,7 @@ impl<S: Service> Hosted<S> {
     }
 
     /// Notifies the service of write queues that have become empty.
-    pub(super) fn tell_drained(&mut self) {
+    pub(super) fn notify_drained(&mut self) {
         for id in self.context.connections.lists_mut().take_drained() {
             if self.context.connections.get(id).is_some_and(|conn| conn.takes_pushes()) {
                 self.call(|service, context| service.on_drained(context, id));
@@ -219,14 +223,14 @@ impl<S: Service> Hosted<S> {
     /// While the backlogs exceed their total limit, disconnects the consumer with the largest one, if it is on this
     /// core.
     pub(super) fn cut_backlogs(&mut self) {
-        while self.context.means.process.is_backlog_over() {
+        while self.context.resources.process.is_backlog_over() {
             let largest = self.context.connections.largest_backlog();
             let bytes = largest.map_or(0, |(_, bytes)| bytes);
-            let means = &self.context.means;
-            let Some((id, _)) = largest.filter(|_| means.process.has_largest_backlog(means.core, bytes)) else {
+            let resources = &self.context.resources;
+            let Some((id, _)) = largest.filter(|_| resources.process.has_largest_backlog(resources.core, bytes)) else {
                 return;
             };
-            means.process.reached.note(Limit::Backlog, means.clock.now());
+            resources.process.limit_warnings.note(ProcessLimit::Backlog, resources.clock.now());
             self.call(|service, context| service.on_overflow(context, id));
             // If the service did not disconnect the consumer, it gets no closing message.
             self.context.cut(id, b"", WebSocketClose { code: 1013, reason: "" }, Ending::SlowConsumer);
@@ -245,17 +249,17 @@ impl<S: Service> Hosted<S> {
         self.context.mailbox.dispatch();
         // Batches that arrive from now on wait for the next iteration, so that a fast sender cannot monopolize this
         // core.
-        let mut bags = self.context.mailbox.fanout_bags();
-        while let Some(letter) = self.context.mailbox.next_fanout(&mut bags) {
-            match letter {
-                Letter::Mail(from, mail) => self.deliver(from, mail),
-                Letter::End => self.ends.fanout += 1,
+        let mut batches = self.context.mailbox.fanout_batches();
+        while let Some(item) = self.context.mailbox.next_fanout(&mut batches) {
+            match item {
+                LaneItem::Mail(from, mail) => self.deliver(from, mail),
+                LaneItem::End => self.ends.fanout += 1,
             }
         }
-        for _ in 0..INGEST_LETTERS_MAX {
+        for _ in 0..INGEST_MESSAGES_MAX {
             match self.context.mailbox.next_ingest() {
-                Some(Letter::Mail(from, mail)) => self.deliver(from, mail),
-                Some(Letter::End) => self.ends.ingest += 1,
+                Some(LaneItem::Mail(from, mail)) => self.deliver(from, mail),
+                Some(LaneItem::End) => self.ends.ingest += 1,
                 None => break,
             }
         }
@@ -274,7 +278,7 @@ impl<S: Service> Hosted<S> {
         self.work
     }
 
-    pub(super) const fn ends(&self) -> Ends {
+    pub(super) const fn ends(&self) -> LaneEnds {
         self.ends
     }
 }

@@ -20,7 +20,7 @@ const QUOTA_BYTES: usize = BODY_BYTES_PER_SECOND_MIN * BODY_RATE_TIME.as_secs() 
 const QUOTA_TIME: Duration = Duration::from_secs(BODY_RATE_TIME.as_secs() + 1);
 
 #[derive(Debug)]
-pub(in crate::engine) struct Reception {
+pub(in crate::engine) struct UploadTimer {
     /// The content received so far.
     bytes: usize,
     /// The value of `bytes` that completes the current quota.
@@ -30,23 +30,23 @@ pub(in crate::engine) struct Reception {
     /// Set exactly while the upload waits for memory.
     waits_until: Option<Deadline>,
     /// The next check of whether borrowed memory is needed elsewhere.
-    looked_at: Option<Deadline>,
+    borrow_check_at: Option<Deadline>,
 }
 
 /// The result of checking an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) enum Standing {
+pub(in crate::engine) enum UploadStatus {
     Good,
     TooSlow,
     /// The upload waited too long for memory, or must give up what it borrowed.
     NoRoom,
 }
 
-impl Reception {
+impl UploadTimer {
     /// Starts an upload with the initial timeout `time`.
     pub(in crate::engine) fn new(now: Now, time: Duration) -> Self {
         let first = BODY_BYTES_PER_SECOND_MIN * time.min(BODY_RATE_TIME).as_millis() as usize / 1000;
-        Self { bytes: 0, quota_at: first.max(1), until: now.after(time), waits_until: None, looked_at: None }
+        Self { bytes: 0, quota_at: first.max(1), until: now.after(time), waits_until: None, borrow_check_at: None }
     }
 
     /// Records the total content received.
@@ -70,40 +70,40 @@ impl Reception {
 
     /// Records that the upload is read beyond the receive budget.
     pub(in crate::engine) fn on_borrowing(&mut self, now: Now) {
-        self.looked_at.get_or_insert(now.after(FAVOUR_TIME));
+        self.borrow_check_at.get_or_insert(now.after(FAVOUR_TIME));
     }
 
     pub(in crate::engine) const fn is_borrowing(&self) -> bool {
-        self.looked_at.is_some()
+        self.borrow_check_at.is_some()
     }
 
     /// Returns the time of the next check.
     pub(in crate::engine) fn deadline(&self) -> Deadline {
         let end = self.waits_until.unwrap_or(self.until);
-        self.looked_at.map_or(end, |look| look.min(end))
+        self.borrow_check_at.map_or(end, |check_at| check_at.min(end))
     }
 
-    /// Checks the timeouts. `has_room` means that the receive budget has capacity. `takes_back` means that another
+    /// Checks the timeouts. `has_room` means that the receive budget has capacity. `must_give_back` means that another
     /// upload needs the memory that this one has borrowed.
-    pub(in crate::engine) fn judge(&mut self, now: Now, has_room: bool, takes_back: bool) -> Standing {
+    pub(in crate::engine) fn check(&mut self, now: Now, has_room: bool, must_give_back: bool) -> UploadStatus {
         if has_room {
-            self.looked_at = None;
+            self.borrow_check_at = None;
             // Memory has just become free, so the upload is about to be read.
             if self.waits_until.is_some_and(|until| until.is_due(now)) {
                 self.waits_until = Some(now.after(FAVOUR_TIME));
             }
         }
         let is_over = self.waits_until.unwrap_or(self.until).is_due(now);
-        if (takes_back && self.is_borrowing()) || (is_over && self.waits_until.is_some()) {
-            return Standing::NoRoom;
+        if (must_give_back && self.is_borrowing()) || (is_over && self.waits_until.is_some()) {
+            return UploadStatus::NoRoom;
         }
         if is_over {
-            return Standing::TooSlow;
+            return UploadStatus::TooSlow;
         }
-        if let Some(look) = &mut self.looked_at {
-            *look = now.after(FAVOUR_TIME);
+        if let Some(check_at) = &mut self.borrow_check_at {
+            *check_at = now.after(FAVOUR_TIME);
         }
-        Standing::Good
+        UploadStatus::Good
     }
 }
 
@@ -113,87 +113,87 @@ mod tests {
 
     const TIME: Duration = Duration::from_secs(30);
 
-    fn at(reception: &mut Reception, second: u64) -> Standing {
-        reception.judge(Now(second * 1000), false, false)
+    fn at(upload: &mut UploadTimer, second: u64) -> UploadStatus {
+        upload.check(Now(second * 1000), false, false)
     }
 
     #[test]
-    fn whatever_it_brings_it_has_its_time_and_no_more_without_the_rate() {
-        let mut reception = Reception::new(Now(500), TIME);
-        reception.on_bytes(QUOTA_BYTES - 1, Now(29_000));
-        assert_eq!(reception.deadline(), Deadline(30_500));
-        assert_eq!(at(&mut reception, 30), Standing::Good);
-        assert_eq!(at(&mut reception, 31), Standing::TooSlow);
+    fn upload_below_the_quota_gets_exactly_its_initial_timeout() {
+        let mut upload = UploadTimer::new(Now(500), TIME);
+        upload.on_bytes(QUOTA_BYTES - 1, Now(29_000));
+        assert_eq!(upload.deadline(), Deadline(30_500));
+        assert_eq!(at(&mut upload, 30), UploadStatus::Good);
+        assert_eq!(at(&mut upload, 31), UploadStatus::TooSlow);
     }
 
     #[test]
-    fn with_less_time_than_the_rate_is_judged_over_the_rate_is_the_same() {
+    fn short_timeout_requires_the_same_minimum_rate() {
         let passes = |bytes| {
-            let mut reception = Reception::new(Now(0), Duration::from_secs(2));
-            reception.on_bytes(bytes, Now(1_900));
-            at(&mut reception, 2) == Standing::Good
+            let mut upload = UploadTimer::new(Now(0), Duration::from_secs(2));
+            upload.on_bytes(bytes, Now(1_900));
+            at(&mut upload, 2) == UploadStatus::Good
         };
         assert!(passes(2048) && !passes(2047));
     }
 
     #[test]
-    fn what_came_early_earns_no_standing_still() {
-        let mut reception = Reception::new(Now(0), TIME);
+    fn early_burst_does_not_pay_for_a_later_stall() {
+        let mut upload = UploadTimer::new(Now(0), TIME);
         for second in 0..30 {
-            reception.on_bytes((second + 1) << 20, Now(second as u64 * 1000));
+            upload.on_bytes((second + 1) << 20, Now(second as u64 * 1000));
         }
-        assert_eq!(reception.deadline(), Deadline(29_000 + 11_000));
-        assert_eq!(at(&mut reception, 39), Standing::Good);
-        assert_eq!(at(&mut reception, 40), Standing::TooSlow);
+        assert_eq!(upload.deadline(), Deadline(29_000 + 11_000));
+        assert_eq!(at(&mut upload, 39), UploadStatus::Good);
+        assert_eq!(at(&mut upload, 40), UploadStatus::TooSlow);
     }
 
     #[test]
-    fn a_steady_sender_passes_at_the_least_rate_and_not_below() {
+    fn steady_sender_passes_at_the_minimum_rate_and_not_below() {
         for (bytes_per_second, passes) in [(1024, true), (100 << 10, true), (900, false)] {
-            let mut reception = Reception::new(Now(0), TIME);
-            let standing = (1..16_384).map(|second| {
+            let mut upload = UploadTimer::new(Now(0), TIME);
+            let status = (1..16_384).map(|second| {
                 // Some packets are 0.9 s late.
                 let late = if second % 7 == 0 { 900 } else { 0 };
                 let now = Now(second * 1000 + late);
-                let before = reception.judge(now, false, false);
-                reception.on_bytes(second as usize * bytes_per_second, now);
+                let before = upload.check(now, false, false);
+                upload.on_bytes(second as usize * bytes_per_second, now);
                 before
             });
-            assert_eq!(standing.into_iter().all(|standing| standing == Standing::Good), passes, "{bytes_per_second}");
+            assert_eq!(status.into_iter().all(|status| status == UploadStatus::Good), passes, "{bytes_per_second}");
         }
     }
 
     #[test]
-    fn who_waits_for_memory_is_told_in_its_own_time() {
-        let mut reception = Reception::new(Now(0), TIME);
-        reception.on_bytes(100, Now(0));
-        reception.on_waiting(Now(2_000), TIME);
-        reception.on_waiting(Now(20_000), TIME);
-        assert_eq!(reception.deadline(), Deadline(32_000));
-        assert_eq!(at(&mut reception, 31), Standing::Good);
-        assert_eq!(at(&mut reception, 32), Standing::NoRoom);
+    fn wait_for_memory_has_a_separate_timeout() {
+        let mut upload = UploadTimer::new(Now(0), TIME);
+        upload.on_bytes(100, Now(0));
+        upload.on_waiting(Now(2_000), TIME);
+        upload.on_waiting(Now(20_000), TIME);
+        assert_eq!(upload.deadline(), Deadline(32_000));
+        assert_eq!(at(&mut upload, 31), UploadStatus::Good);
+        assert_eq!(at(&mut upload, 32), UploadStatus::NoRoom);
         // The wait does not time out if memory has become free.
-        assert_eq!(reception.judge(Now(32_000), true, false), Standing::Good);
-        assert_eq!(reception.deadline(), Deadline(33_000));
+        assert_eq!(upload.check(Now(32_000), true, false), UploadStatus::Good);
+        assert_eq!(upload.deadline(), Deadline(33_000));
         // A new quota begins after the wait.
-        reception.on_bytes(101, Now(33_000));
-        assert_eq!(reception.deadline(), Deadline(44_000));
-        assert_eq!(at(&mut reception, 44), Standing::TooSlow);
+        upload.on_bytes(101, Now(33_000));
+        assert_eq!(upload.deadline(), Deadline(44_000));
+        assert_eq!(at(&mut upload, 44), UploadStatus::TooSlow);
     }
 
     #[test]
-    fn what_was_borrowed_is_given_back_when_it_is_needed() {
-        let mut reception = Reception::new(Now(0), TIME);
-        assert_eq!(reception.judge(Now(0), false, true), Standing::Good, "nothing was borrowed");
-        reception.on_bytes(1 << 20, Now(0));
-        reception.on_borrowing(Now(0));
-        assert_eq!(reception.deadline(), Deadline(1_000));
-        assert_eq!(reception.judge(Now(1_000), false, false), Standing::Good);
-        assert_eq!(reception.deadline(), Deadline(2_000));
-        assert_eq!(reception.judge(Now(2_000), false, true), Standing::NoRoom);
+    fn borrower_is_rejected_only_when_its_memory_is_needed() {
+        let mut upload = UploadTimer::new(Now(0), TIME);
+        assert_eq!(upload.check(Now(0), false, true), UploadStatus::Good, "nothing was borrowed");
+        upload.on_bytes(1 << 20, Now(0));
+        upload.on_borrowing(Now(0));
+        assert_eq!(upload.deadline(), Deadline(1_000));
+        assert_eq!(upload.check(Now(1_000), false, false), UploadStatus::Good);
+        assert_eq!(upload.deadline(), Deadline(2_000));
+        assert_eq!(upload.check(Now(2_000), false, true), UploadStatus::NoRoom);
         // Borrowing ends once the budget has capacity.
-        assert_eq!(reception.judge(Now(3_000), true, false), Standing::Good);
-        assert!(!reception.is_borrowing());
-        assert_eq!(reception.deadline(), Deadline(30_000));
+        assert_eq!(upload.check(Now(3_000), true, false), UploadStatus::Good);
+        assert!(!upload.is_borrowing());
+        assert_eq!(upload.deadline(), Deadline(30_000));
     }
 }

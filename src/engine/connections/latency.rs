@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::ops::metrics::Histogram;
 
 #[derive(Debug, Default)]
-pub(super) struct Waits {
+pub(super) struct FlushLatency {
     /// Each iteration's start, and how many consumers that joined in it are still waiting. Oldest first.
     waiting: VecDeque<(Duration, usize)>,
     /// The total number of consumers in `waiting`.
@@ -18,7 +18,7 @@ pub(super) struct Waits {
     written: usize,
 }
 
-impl Waits {
+impl FlushLatency {
     /// Records the length of the flush list at the start of a flush.
     pub(super) fn begin_flush(&mut self, turn_began: Duration, consumers: usize) {
         if consumers > self.count {
@@ -54,9 +54,9 @@ mod tests {
     use crate::ops::metrics::{Format, Metrics};
 
     #[test]
-    fn each_waits_from_the_turn_in_which_it_came() {
+    fn latency_counts_from_the_iteration_that_queued_the_consumer() {
         let (metrics, ms) = (Metrics::new(1), Duration::from_millis);
-        let (times, mut waits) = (&metrics.core(0).delivery_seconds, Waits::default());
+        let (times, mut waits) = (&metrics.core(0).delivery_seconds, FlushLatency::default());
         // 300 join at 0 ms and 50 more at 10 ms. 200 are written by 9 ms, and the others by 19 ms.
         waits.begin_flush(ms(0), 300);
         waits.end_flush(200);

@@ -9,10 +9,10 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
+use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::output::{CompressedOutput, Output};
-use crate::engine::connections::trails::Trails;
-use crate::engine::process::{Favour, Process};
+use crate::engine::process::{GlobalConnId, Process};
 use crate::engine::service::{ConnId, CoreId, CutConnection, Terms};
 use crate::limits::extra::ExtraLimits;
 use crate::limits::{Limits, TIMER_TICK_MS};
@@ -20,7 +20,7 @@ use crate::ops::metrics::{CoreMetrics, Endpoint, ExtraMetrics, RequestLabels, St
 use crate::wire::http1::response::Field;
 
 #[derive(Debug)]
-pub(in crate::engine) struct Means {
+pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) clock: Clock,
     pub(in crate::engine) core: CoreId,
     pub(in crate::engine) process: Arc<Process>,
@@ -39,15 +39,15 @@ pub(in crate::engine) struct Means {
     pub(in crate::engine) draining: bool,
     /// The port is still open during the shutdown, so `Service::hears_late` decides which input is served.
     pub(in crate::engine) hears_late: bool,
-    pub(in crate::engine) trails: Trails,
+    pub(in crate::engine) log: ConnectionLog,
     /// Disconnected consumers that have not been logged yet.
     pub(in crate::engine) cuts: Vec<CutConnection>,
-    pub(in crate::engine) look_at: LookAt,
+    pub(in crate::engine) next_wakeup: NextWakeup,
 }
 
-impl Means {
-    pub(super) const fn favour(&self, id: ConnId) -> Favour {
-        Favour::of(self.core, id)
+impl CoreResources {
+    pub(super) const fn global_id(&self, id: ConnId) -> GlobalConnId {
+        GlobalConnId::of(self.core, id)
     }
 
     /// Sets a connection's share of the receive budget to `now` bytes, and records whether it `borrows` beyond the
@@ -83,18 +83,18 @@ impl Means {
 }
 
 /// Stops sharing a compressor with other consumers, if the connection does.
-pub(super) fn leave_shared_stream(means: &mut Means, conn: &mut Connection) {
+pub(super) fn leave_shared_stream(resources: &mut CoreResources, conn: &mut Connection) {
     if let Some(state) = &mut conn.compression {
-        means.compression.compressors.leave(state);
-        means.extra_metrics.compressors.set(means.compression.compressors.in_use() as u64);
+        resources.compression.compressors.leave(state);
+        resources.extra_metrics.compressors.set(resources.compression.compressors.in_use() as u64);
     }
 }
 
 /// The earliest wakeup that this iteration has requested, for conditions that change with time alone.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct LookAt(Cell<Option<Deadline>>);
+pub(in crate::engine) struct NextWakeup(Cell<Option<Deadline>>);
 
-impl LookAt {
+impl NextWakeup {
     /// Requests an iteration no later than `at`.
     pub(super) fn note(&self, at: Deadline) {
         self.0.set(Some(self.0.get().map_or(at, |before| before.min(at))));

@@ -1,0 +1,61 @@
+//! Warns when a process-wide limit rejects or disconnects clients, at most once a minute per limit.
+
+use tracing::warn;
+
+use crate::base::seldom::Seldom;
+use crate::base::time::Now;
+
+/// The released log target, which log filters may name.
+const LOG_TARGET: &str = "aep_relay::engine::reached";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProcessLimit {
+    /// A connection exceeded the connection limit.
+    Connections,
+    /// A connection needed a reserved file descriptor.
+    Descriptors,
+    /// An upload was rejected for lack of memory.
+    Receiving,
+    /// The consumer with the largest backlog was disconnected.
+    Backlog,
+}
+
+/// One log throttle per [`ProcessLimit`].
+#[derive(Debug, Default)]
+pub(super) struct LimitWarnings([Seldom; 4]);
+
+impl LimitWarnings {
+    /// Counts an occurrence, and logs a warning if one is due.
+    pub(super) fn note(&self, limit: ProcessLimit, now: Now) {
+        let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.happened(now)) else { return };
+        match limit {
+            ProcessLimit::Connections => warn!(
+                target: LOG_TARGET,
+                times,
+                "AEP_MAX_CONNECTIONS is reached (or AEP_ADMIN_CONNECTIONS, for the admin listener): rejecting new \
+                 connections; raise the limit to accept more"
+            ),
+            ProcessLimit::Descriptors => {
+                warn!(
+                    target: LOG_TARGET,
+                    times,
+                    "out of file descriptors: rejecting new connections; raise `ulimit -n` or LimitNOFILE"
+                )
+            }
+            ProcessLimit::Receiving => {
+                warn!(
+                    target: LOG_TARGET,
+                    times,
+                    "AEP_RECEIVE_BYTES is reached: rejecting large uploads; raise it to accept more at once"
+                )
+            }
+            ProcessLimit::Backlog => {
+                warn!(
+                    target: LOG_TARGET,
+                    times,
+                    "AEP_BACKLOG_BYTES is reached: disconnecting the slowest consumers to free memory"
+                )
+            }
+        }
+    }
+}
