@@ -31,7 +31,7 @@
 //! | Topic | Files |
 //! |---|---|
 //! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/expiry.rs`, `core/input.rs`, `core/closing.rs`, `core/drain.rs` |
-//! | Calls into the service | `core/host.rs`, `core/feed.rs` |
+//! | Calls into the service | `core/host.rs`, `core/host/feed.rs`, `core/host/timeouts.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox.rs` |
 //! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue.rs`, `connections/push.rs`, `connections/flush.rs` |

@@ -1,6 +1,6 @@
 //! The HTTP state machine of a connection, which decodes requests and bodies. It does no I/O.
 //!
-//! `core/feed.rs` drives it, calls the service and sets the timeouts.
+//! `core/host/feed.rs` drives it, calls the service and sets the timeouts.
 //!
 //! ```text
 //! Head ──request──▶ Answer ──read_body──▶ Body ──complete──▶ Answer ──answer──▶ Head
@@ -116,6 +116,11 @@ pub(in crate::engine) enum WaitingFor {
 }
 
 impl Http {
+    /// Returns the state of a connection whose request the service has deferred.
+    pub(in crate::engine) fn deferred() -> Self {
+        Self { state: HttpState::Deferred, search: HeadSearch::default() }
+    }
+
     /// Decodes one step. Returns the bytes consumed; the rest must be passed again.
     pub(in crate::engine) fn next<'a>(&mut self, input: &'a [u8], limits: &HeadLimits) -> (usize, HttpStep<'a>) {
         match &mut self.state {
@@ -372,11 +377,6 @@ impl Http {
             Err(_) => (0, HttpStep::Abandon),
         }
     }
-}
-
-/// Returns the state of a connection whose request the service has deferred.
-pub(in crate::engine) fn deferred() -> Http {
-    Http { state: HttpState::Deferred, search: HeadSearch::default() }
 }
 
 impl Exchange {

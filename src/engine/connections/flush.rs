@@ -179,9 +179,65 @@ impl FlushBudget {
         resources.metrics.bytes_out.add(sent as u64);
         resources.log.note_written(of.id, sent);
         match result {
-            Ok(()) => after_write(of, sent),
-            Err(error) => fail(of, &error),
+            Ok(()) => of.after_write(sent),
+            Err(error) => of.fail_write(&error),
         }
+    }
+}
+
+impl ConnectionMut<'_> {
+    /// Ends a connection whose write failed.
+    fn fail_write(&mut self, error: &io::Error) {
+        debug!(slot = self.id.slot, %error, "cannot write to a client's socket");
+        self.end(if self.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
+    }
+
+    /// Accounts for records that a TLS session produced itself, such as handshake replies, and schedules their write.
+    pub(in crate::engine) fn count_ciphertext(&mut self) {
+        let unsent = self.conn.socket.unsent_bytes();
+        if unsent > 0 {
+            let before = self.conn.queue.backlog_bytes();
+            self.enqueue(|queue, _| queue.set_encrypted(unsent));
+            self.resources.count_backlog(self.conn, before);
+        }
+    }
+
+    /// Continues whatever waited for a write, after the socket has taken `sent` bytes.
+    #[inline(always)]
+    fn after_write(&mut self, sent: usize) {
+        if let Some(tls) = self.conn.socket.tls_mut()
+            && matches!(self.conn.close_state.phase(), ClosePhase::Finishing(_))
+            && self.conn.queue.is_empty()
+        {
+            tls.close();
+            self.count_ciphertext();
+        }
+        let conn = &mut *self.conn;
+        conn.delayed_bytes = 0;
+        if sent > 0 {
+            conn.progress_at = self.resources.clock.now();
+            if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
+                protocol.on_sent(sent);
+            }
+        }
+        if conn.queue.is_empty() {
+            if std::mem::take(&mut conn.flags.notify_drained) {
+                self.lists.note_drained(self.id);
+            }
+            if conn.close_state.on_written() {
+                conn.socket.shut_write();
+                if conn.flags.peer_ended && !conn.flags.readable {
+                    self.end(Ending::Complete);
+                    return;
+                }
+            }
+        } else if conn.flags.writable {
+            self.lists.schedule_flush(self.id, conn);
+        } else {
+            self.lists.note_lagging(self.id, conn);
+        }
+        // Input may have been paused until the queue shrank.
+        self.lists.schedule_input(self.id, self.conn);
     }
 }
 
@@ -197,60 +253,6 @@ fn keep_unsent(conn: &mut Connection, rest: &[u8]) {
     }
     conn.queue.set_encrypted(rest.len());
     conn.flags.writable = false;
-}
-
-/// Ends a connection whose write failed.
-fn fail(of: &mut ConnectionMut<'_>, error: &io::Error) {
-    debug!(slot = of.id.slot, %error, "cannot write to a client's socket");
-    of.end(if of.conn.flags.peer_ended { Ending::Peer } else { Ending::SocketError });
-}
-
-/// Accounts for records that a TLS session produced itself, such as handshake replies, and schedules their write.
-pub(in crate::engine) fn count_ciphertext(of: &mut ConnectionMut<'_>) {
-    let unsent = of.conn.socket.unsent_bytes();
-    if unsent > 0 {
-        let before = of.conn.queue.backlog_bytes();
-        of.enqueue(|queue, _| queue.set_encrypted(unsent));
-        of.resources.count_backlog(of.conn, before);
-    }
-}
-
-/// Continues whatever waited for a write, after the socket has taken `sent` bytes.
-#[inline(always)]
-fn after_write(of: &mut ConnectionMut<'_>, sent: usize) {
-    if let Some(tls) = of.conn.socket.tls_mut()
-        && matches!(of.conn.close_state.phase(), ClosePhase::Finishing(_))
-        && of.conn.queue.is_empty()
-    {
-        tls.close();
-        count_ciphertext(of);
-    }
-    let conn = &mut *of.conn;
-    conn.delayed_bytes = 0;
-    if sent > 0 {
-        conn.progress_at = of.resources.clock.now();
-        if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-            protocol.on_sent(sent);
-        }
-    }
-    if conn.queue.is_empty() {
-        if std::mem::take(&mut conn.flags.notify_drained) {
-            of.lists.note_drained(of.id);
-        }
-        if conn.close_state.on_written() {
-            conn.socket.shut_write();
-            if conn.flags.peer_ended && !conn.flags.readable {
-                of.end(Ending::Complete);
-                return;
-            }
-        }
-    } else if conn.flags.writable {
-        of.lists.schedule_flush(of.id, conn);
-    } else {
-        of.lists.note_lagging(of.id, conn);
-    }
-    // Input may have been paused until the queue shrank.
-    of.lists.schedule_input(of.id, of.conn);
 }
 
 fn lags(conn: &Connection) -> bool {

@@ -105,7 +105,7 @@ impl ConnectionMut<'_> {
         }
         self.conn.flags.delays = is_activity;
         let check_at = protocol.next_check(now);
-        switch_protocol(self, ProtocolState::WebSocket(protocol));
+        self.switch_protocol(ProtocolState::WebSocket(protocol));
         self.set_deadline(check_at);
         self.schedule_input();
     }
@@ -135,7 +135,7 @@ impl ConnectionMut<'_> {
         self.conn.flags.delays = endpoint == Some(Endpoint::Stream);
         let protocol = EventStream::new(open, framing, now, self.id.slot);
         let deadline = protocol.deadline();
-        switch_protocol(self, ProtocolState::EventStream(protocol));
+        self.switch_protocol(ProtocolState::EventStream(protocol));
         self.set_deadline(deadline);
         self.schedule_input();
     }
@@ -150,6 +150,17 @@ impl ConnectionMut<'_> {
         });
         self.conn.compression = Some(CompressionState::new(Coding::Gzip { input, output }, checksum));
     }
+
+    /// Switches the connection's protocol, and moves its gauge and backlog counts along.
+    fn switch_protocol(&mut self, protocol: ProtocolState) {
+        let (process, metrics) = (&self.resources.process, &self.resources.metrics);
+        metrics.connections.lower(self.conn.kind());
+        let backlog = self.conn.queue.backlog_bytes();
+        process.count_backlog(self.conn.group(), backlog, 0);
+        self.conn.protocol = protocol;
+        process.count_backlog(self.conn.group(), 0, backlog);
+        metrics.connections.raise(self.conn.kind());
+    }
 }
 
 /// Returns the compression that the response to the current request may use.
@@ -158,17 +169,6 @@ fn offer(conn: &Connection) -> CompressionOffer {
         ProtocolState::Http(protocol) => protocol.offer(),
         ProtocolState::WebSocket(_) | ProtocolState::EventStream(_) => CompressionOffer::NONE,
     }
-}
-
-/// Switches the connection's protocol, and moves its gauge and backlog counts along.
-fn switch_protocol(conn: &mut ConnectionMut<'_>, protocol: ProtocolState) {
-    let (process, metrics) = (&conn.resources.process, &conn.resources.metrics);
-    metrics.connections.lower(conn.conn.kind());
-    let backlog = conn.conn.queue.backlog_bytes();
-    process.count_backlog(conn.conn.group(), backlog, 0);
-    conn.conn.protocol = protocol;
-    process.count_backlog(conn.conn.group(), 0, backlog);
-    metrics.connections.raise(conn.conn.kind());
 }
 
 /// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.

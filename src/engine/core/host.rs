@@ -5,6 +5,9 @@
 //!   delivered afterwards.
 //! - [`Service::on_turn`] runs after any other callback and before the core sleeps, except after `on_goodbye`.
 
+mod feed;
+mod timeouts;
+
 use tracing::debug;
 
 use crate::base::time::Now;

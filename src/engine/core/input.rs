@@ -1,6 +1,6 @@
 //! Reads connections within the budget of one iteration.
 //!
-//! Each read checks the receive budget (`connections/receiving.rs`), decodes the bytes (`feed.rs`) and updates the
+//! Each read checks the receive budget (`connections/receiving.rs`), decodes the bytes (`host/feed.rs`) and updates the
 //! timeout.
 //!
 //! - Buffered input is processed before the next read. A connection whose [`Connection::takes_input`] is false is
@@ -23,7 +23,6 @@ use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::leftover::Leftover;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::upload::CONNECTION_BYTES_MAX;
-use crate::engine::core::feed::feed;
 use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
@@ -178,7 +177,7 @@ fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8])
         use_leftover(host, id, leftover);
         return;
     }
-    let fed = feed(host, id, input);
+    let fed = host.feed(id, input);
     let rest = input.get(fed.used..).unwrap_or_default();
     if !rest.is_empty()
         && let Some(mut conn) = host.find(id)
@@ -188,7 +187,7 @@ fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8])
 }
 
 fn use_leftover<S: Service>(host: &mut ServiceHost<S>, id: ConnId, mut leftover: Box<Leftover>) {
-    let fed = feed(host, id, leftover.rest());
+    let fed = host.feed(id, leftover.rest());
     if leftover.consume(fed.used, fed.partial)
         && let Some(mut conn) = host.find(id)
     {

@@ -8,7 +8,6 @@ pub(super) mod accept;
 mod closing;
 pub(super) mod drain;
 mod expiry;
-mod feed;
 mod host;
 mod input;
 
@@ -29,7 +28,7 @@ use crate::engine::connections::flush::batch::SendBatch;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::opening;
 use crate::engine::connections::opening::state::OpeningOrder;
-use crate::engine::connections::outbox::{Context, end_turn};
+use crate::engine::connections::outbox::Context;
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::core::accept::{AcceptState, SocketHandover};
@@ -173,7 +172,7 @@ impl<S: Service> Core<S> {
         }
         let expects_more = self.accept_state.has_handovers();
         let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
-        end_turn(self.host.context_mut());
+        self.host.context_mut().end_turn();
         outcome
     }
 

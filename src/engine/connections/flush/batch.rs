@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::RawFd;
 
-use super::{after_write, fail, keep_unsent};
+use super::keep_unsent;
 use crate::engine::connection::Connection;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
@@ -72,7 +72,7 @@ impl SendBatch {
             match tls.encrypt(conn.queue.contiguous(blocks, len, &mut self.joined), free) {
                 Ok(encrypted) => self.staged_bytes += encrypted,
                 Err(error) => {
-                    fail(of, &error);
+                    of.fail_write(&error);
                     return true;
                 }
             }
@@ -118,7 +118,7 @@ impl SendBatch {
             let Some(mut conn) = connections.find(send.id, resources) else { continue };
             let staged = &self.staged[send.staged.unwrap_or_default()];
             match usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result)) {
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => fail(&mut conn, &error),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => conn.fail_write(&error),
                 taken => settle(&mut conn, staged, taken.unwrap_or(0)),
             }
         }
@@ -145,5 +145,5 @@ fn settle(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
     resources.metrics.writes.increment();
     resources.metrics.bytes_out.add(taken as u64);
     resources.log.note_written(of.id, taken);
-    after_write(of, taken);
+    of.after_write(taken);
 }

@@ -6,14 +6,14 @@
 use std::io;
 
 use super::batch::SendBatch;
-use super::{FlushBudget, after_write, fail, keep_unsent};
+use super::{FlushBudget, keep_unsent};
 use crate::engine::compression::EncodeJob;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::output::CompressedOutput;
-use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
+use crate::engine::connections::resources::CoreResources;
 use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 
 /// Compressing a byte uses as much of a flush's budget as writing this many bytes.
@@ -28,12 +28,12 @@ impl FlushBudget {
             return;
         }
         if of.conn.queue.encrypted() == 0 && of.conn.compression.as_ref().is_none_or(|state| state.is_finished()) {
-            leave_shared_stream(of.resources, of.conn);
+            of.resources.leave_shared_stream(of.conn);
             of.conn.compression = None;
             return self.write(of);
         }
         if of.conn.queue.is_empty() || !of.conn.flags.writable {
-            return after_write(of, 0);
+            return of.after_write(0);
         }
         let (conn, resources) = (&mut *of.conn, &mut *of.resources);
         let backlog_before = conn.queue.backlog_bytes();
@@ -59,9 +59,9 @@ impl FlushBudget {
                 resources.metrics.writes.increment();
                 resources.metrics.bytes_out.add(taken as u64);
                 resources.log.note_written(of.id, taken);
-                after_write(of, taken);
+                of.after_write(taken);
             }
-            Err(error) => fail(of, &error),
+            Err(error) => of.fail_write(&error),
         }
     }
 }

@@ -7,7 +7,6 @@ use tracing::debug;
 
 use super::{note_received, on_bytes, on_end, receive};
 use crate::engine::connection::upload::CONNECTION_BYTES_MAX;
-use crate::engine::connections::flush::count_ciphertext;
 use crate::engine::core::host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpFault, Service};
 use crate::engine::socket::tls::RECORD_BYTES_MAX;
@@ -70,7 +69,7 @@ impl TlsReader {
             // The next read reports the end. No readiness event will announce it.
             conn.flags.readable = true;
         }
-        count_ciphertext(&mut conn);
+        conn.count_ciphertext();
         if is_established {
             on_established(host, id, is_resumed);
         }
