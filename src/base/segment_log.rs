@@ -137,7 +137,7 @@ impl<M: Copy> SegmentLog<M> {
         Ok(())
     }
 
-    /// Appends all of `records` with one copy per segment, or none of them if the pool has no room.
+    /// Appends all of `records` with one copy per segment, or none of them if the pool is full.
     pub(crate) fn extend(&mut self, pool: &mut SegmentPool, records: &PackedRecords<M>) -> Result<(), NoRoom> {
         self.reserve(pool, records.len(), records.bytes.len())?;
         let placed = |record: &LogRecord<M>| LogRecord { start: self.end + record.start, note: record.note };

@@ -67,7 +67,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         Self { levels: (0..LEVELS).map(|_| level()).collect(), present: 0, due: Vec::new(), len: 0 }
     }
 
-    /// Adds a timer. A deadline before the present tick expires in the next [`Self::advance`].
+    /// Adds a timer. A deadline at or before the present tick expires in the next [`Self::advance`].
     pub fn insert(&mut self, deadline: Deadline, key: K) {
         self.len += 1;
         self.place(TimerEntry { tick: deadline.0.div_ceil(TICK_MS).min(TICK_LAST), key });

@@ -99,9 +99,9 @@ pub trait Service {
     /// Reports that a connection's write queue is empty, as requested with [`Outbox::notify_drained`].
     fn on_drained(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
-    /// Reports that the total of all write queues exceeds its limit, and that this connection has the largest queue.
-    /// The service should disconnect the client with [`Outbox::cut`]. Otherwise the engine disconnects the client
-    /// without a closing message.
+    /// Reports that the total of all backlogs (queued bytes in private buffers) exceeds its limit, and that this
+    /// connection has the largest one. The service should disconnect the client with [`Outbox::cut`]. Otherwise the
+    /// engine disconnects the client without a closing message.
     fn on_overflow(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
     /// Reports that the connection's timer, set with [`Outbox::arm`], has fired. The timer does not repeat.
@@ -306,7 +306,8 @@ pub enum Liveness {
         /// Idle time after which the peer is disconnected.
         silence_max: Duration,
     },
-    /// Ping the peer at fixed intervals from the upgrade, and check the idle timeout at each ping.
+    /// Ping the peer at fixed intervals, and check the idle timeout at each ping. The first ping comes up to half an
+    /// interval early.
     Ticks {
         /// Time between pings.
         every: Duration,
@@ -326,7 +327,7 @@ pub struct EventStreamOpen {
     pub first: &'static [u8],
     /// The message to send on an idle stream. The engine frames it.
     pub heartbeat: &'static [u8],
-    /// How long the stream may be idle before `heartbeat` is sent.
+    /// The longest time that the stream may be idle before `heartbeat` is sent.
     pub heartbeat_interval: Duration,
 }
 

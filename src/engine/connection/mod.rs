@@ -45,7 +45,7 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) membership: Membership,
     /// When the socket last accepted data, or data was added to an empty queue.
     pub(in crate::engine) progress_at: Now,
-    /// When a push last found the queue empty.
+    /// When a push last found the queue empty, or was held back by the write delay.
     pub(in crate::engine) behind_since: Now,
     /// The connection's share of the receive budget.
     pub(in crate::engine) receiving_bytes: usize,

@@ -69,7 +69,7 @@ impl Connections {
     pub(in crate::engine) fn remove(&mut self, id: ConnId, resources: &mut CoreResources) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
         resources.opening.unread -= usize::from(!conn.flags.known);
-        // `close_notify` tells the peer that nothing was cut off.
+        // `close_notify` shows the peer that no data was truncated.
         if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
             tls.close();
         }

@@ -1,7 +1,7 @@
 //! Implements [`Outbox`] and [`Post`] for a core's [`Context`].
 //!
-//! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `responses.rs` and `close.rs` do the
-//! work.
+//! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `responses.rs` and `close.rs` do
+//! the work.
 
 mod survey;
 

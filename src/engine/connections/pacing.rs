@@ -17,9 +17,9 @@
 //! time than its queue has left. A burst therefore waits for a reading consumer, while a stalled one does not delay a
 //! steady flow. A protocol can exempt its WebSockets (`WebSocketRules::slows`).
 //!
-//! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/wakeup.rs`). If only time
-//! can change the result, the core schedules a wakeup ([`NextWakeup`]). The cost per iteration is one check for each
-//! connection with a large queue.
+//! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/wakeup.rs`). If only
+//! time can change the result, the core schedules a wakeup ([`NextWakeup`]). The cost per iteration is one check for
+//! each connection with a large queue.
 //!
 //! [`Outbox::admits`]: crate::engine::service::Outbox::admits
 //! [`Post::ingest_room`]: crate::engine::service::Post::ingest_room

@@ -2,8 +2,8 @@
 //!
 //! Each core passes through these stages in order:
 //!
-//! 1. *Work*: for up to [`Limits::drain_work_time`], the port stays open while any core is busy. Only input that
-//!    [`Service::hears_late`] accepts is served.
+//! 1. *Work*: for up to [`Limits::drain_work_time`], the port stays open while any core is busy. New requests and
+//!    messages are served only if [`Service::hears_late`] accepts them.
 //! 2. *Sweep*: the core empties its accept queue, closes its listener and reads pending input. All new requests are
 //!    rejected. Idle connections stay open briefly, in any stage, because closing would reset a request in transit.
 //! 3. *Answer*: bodies in flight get half of the drain timeout. A stalled one is rejected sooner, because it delays
@@ -15,8 +15,8 @@
 //! 6. *Leave*: the core writes its queues and exits when its last connection has closed. Peers get their close timeout
 //!    even beyond the drain timeout.
 //!
-//! The drain timeout starts when the time for *Work* is over. The drain fails if *Leave* is not reached by then, or if
-//! a peer keeps reading beyond it.
+//! The drain timeout starts when the time for *Work* is over. The drain fails if *Leave* is not reached within it, or
+//! if a peer is still reading when both timeouts have expired.
 //!
 //! [`Limits::drain_work_time`]: crate::limits::Limits::drain_work_time
 

@@ -98,7 +98,7 @@ fn has_pending_io(conn: &ConnectionMut<'_>) -> bool {
 }
 
 fn schedule_io_first(conn: &mut ConnectionMut<'_>, now: Now) -> bool {
-    // Input never affects an SSE stream's timers.
+    // An SSE stream's timers never wait for input.
     if conn.close_state.is_open() && matches!(conn.protocol, ProtocolState::EventStream(_)) {
         return false;
     }
