@@ -13,7 +13,7 @@ pub(super) struct Entry {
     /// The arrival number, from 1; 0 in a vacant entry.
     pub(super) arrival: u64,
     /// The arrival number of the latest duplicate, or 0.
-    pub(super) forwarded: u64,
+    pub(super) duplicate_arrival: u64,
     /// A keyed hash of `(source, id)`.
     pub(super) fingerprint: u128,
     pub(super) body: Body,
@@ -28,7 +28,7 @@ impl Entry {
     pub(super) const VACANT: Self = Self {
         placement: None,
         arrival: 0,
-        forwarded: 0,
+        duplicate_arrival: 0,
         fingerprint: 0,
         body: Body::VACANT,
         len: 0,
@@ -49,14 +49,14 @@ impl Entry {
 #[derive(Debug)]
 pub(super) enum Body {
     /// Contiguous, in a segment shared with other records.
-    Whole(RecordPlace),
+    Whole(RecordLocation),
     /// Split over dedicated segments, in order.
     Spread(Box<[Segment]>),
 }
 
 /// The location of a record's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RecordPlace {
+pub(super) struct RecordLocation {
     /// The segment's index in the log.
     pub(super) segment: u32,
     /// The byte offset in the segment.
@@ -65,5 +65,5 @@ pub(super) struct RecordPlace {
 
 impl Body {
     /// The body of a vacant entry. It matches no record.
-    pub(super) const VACANT: Self = Self::Whole(RecordPlace { segment: u32::MAX, at: 0 });
+    pub(super) const VACANT: Self = Self::Whole(RecordLocation { segment: u32::MAX, at: 0 });
 }

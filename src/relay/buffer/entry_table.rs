@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - `order` lists exactly the live entries, ascending by [`Key`].
-//! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `forwarded`, and *stale*
+//! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `duplicate_arrival`, and *stale*
 //!   otherwise. Both numbers of a live entry have an item, unless 0.
 //! - The first item of `arrivals` is current.
 //! - `order.len() ≤ capacity`, `arrivals.len() ≤ arrivals_capacity`.
@@ -159,11 +159,11 @@ impl EntryTable {
     }
 
     /// Records the arrival of a duplicate of entry `id`. Call `reserve_arrival` first.
-    pub(super) fn forward(&mut self, id: u32, arrival: u64) {
+    pub(super) fn record_duplicate(&mut self, id: u32, arrival: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < arrival), "arrivals out of order");
-        self.entries[id as usize].forwarded = arrival;
+        self.entries[id as usize].duplicate_arrival = arrival;
         self.arrivals.push_back(Arrival { number: arrival, id });
-        self.drop_leading_leftovers();
+        self.drop_stale_arrivals();
     }
 
     pub(super) fn remove_lowest(&mut self) -> Option<Entry> {
@@ -171,7 +171,7 @@ impl EntryTable {
         let entry = std::mem::replace(&mut self.entries[id as usize], Entry::VACANT);
         self.vacant.push(id);
         self.fingerprints.remove(entry.fingerprint, id);
-        self.drop_leading_leftovers();
+        self.drop_stale_arrivals();
         Some(entry)
     }
 
@@ -185,7 +185,7 @@ impl EntryTable {
         &self.entries[id as usize]
     }
 
-    fn drop_leading_leftovers(&mut self) {
+    fn drop_stale_arrivals(&mut self) {
         while self.arrivals.front().is_some_and(|&arrival| !is_current(&self.entries, arrival)) {
             self.arrivals.pop_front();
         }
@@ -204,9 +204,9 @@ impl EntryTable {
             let entry = self.entry(id);
             assert!(entry.arrival > 0 && (entry.placement.is_some() || !entry.sequenced));
             assert_eq!(self.find(entry.fingerprint), Some(id));
-            let numbers = [entry.arrival, entry.forwarded];
+            let numbers = [entry.arrival, entry.duplicate_arrival];
             let items = self.arrivals.iter().filter(|a| a.id == id && numbers.contains(&a.number)).count();
-            assert_eq!(items, 1 + usize::from(entry.forwarded > 0));
+            assert_eq!(items, 1 + usize::from(entry.duplicate_arrival > 0));
         }
     }
 }
@@ -214,7 +214,7 @@ impl EntryTable {
 /// Returns whether the item's entry still has its number. Numbers are unique, so a reused id cannot match.
 fn is_current(entries: &[Entry], arrival: Arrival) -> bool {
     let entry = &entries[arrival.id as usize];
-    entry.arrival == arrival.number || entry.forwarded == arrival.number
+    entry.arrival == arrival.number || entry.duplicate_arrival == arrival.number
 }
 
 fn table_bytes(capacity: usize) -> usize {

@@ -42,11 +42,11 @@ impl Fingerprints {
         }
     }
 
-    /// Returns the first id whose tag matches `fingerprint` and for which `is_it` is true.
-    pub(super) fn find(&self, fingerprint: u128, is_it: impl Fn(u32) -> bool) -> Option<u32> {
+    /// Returns the first id whose tag matches `fingerprint` and for which `is_match` is true.
+    pub(super) fn find(&self, fingerprint: u128, is_match: impl Fn(u32) -> bool) -> Option<u32> {
         let tag = tag(fingerprint);
         self.probe(tag)
-            .find(|&at| self.buckets[at].tag == tag && is_it(self.buckets[at].id))
+            .find(|&at| self.buckets[at].tag == tag && is_match(self.buckets[at].id))
             .map(|at| self.buckets[at].id)
     }
 

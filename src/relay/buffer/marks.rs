@@ -92,10 +92,10 @@ impl Marks {
         below_all || self.evicted_after(from, None)
     }
 
-    /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `given`, the last key
+    /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the last key
     /// served.
-    pub(super) fn evicted_after(&self, from: Position, given: Option<Key>) -> bool {
-        let ahead = |key: Key| given.is_none_or(|given| key > given);
+    pub(super) fn evicted_after(&self, from: Position, last_served: Option<Key>) -> bool {
+        let ahead = |key: Key| last_served.is_none_or(|last_served| key > last_served);
         let sequenced = |key: Key| key.placement > Some(from) && ahead(key);
         let unsequenced = |key: Key| key.placement >= Some(from) && ahead(key);
         self.evicted.is_some_and(sequenced) || self.evicted_unsequenced.is_some_and(unsequenced)
@@ -167,8 +167,8 @@ impl Marks {
             members.optional(name, position.map(|position| position.to_string()).as_deref());
         }
         if let Some(key) = self.evicted_unsequenced {
-            let behind = key.placement.map(|position| position.to_string());
-            members.nullable("evicted_behind", behind.as_deref());
+            let placement = key.placement.map(|position| position.to_string());
+            members.nullable("evicted_behind", placement.as_deref());
         }
         members.number("evicted_arrival", self.evicted_arrival);
         members.number("agent", self.agent);
@@ -230,12 +230,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_admitted_exhausts_nothing() {
+    fn empty_marks_report_no_gap() {
         assert_eq!(Marks::default().exhausted(at(0, 0)), None);
     }
 
     #[test]
-    fn below_all_is_exhausted_unless_adjacent() {
+    fn resume_below_lowest_admitted_is_exhausted_unless_adjacent() {
         let mut marks = Marks::default();
         marks.on_admitted(Some(at(1, 5)));
         marks.on_admitted(Some(at(1, 9)));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn evicted_above_is_exhausted_and_at_is_not() {
+    fn resume_is_exhausted_only_if_a_later_event_was_evicted() {
         let mut marks = Marks::default();
         (1..=3).for_each(|seq| marks.on_admitted(Some(at(0, seq))));
         marks.on_evicted(key(at(0, 2), 1), true);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_position_after_the_highest_is_a_legal_one() {
+    fn successor_stays_within_valid_positions() {
         let max = i64::MAX as u64;
         assert_eq!(successor(at(0, 7)), at(0, 8));
         assert_eq!(successor(at(0, max)), at(1, 0));

@@ -17,10 +17,10 @@ mod entry;
 mod entry_table;
 mod fingerprints;
 mod marks;
+#[cfg(test)]
+mod model_tests;
 mod paging;
 mod record_log;
-#[cfg(test)]
-mod shadow_tests;
 
 pub use marks::Marks;
 pub(crate) use marks::{Key, agent_hash};
@@ -34,7 +34,7 @@ use entry_table::EntryTable;
 use record_log::RecordLog;
 
 /// Maximum evictions per admission. More than one is needed only after the limit was lowered.
-const TRIMMED_MAX: usize = 1000;
+const EVICTIONS_MAX: usize = 1000;
 
 /// An event to add to a [`SessionBuffer`].
 #[derive(Debug, Clone, Copy)]
@@ -138,7 +138,7 @@ impl SessionBuffer {
     ) -> Result<Admission, NoRoom> {
         if let Some(id) = self.table.find(event.fingerprint) {
             self.table.reserve_arrival(pool)?;
-            self.table.forward(id, event.arrival);
+            self.table.record_duplicate(id, event.arrival);
             self.last_arrival = event.arrival;
             return Ok(Admission::Duplicate);
         }
@@ -146,7 +146,7 @@ impl SessionBuffer {
         let placement = self.placement(event);
         let below_all = self.table.lowest().is_some_and(|lowest| placement < lowest.placement);
         if below_all && self.table.len() >= events_max {
-            return Ok(self.pass_by(event));
+            return Ok(self.evict_on_arrival(event));
         }
         self.table.reserve(pool, events_max.saturating_add(1))?;
         let id = self.table.next_id();
@@ -154,7 +154,7 @@ impl SessionBuffer {
         self.table.insert(Entry {
             placement,
             arrival: event.arrival,
-            forwarded: 0,
+            duplicate_arrival: 0,
             fingerprint: event.fingerprint,
             body,
             len,
@@ -164,7 +164,7 @@ impl SessionBuffer {
         self.marks.on_admitted(event.position);
         self.last_arrival = event.arrival;
         let mut evicted = 0;
-        while self.table.len() > events_max && evicted < TRIMMED_MAX && self.evict_lowest(pool) {
+        while self.table.len() > events_max && evicted < EVICTIONS_MAX && self.evict_lowest(pool) {
             evicted += 1;
         }
         Ok(Admission::Placed { placement, kept: true, evicted })
@@ -178,7 +178,7 @@ impl SessionBuffer {
     /// Records an event as evicted on arrival because memory is full, so that resumes report the gap. A duplicate is
     /// still detected, but its arrival is not recorded.
     pub fn admit_unkept(&mut self, event: &NewEvent<'_>) -> Admission {
-        if self.table.find(event.fingerprint).is_some() { Admission::Duplicate } else { self.pass_by(event) }
+        if self.table.find(event.fingerprint).is_some() { Admission::Duplicate } else { self.evict_on_arrival(event) }
     }
 
     /// Evicts the lowest events until `bytes` bytes are freed or none is left. Returns the number evicted.
@@ -196,7 +196,7 @@ impl SessionBuffer {
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {
         for entry in self.table.take_all(pool) {
             self.marks.on_evicted(entry.key(), entry.sequenced);
-            self.log.forget(pool, entry.body);
+            self.log.free_if_spread(pool, entry.body);
         }
         self.log.clear(pool);
         self.marks
@@ -220,7 +220,7 @@ impl SessionBuffer {
     }
 
     /// Records an event as admitted and evicted, without storing it.
-    fn pass_by(&mut self, event: &NewEvent<'_>) -> Admission {
+    fn evict_on_arrival(&mut self, event: &NewEvent<'_>) -> Admission {
         let placement = self.placement(event);
         self.marks.on_admitted(event.position);
         self.marks.on_evicted(Key { placement, arrival: event.arrival }, event.position.is_some());
@@ -235,7 +235,7 @@ impl SessionBuffer {
         self.marks.on_evicted(entry.key(), entry.sequenced);
         self.log.remove(pool, self.table.entries_mut(), entry.body, entry.len as usize);
         if self.table.len() == 0 {
-            self.log.put_tail(pool);
+            self.log.free_tail(pool);
             drop(self.table.take_all(pool));
         }
         true
@@ -246,7 +246,7 @@ impl SessionBuffer {
         self.table.check_invariants();
         self.marks.check_invariants();
         self.log.check_invariants(self.table.ascending(|_| false).map(|entry| (&entry.body, entry.len as usize)));
-        assert!(self.log.is_tidy());
+        assert!(self.log.is_compact());
         assert!(!self.is_empty() || self.held_bytes() == 0 || self.table.charged_bytes() > 0);
     }
 }

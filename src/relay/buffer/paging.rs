@@ -23,7 +23,7 @@ pub struct ReplayCursor {
     /// Events at or below this position are skipped. `None` replays everything.
     from: Option<Position>,
     /// The last entry served.
-    given: Option<Key>,
+    last_served: Option<Key>,
     /// The session's eviction count when the last page was served.
     evictions: u64,
 }
@@ -91,7 +91,7 @@ impl ReplayCursor {
     /// Creates a cursor over all buffered events.
     #[must_use]
     pub fn everything(marks: &Marks) -> Self {
-        Self { from: None, given: None, evictions: marks.evictions() }
+        Self { from: None, last_served: None, evictions: marks.evictions() }
     }
 
     /// Creates a cursor over the events after `from`, including unsequenced ones placed at `from`.
@@ -110,7 +110,7 @@ impl ReplayCursor {
     /// [`ReplayCursor::everything`].
     #[must_use]
     pub fn is_overtaken(&self, marks: &Marks) -> bool {
-        self.from.is_some_and(|from| marks.evictions() != self.evictions && marks.evicted_after(from, self.given))
+        self.from.is_some_and(|from| marks.evictions() != self.evictions && marks.evicted_after(from, self.last_served))
     }
 }
 
@@ -195,8 +195,8 @@ pub trait PageCursor: Copy {
 impl PageCursor for ReplayCursor {
     fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut Serving<'_>) -> PageEnd<Self> {
         let mut next = Self { evictions: buffer.marks.evictions(), ..self };
-        let is_before = |key: Key| match self.given {
-            Some(given) => key <= given,
+        let is_before = |key: Key| match self.last_served {
+            Some(last_served) => key <= last_served,
             None => self.from.is_some_and(|from| key.placement < Some(from)),
         };
         let mut passed = 0;
@@ -209,7 +209,7 @@ impl PageCursor for ReplayCursor {
             if !serving.serve(entry, entry.arrival) {
                 return PageEnd { next, finished: false, passed };
             }
-            next.given = Some(entry.key());
+            next.last_served = Some(entry.key());
         }
         PageEnd { next, finished: true, passed }
     }

@@ -15,7 +15,7 @@
 //!
 //! Segment descriptors (at most 24 bytes each) are not charged to the pool.
 
-use super::entry::{Body, Entry, RecordPlace};
+use super::entry::{Body, Entry, RecordLocation};
 use crate::base::segment_pool::{CHUNK_BYTES, NoRoom, Segment, SegmentClass, SegmentPool};
 
 /// Entry id and length, little-endian.
@@ -48,11 +48,11 @@ struct LogSegment {
 }
 
 impl LogSegment {
-    fn room(&self) -> usize {
+    fn free_bytes(&self) -> usize {
         self.segment.bytes() - self.used as usize
     }
 
-    fn dead(&self) -> usize {
+    fn dead_bytes(&self) -> usize {
         self.segment.bytes() - self.live as usize
     }
 }
@@ -75,7 +75,7 @@ impl RecordLog {
         }
         let need = HEADER_BYTES + raw.len();
         let index = match self.tail {
-            Some(tail) if self.tail_room() >= need => tail,
+            Some(tail) if self.tail_free_bytes() >= need => tail,
             _ => self.open_tail(pool, entries, need)?,
         };
         let Some(tail) = self.segments[index as usize].as_mut() else {
@@ -90,13 +90,13 @@ impl RecordLog {
         tail.used += need as u32;
         tail.live += need as u32;
         self.live += need;
-        Ok(Body::Whole(RecordPlace { segment: index, at: at as u16 }))
+        Ok(Body::Whole(RecordLocation { segment: index, at: at as u16 }))
     }
 
     /// Removes a record of `len` bytes and compacts if needed. Its entry must already be [`Entry::VACANT`].
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], body: Body, len: usize) {
         match body {
-            Body::Spread(segments) => self.put_spread(pool, segments.into_vec()),
+            Body::Spread(segments) => self.free_spread(pool, segments.into_vec()),
             Body::Whole(place) => {
                 let need = HEADER_BYTES + len;
                 self.live -= need;
@@ -105,11 +105,11 @@ impl RecordLog {
                     if segment.live == 0 {
                         segment.used = 0;
                         if self.tail != Some(place.segment) {
-                            self.put_segment(pool, place.segment);
+                            self.free_segment(pool, place.segment);
                         }
                     }
                 }
-                while self.held > 2 * self.live + SLACK_BYTES && self.tidy(pool, entries) {}
+                while self.held > 2 * self.live + SLACK_BYTES && self.compact(pool, entries) {}
             }
         }
     }
@@ -143,17 +143,17 @@ impl RecordLog {
     }
 
     /// Frees a record's dedicated segments, if any. Call it for every record before [`RecordLog::clear`].
-    pub(super) fn forget(&mut self, pool: &mut SegmentPool, body: Body) {
+    pub(super) fn free_if_spread(&mut self, pool: &mut SegmentPool, body: Body) {
         if let Body::Spread(segments) = body {
-            self.put_spread(pool, segments.into_vec());
+            self.free_spread(pool, segments.into_vec());
         }
     }
 
     /// Frees the tail segment of an empty log.
-    pub(super) fn put_tail(&mut self, pool: &mut SegmentPool) {
+    pub(super) fn free_tail(&mut self, pool: &mut SegmentPool) {
         debug_assert_eq!(self.live, 0, "only an empty log may let go of its tail");
         if let Some(tail) = self.tail.take() {
-            self.put_segment(pool, tail);
+            self.free_segment(pool, tail);
         }
     }
 
@@ -164,8 +164,8 @@ impl RecordLog {
         *self = Self::default();
     }
 
-    fn tail_room(&self) -> usize {
-        self.tail.and_then(|tail| self.segments[tail as usize].as_ref()).map_or(0, LogSegment::room)
+    fn tail_free_bytes(&self) -> usize {
+        self.tail.and_then(|tail| self.segments[tail as usize].as_ref()).map_or(0, LogSegment::free_bytes)
     }
 
     /// Starts a tail with space for `need` bytes: a new segment or, failing that, a compacted one.
@@ -181,13 +181,13 @@ impl RecordLog {
             }
             class = wanted.smaller();
         }
-        let victim = self.closed().max_by_key(|(_, segment)| segment.dead());
+        let victim = self.closed().max_by_key(|(_, segment)| segment.dead_bytes());
         // Compacting a whole segment every few records would cost too much, so require 16 KiB of dead bytes.
-        let worth = |segment: &LogSegment| segment.dead() >= need.max(CHUNK_BYTES / 4);
+        let worth = |segment: &LogSegment| segment.dead_bytes() >= need.max(CHUNK_BYTES / 4);
         let Some((victim, _)) = victim.filter(|(_, segment)| worth(segment)) else {
             return Err(NoRoom);
         };
-        self.slide(pool, entries, victim);
+        self.compact_in_place(pool, entries, victim);
         self.set_tail(pool, victim);
         Ok(victim)
     }
@@ -216,11 +216,11 @@ impl RecordLog {
             return;
         };
         if former != tail && self.segments[former as usize].as_ref().is_some_and(|segment| segment.live == 0) {
-            self.put_segment(pool, former);
+            self.free_segment(pool, former);
         }
     }
 
-    fn put_segment(&mut self, pool: &mut SegmentPool, index: u32) {
+    fn free_segment(&mut self, pool: &mut SegmentPool, index: u32) {
         if let Some(segment) = self.segments[index as usize].take() {
             self.held -= segment.segment.bytes();
             pool.put(segment.segment);
@@ -233,7 +233,7 @@ impl RecordLog {
     /// While more than half of the closed segments' bytes are dead, the sparsest is at most half live. Compacted in
     /// place, it becomes a tail that can take any such segment of its size or smaller. At most four consecutive steps
     /// therefore free no segment.
-    fn tidy(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
+    fn compact(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> bool {
         let Some(victim) = self.sparsest() else {
             return false;
         };
@@ -245,9 +245,9 @@ impl RecordLog {
             return false;
         }
         match self.tail {
-            Some(tail) if self.tail_room() >= live => self.pour(pool, entries, victim, tail),
+            Some(tail) if self.tail_free_bytes() >= live => self.move_to_tail(pool, entries, victim, tail),
             _ => {
-                self.slide(pool, entries, victim);
+                self.compact_in_place(pool, entries, victim);
                 self.set_tail(pool, victim);
             }
         }
@@ -267,7 +267,7 @@ impl RecordLog {
     }
 
     /// Appends the live records of segment `from` to the tail, and frees that segment.
-    fn pour(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
+    fn move_to_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
         let Some(source) = self.segments[from as usize].take() else {
             return;
         };
@@ -280,11 +280,11 @@ impl RecordLog {
             }
         }
         self.segments[from as usize] = Some(source);
-        self.put_segment(pool, from);
+        self.free_segment(pool, from);
     }
 
     /// Moves all live records of a segment to its start.
-    fn slide(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], index: u32) {
+    fn compact_in_place(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], index: u32) {
         let Some(segment) = self.segments[index as usize].as_mut() else {
             return;
         };
@@ -306,16 +306,16 @@ impl RecordLog {
                 segments.into_iter().for_each(|segment| pool.put(segment));
                 return Err(NoRoom);
             };
-            let (piece, behind) = rest.split_at(rest.len().min(segment.bytes()));
+            let (piece, remaining) = rest.split_at(rest.len().min(segment.bytes()));
             pool.bytes_mut(&segment)[..piece.len()].copy_from_slice(piece);
             segments.push(segment);
-            rest = behind;
+            rest = remaining;
         }
         self.spread += segments.iter().map(Segment::bytes).sum::<usize>();
         Ok(segments.into_boxed_slice())
     }
 
-    fn put_spread(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
+    fn free_spread(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
         for segment in segments {
             self.spread -= segment.bytes();
             pool.put(segment);
@@ -347,7 +347,7 @@ impl RecordLog {
     }
 
     #[cfg(test)]
-    pub(super) fn is_tidy(&self) -> bool {
+    pub(super) fn is_compact(&self) -> bool {
         self.held <= 2 * self.live + 2 * SLACK_BYTES
     }
 }
@@ -370,7 +370,7 @@ fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], ind
     let mut at = 0;
     while at < segment.used as usize {
         let (id, len) = header(bytes, at);
-        let place = RecordPlace { segment: index, at: at as u16 };
+        let place = RecordLocation { segment: index, at: at as u16 };
         if entries.get(id as usize).is_some_and(|entry| matches!(entry.body, Body::Whole(own) if own == place)) {
             records.push((at, HEADER_BYTES + len));
         }
@@ -383,7 +383,7 @@ fn live_records(pool: &SegmentPool, segment: &LogSegment, entries: &[Entry], ind
 fn relocate(pool: &SegmentPool, segment: &Segment, at: u32, entries: &mut [Entry], index: u32) {
     let (id, _) = header(pool.bytes(segment), at as usize);
     if let Some(entry) = entries.get_mut(id as usize) {
-        entry.body = Body::Whole(RecordPlace { segment: index, at: at as u16 });
+        entry.body = Body::Whole(RecordLocation { segment: index, at: at as u16 });
     }
 }
 

@@ -21,14 +21,14 @@ const PART_COST: usize = 16;
 pub struct Lowering {
     level: Capture,
     fields: Option<&'static [AnnotatedField]>,
-    stack: Vec<DepthLevel>,
+    stack: Vec<OpenContainer>,
     /// The value being copied or skipped.
-    walking: Option<Walking>,
+    walking: Option<ValueInProgress>,
 }
 
 /// A container being written.
 #[derive(Debug)]
-struct DepthLevel {
+struct OpenContainer {
     container: Container,
     rule: FieldRule,
     /// Whether the envelope's `capture`, or an object's prompt or label, has been handled.
@@ -55,24 +55,24 @@ enum FieldRule {
 }
 
 #[derive(Debug)]
-struct Walking {
+struct ValueInProgress {
     walk: ValueWalk,
-    fate: Fate,
+    action: ValueAction,
 }
 
 /// What to do with the bytes of a value.
 #[derive(Debug, Clone, Copy)]
-enum Fate {
+enum ValueAction {
     /// Copy them. Holds the offset copied so far.
     Keep(usize),
-    LeaveOut,
+    Skip,
     /// Skip them, because a replacement has been written.
     Replaced,
 }
 
 /// The next step for a member or element.
-enum FoundMember {
-    Walk(Fate),
+enum PartAction {
+    Walk(ValueAction),
     Inside(FieldRule),
     Seek(Below),
 }
@@ -83,7 +83,7 @@ impl Lowering {
     pub fn begin(event: &Event<'_>, level: Capture, out: &mut Vec<u8>) -> Self {
         let fields = if level == Capture::None { None } else { fields(event.kind()) };
         let container = Container::open(event.raw_text(), 0, out);
-        let envelope = DepthLevel { container, rule: FieldRule::Envelope, has_written: false };
+        let envelope = OpenContainer { container, rule: FieldRule::Envelope, has_written: false };
         Self { level, fields, stack: vec![envelope], walking: None }
     }
 
@@ -109,12 +109,12 @@ impl Lowering {
         let ended = walking.walk.go_on(text.as_bytes(), *budget) || walking.walk.at() >= text.len();
         let end = walking.walk.at();
         *budget = budget.saturating_sub(end - before);
-        if let Fate::Keep(copied) = &mut walking.fate {
+        if let ValueAction::Keep(copied) = &mut walking.action {
             copy(text, std::mem::replace(copied, end), end, out);
         }
         if ended {
-            let separator = level.container.step_behind(text, end);
-            if !matches!(walking.fate, Fate::LeaveOut) {
+            let separator = level.container.advance_past(text, end);
+            if !matches!(walking.action, ValueAction::Skip) {
                 copy(text, end, separator, out);
             }
             self.walking = None;
@@ -125,91 +125,91 @@ impl Lowering {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
         let Some(part) = level.container.next_part(text) else { return self.close(event, out) };
-        match Self::found(event, self.level, self.fields, level, &part) {
-            FoundMember::Walk(fate) => {
-                match fate {
-                    Fate::Keep(_) => {
-                        level.container.part(out);
+        match Self::action_for(event, self.level, self.fields, level, &part) {
+            PartAction::Walk(action) => {
+                match action {
+                    ValueAction::Keep(_) => {
+                        level.container.begin_part(out);
                     }
                     // Only the envelope's `capture` gets here. Prompts and labels use `Seek`.
-                    Fate::Replaced => {
-                        let out = level.container.part(out);
+                    ValueAction::Replaced => {
+                        let out = level.container.begin_part(out);
                         copy(text, part.span.from, part.span.value, out);
                         super::write_level(self.level, out);
                     }
-                    Fate::LeaveOut => {}
+                    ValueAction::Skip => {}
                 }
-                self.walking = Some(Walking { walk: ValueWalk::from(part.span.value), fate });
+                self.walking = Some(ValueInProgress { walk: ValueWalk::from(part.span.value), action });
             }
-            FoundMember::Inside(rule) => {
-                let out = level.container.part(out);
+            PartAction::Inside(rule) => {
+                let out = level.container.begin_part(out);
                 copy(text, part.span.from, part.span.value, out);
                 let container = Container::open(text, part.span.value, out);
-                self.stack.push(DepthLevel { container, rule, has_written: false });
+                self.stack.push(OpenContainer { container, rule, has_written: false });
             }
-            FoundMember::Seek(wanted) => {
+            PartAction::Seek(wanted) => {
                 level.has_written = true;
-                let container = level.container.again();
+                let container = level.container.rewound();
                 let rule = FieldRule::Seek { wanted, found: None, part: part.span };
-                self.stack.push(DepthLevel { container, rule, has_written: false });
+                self.stack.push(OpenContainer { container, rule, has_written: false });
             }
         }
     }
 
     /// Decides whether a member or element is kept, removed, replaced or entered.
-    fn found(
+    fn action_for(
         event: &Event<'_>,
         lowered: Capture,
         fields: Option<&'static [AnnotatedField]>,
-        level: &mut DepthLevel,
+        level: &mut OpenContainer,
         part: &SplicePart<'_>,
-    ) -> FoundMember {
-        let keep = FoundMember::Walk(Fate::Keep(part.span.from));
-        let leave_out = FoundMember::Walk(Fate::LeaveOut);
+    ) -> PartAction {
+        let keep = PartAction::Walk(ValueAction::Keep(part.span.from));
+        let skip = PartAction::Walk(ValueAction::Skip);
         let is_value = matches!(part.kind, Kind::Number | Kind::True | Kind::False);
         match &mut level.rule {
             FieldRule::Envelope => match (&*name(part.name), fields) {
-                (name, _) if !survives_lowering(event, name) => leave_out,
-                ("data", None) => leave_out,
-                ("data", Some(_)) => FoundMember::Inside(FieldRule::Object("")),
+                (name, _) if !survives_lowering(event, name) => skip,
+                ("data", None) => skip,
+                ("data", Some(_)) => PartAction::Inside(FieldRule::Object("")),
                 ("capture", _) => {
                     level.has_written = true;
-                    FoundMember::Walk(Fate::Replaced)
+                    PartAction::Walk(ValueAction::Replaced)
                 }
                 _ => keep,
             },
-            FieldRule::Array(at) if part.kind == Kind::Object => FoundMember::Inside(FieldRule::Object(at)),
-            FieldRule::Array(_) => leave_out,
+            FieldRule::Array(at) if part.kind == Kind::Object => PartAction::Inside(FieldRule::Object(at)),
+            FieldRule::Array(_) => skip,
             FieldRule::Values => {
                 if is_value {
                     keep
                 } else {
-                    leave_out
+                    skip
                 }
             }
             FieldRule::Seek { wanted, found, .. } => {
-                if name(part.name) == sought(*wanted) {
+                if name(part.name) == source_member(*wanted) {
                     *found = Some(part.span.value);
                 }
-                leave_out
+                skip
             }
             FieldRule::Object(at) => {
                 let verdict = verdict(fields.unwrap_or_default(), lowered, at, &name(part.name));
-                Self::of_verdict(verdict, part, level.has_written)
+                Self::action_for_verdict(verdict, part, level.has_written)
             }
         }
     }
 
-    fn of_verdict(verdict: FieldVerdict, part: &SplicePart<'_>, has_written: bool) -> FoundMember {
-        let keep = FoundMember::Walk(Fate::Keep(part.span.from));
+    fn action_for_verdict(verdict: FieldVerdict, part: &SplicePart<'_>, has_written: bool) -> PartAction {
+        let keep = PartAction::Walk(ValueAction::Keep(part.span.from));
         match (verdict, part.kind) {
             (FieldVerdict::Keep, _) | (FieldVerdict::Entry, Kind::Number | Kind::True | Kind::False) => keep,
-            (FieldVerdict::Object(at), Kind::Object) => FoundMember::Inside(FieldRule::Object(at)),
-            (FieldVerdict::Array(at), Kind::Array) => FoundMember::Inside(FieldRule::Array(at)),
-            (FieldVerdict::Lower(Below::Values), Kind::Object) => FoundMember::Inside(FieldRule::Values),
-            (FieldVerdict::Lower(Below::Prompt), Kind::String) if !has_written => FoundMember::Seek(Below::Prompt),
-            (FieldVerdict::Lower(Below::Label), _) if !has_written => FoundMember::Seek(Below::Label),
-            _ => FoundMember::Walk(Fate::LeaveOut),
+            (FieldVerdict::Object(at), Kind::Object) => PartAction::Inside(FieldRule::Object(at)),
+            (FieldVerdict::Array(at), Kind::Array) => PartAction::Inside(FieldRule::Array(at)),
+            (FieldVerdict::Lower(Below::Values), Kind::Object) => PartAction::Inside(FieldRule::Values),
+            (FieldVerdict::Lower(Below::Prompt), Kind::String) if !has_written => PartAction::Seek(Below::Prompt),
+            (FieldVerdict::Lower(Below::Label), _) if !has_written => PartAction::Seek(Below::Label),
+            _ => PartAction::Walk(ValueAction::Skip),
         }
     }
 
@@ -221,7 +221,7 @@ impl Lowering {
             FieldRule::Seek { wanted, found, part } => self.replace(event, wanted, found, part, out),
             FieldRule::Envelope => {
                 if !level.has_written {
-                    let out = level.container.part(out);
+                    let out = level.container.begin_part(out);
                     out.extend_from_slice(b"\"capture\":");
                     super::write_level(self.level, out);
                 }
@@ -230,7 +230,7 @@ impl Lowering {
             FieldRule::Object(_) | FieldRule::Array(_) | FieldRule::Values => {
                 let end = level.container.close(text, out);
                 if let Some(parent) = self.stack.last_mut() {
-                    let separator = parent.container.step_behind(text, end);
+                    let separator = parent.container.advance_past(text, end);
                     copy(text, end, separator, out);
                 }
             }
@@ -250,19 +250,19 @@ impl Lowering {
             written.extend_from_slice(id.as_bytes());
             written.push(b'"');
         }
-        let fate = if written.is_empty() {
-            Fate::LeaveOut
+        let action = if written.is_empty() {
+            ValueAction::Skip
         } else {
-            let out = level.container.part(out);
+            let out = level.container.begin_part(out);
             copy(text, part.from, part.value, out);
             out.extend_from_slice(&written);
-            Fate::Replaced
+            ValueAction::Replaced
         };
-        self.walking = Some(Walking { walk: ValueWalk::from(part.value), fate });
+        self.walking = Some(ValueInProgress { walk: ValueWalk::from(part.value), action });
     }
 }
 
 /// Returns the name of the sibling member from which a replacement is built.
-fn sought(below: Below) -> &'static str {
+fn source_member(below: Below) -> &'static str {
     if below == Below::Prompt { "kind" } else { "id" }
 }

@@ -50,11 +50,11 @@ impl Container {
     }
 
     /// Returns a copy positioned at the first part.
-    pub(super) fn again(&self) -> Self {
+    pub(super) fn rewound(&self) -> Self {
         Self { at: self.start + 1, empty: true, ..*self }
     }
 
-    /// Returns the next part. Call [`Self::step_behind`] after scanning its value.
+    /// Returns the next part. Call [`Self::advance_past`] after scanning its value.
     pub(super) fn next_part<'a>(&mut self, text: &'a str) -> Option<SplicePart<'a>> {
         let bytes = text.as_bytes();
         let from = self.at;
@@ -74,7 +74,7 @@ impl Container {
     }
 
     /// Advances past a value that ends at `end`. Returns the offset of the following comma or bracket.
-    pub(super) fn step_behind(&mut self, text: &str, end: usize) -> usize {
+    pub(super) fn advance_past(&mut self, text: &str, end: usize) -> usize {
         let bytes = text.as_bytes();
         let separator = json::skip_white_space(bytes, end);
         self.at = separator + usize::from(bytes.get(separator) == Some(&b','));
@@ -82,7 +82,7 @@ impl Container {
     }
 
     /// Writes a comma unless this is the first part in the output.
-    pub(super) fn part<'o>(&mut self, out: &'o mut Vec<u8>) -> &'o mut Vec<u8> {
+    pub(super) fn begin_part<'o>(&mut self, out: &'o mut Vec<u8>) -> &'o mut Vec<u8> {
         if !self.empty {
             out.push(b',');
         }

@@ -43,7 +43,7 @@ fn a_ceiling_at_or_above_the_level_changes_nothing() {
 }
 
 #[test]
-fn a_hop_never_claims_that_text_was_redacted() {
+fn lowering_never_yields_redacted() {
     use Capture::{Full, Metadata, None, Redacted};
     for (capture, ceiling, reached) in [
         (Full, Redacted, Metadata),
@@ -60,7 +60,7 @@ fn a_hop_never_claims_that_text_was_redacted() {
 }
 
 #[test]
-fn none_removes_data_and_writes_the_level_where_it_stood() {
+fn ceiling_none_removes_data_and_rewrites_capture_in_place() {
     for (members, left) in [
         (r#""data":{"a":1},"capture":"full","x":1"#, r#""capture":"none","x":1"#),
         (r#""capture":"full","data":{}"#, r#""capture":"none""#),
@@ -84,7 +84,7 @@ fn output_is_appended() {
 }
 
 #[test]
-fn a_type_without_annotations_loses_its_data_and_one_with_none_keeps_it() {
+fn unregistered_type_loses_its_data_and_metadata_only_type_keeps_it() {
     let members = r#""data":{"a":"free text"},"capture":"full""#;
     for kind in ["x.acme.session.blob", "tool.unheard", "message.user.submitted"] {
         let (_, text) = lower_text(&event(kind, members), Capture::Redacted);
@@ -98,7 +98,7 @@ fn a_type_without_annotations_loses_its_data_and_one_with_none_keeps_it() {
 }
 
 #[test]
-fn annotated_fields_go_and_other_bytes_stay() {
+fn annotated_fields_are_removed_and_other_bytes_kept() {
     for (kind, before, after) in [
         ("tool.completed", r#"{"result":{"a":[1]},"status": "ok" }"#, r#"{"status": "ok" }"#),
         ("tool.completed", r#"{"status":"ok","result_redacted":"r","result":1}"#, r#"{"status":"ok"}"#),
@@ -326,7 +326,7 @@ proptest! {
 }
 
 #[test]
-fn a_walk_in_slices_writes_the_same() {
+fn incremental_lowering_equals_single_pass() {
     let texts = [
         event(
             "tool.completed",
@@ -359,7 +359,7 @@ fn a_walk_in_slices_writes_the_same() {
 }
 
 #[test]
-fn what_goes_takes_its_comma_along_and_nothing_else() {
+fn removing_a_member_removes_only_it_and_its_comma() {
     for (before, after) in [
         (r#"{"result":1}"#, "{}"),
         (r#"{ "result" : 1 }"#, "{}"),

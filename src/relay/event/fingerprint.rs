@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_agree_and_neighbours_differ() {
+    fn fingerprint_depends_on_key_source_and_id() {
         let one = Fingerprinter::new();
         let print = one.fingerprint("source", "id");
         assert_eq!(one.clone().fingerprint("source", "id"), print);

@@ -70,12 +70,12 @@ impl From<JsonFault> for EventFault {
 pub struct Parser {
     /// The event without whitespace, if it contained line breaks.
     compacted: Vec<u8>,
-    judge: Judge,
+    validator: EventValidator,
 }
 
 /// Validates the members of a scanned object and holds the resulting attributes.
 #[derive(Debug)]
-struct Judge {
+struct EventValidator {
     fingerprinter: Fingerprinter,
     /// Whether events that break the schema are refused even if the reference relay accepts them.
     strict: bool,
@@ -102,8 +102,8 @@ impl Parser {
 
     pub(crate) fn with_strictness(fingerprinter: Fingerprinter, strict: bool) -> Self {
         let (members, text, extensions) = Default::default();
-        let judge = Judge { fingerprinter, strict, members, text, extensions, meta: EMPTY };
-        Self { compacted: Vec::new(), judge }
+        let validator = EventValidator { fingerprinter, strict, members, text, extensions, meta: EMPTY };
+        Self { compacted: Vec::new(), validator }
     }
 
     /// Parses and validates one event. The result borrows the parser and `source`; [`Batch::push`](super::Batch::push)
@@ -113,7 +113,7 @@ impl Parser {
     /// The first error found.
     pub fn parse<'a>(&'a mut self, source: &'a [u8]) -> Result<Event<'a>, EventFault> {
         self.reset();
-        let members = &mut self.judge.members;
+        let members = &mut self.validator.members;
         let mut root = json::scan_members(source, |member| members.push(member))?.root;
         if root.kind != Kind::Object {
             return Err(EventFault::NotAnObject);
@@ -123,19 +123,19 @@ impl Parser {
             members.clear();
             root = json::scan_members(&self.compacted, |member| members.push(member))?.root;
         }
-        self.judge.read(root)
+        self.validator.read(root)
     }
 
     /// Validates an object that has already been scanned.
     fn read_object<'a>(&'a mut self, root: json::Value<'a>, members: &[MemberSpan]) -> Result<Event<'a>, EventFault> {
         self.reset();
-        self.judge.members.extend_from_slice(members);
-        self.judge.read(root)
+        self.validator.members.extend_from_slice(members);
+        self.validator.read(root)
     }
 
     /// Clears the buffers and shrinks them to at most `KEPT_BYTES_MAX`.
     fn reset(&mut self) {
-        let Judge { members, text, extensions, meta, .. } = &mut self.judge;
+        let EventValidator { members, text, extensions, meta, .. } = &mut self.validator;
         *meta = EMPTY;
         members.clear();
         members.shrink_to(KEPT_BYTES_MAX / size_of::<MemberSpan>());
@@ -148,7 +148,7 @@ impl Parser {
     }
 }
 
-impl Judge {
+impl EventValidator {
     /// Validates `root`, whose members must already be in `self.members`.
     fn read<'a>(&'a mut self, root: json::Value<'a>) -> Result<Event<'a>, EventFault> {
         let mut reader = AttributeReader {
@@ -160,7 +160,7 @@ impl Judge {
         };
         if let Err(fault) = reader.read(&self.members) {
             let second_pass = if self.strict { Err(fault) } else { lenient::read(&mut reader, &self.members) };
-            second_pass.map_err(|fault| reader.refusal(&self.members, fault))?;
+            second_pass.map_err(|fault| reader.event_fault(&self.members, fault))?;
         }
         let Self { fingerprinter, text, extensions, meta, .. } = self;
         let event = Event { raw: root.text, text, meta, extensions };
@@ -174,7 +174,7 @@ impl Judge {
 impl Parser {
     /// Returns the buffers' total capacity in bytes.
     pub(super) fn kept_bytes(&self) -> usize {
-        let Judge { members, text, extensions, .. } = &self.judge;
+        let EventValidator { members, text, extensions, .. } = &self.validator;
         members.capacity() * size_of::<MemberSpan>()
             + self.compacted.capacity()
             + text.capacity()
@@ -197,7 +197,7 @@ const EMPTY: EventMeta = EventMeta {
 
 /// An attribute that the envelope defines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CoreAttributes {
+enum CoreAttribute {
     Text(Attribute),
     Aep,
     Time,
@@ -209,7 +209,7 @@ enum CoreAttributes {
     Data,
 }
 
-impl CoreAttributes {
+impl CoreAttribute {
     #[inline(always)]
     fn named(name: &str) -> Option<Self> {
         // Every member of every event gets here, and a second lookup slows admission by 2 %. Byte patterns compile to
@@ -266,13 +266,13 @@ impl CoreAttributes {
     }
 }
 
-const REQUIRED: [CoreAttributes; 6] = [
-    CoreAttributes::Aep,
-    CoreAttributes::Text(Attribute::Id),
-    CoreAttributes::Text(Attribute::Type),
-    CoreAttributes::Time,
-    CoreAttributes::Text(Attribute::Source),
-    CoreAttributes::Text(Attribute::Agent),
+const REQUIRED: [CoreAttribute; 6] = [
+    CoreAttribute::Aep,
+    CoreAttribute::Text(Attribute::Id),
+    CoreAttribute::Text(Attribute::Type),
+    CoreAttribute::Time,
+    CoreAttribute::Text(Attribute::Source),
+    CoreAttribute::Text(Attribute::Agent),
 ];
 
 /// An invalid attribute and the rule it violates.
@@ -301,7 +301,7 @@ impl AttributeReader<'_> {
         let mut seen = 0_u32;
         for member in members {
             let name = self.name_span(member).map_err(|rule| (self.shown_name(member), rule))?;
-            let Some(core) = CoreAttributes::named(self.resolve(name)) else {
+            let Some(core) = CoreAttribute::named(self.resolve(name)) else {
                 self.extension(name, member).map_err(|rule| (self.shown_name(member), rule))?;
                 continue;
             };
@@ -320,9 +320,9 @@ impl AttributeReader<'_> {
 
     /// Validates and stores a core attribute.
     #[inline(always)]
-    fn core(&mut self, core: CoreAttributes, member: &MemberSpan) -> Result<(), EventRule> {
+    fn core(&mut self, core: CoreAttribute, member: &MemberSpan) -> Result<(), EventRule> {
         match core {
-            CoreAttributes::Text(attribute) => {
+            CoreAttribute::Text(attribute) => {
                 let span = self.string(member, TEXT)?;
                 if span.len == 0 {
                     return Err(TEXT);
@@ -334,28 +334,28 @@ impl AttributeReader<'_> {
                     )?;
                 }
             }
-            CoreAttributes::Aep => {
+            CoreAttribute::Aep => {
                 const RULE: EventRule = "must be \"0.1\"";
                 self.check(member, RULE, |text| text == "0.1")?;
             }
-            CoreAttributes::Time => {
+            CoreAttribute::Time => {
                 self.check(member, "must be an RFC 3339 date-time with a zone", is_date_time)?;
             }
-            CoreAttributes::Traceparent => {
+            CoreAttribute::Traceparent => {
                 self.check(member, "must be a W3C traceparent", is_traceparent)?;
             }
-            CoreAttributes::Seq => self.meta.seq = Some(self.position(member)?),
-            CoreAttributes::Epoch => self.meta.epoch = self.position(member)?,
-            CoreAttributes::Severity => {
+            CoreAttribute::Seq => self.meta.seq = Some(self.position(member)?),
+            CoreAttribute::Epoch => self.meta.epoch = self.position(member)?,
+            CoreAttribute::Severity => {
                 const RULE: EventRule = "must be debug, info, notice, warning, error or critical";
-                self.meta.severity = self.word(member, RULE)?;
+                self.meta.severity = self.parse_level(member, RULE)?;
             }
-            CoreAttributes::Capture => {
+            CoreAttribute::Capture => {
                 const RULE: EventRule = "must be none, metadata, redacted or full";
-                self.meta.capture = self.word(member, RULE)?;
+                self.meta.capture = self.parse_level(member, RULE)?;
             }
-            CoreAttributes::Data if member.kind == Kind::Object => {}
-            CoreAttributes::Data => return Err("must be an object"),
+            CoreAttribute::Data if member.kind == Kind::Object => {}
+            CoreAttribute::Data => return Err("must be an object"),
         }
         Ok(())
     }
@@ -393,16 +393,16 @@ impl AttributeReader<'_> {
 
     /// Checks the attributes that the event's scope requires or forbids.
     #[inline(always)]
-    fn scope(&self, seen: u32) -> Result<(), (CoreAttributes, EventRule)> {
-        const SESSION: CoreAttributes = CoreAttributes::Text(Attribute::Session);
-        let has = |core: CoreAttributes| seen & core.bit() != 0;
+    fn scope(&self, seen: u32) -> Result<(), (CoreAttribute, EventRule)> {
+        const SESSION: CoreAttribute = CoreAttribute::Text(Attribute::Session);
+        let has = |core: CoreAttribute| seen & core.bit() != 0;
         match self.meta.scope {
             Scope::Agent => {
                 let forbidden = [
                     SESSION,
-                    CoreAttributes::Text(Attribute::Run),
-                    CoreAttributes::Text(Attribute::Step),
-                    CoreAttributes::Seq,
+                    CoreAttribute::Text(Attribute::Run),
+                    CoreAttribute::Text(Attribute::Step),
+                    CoreAttribute::Seq,
                 ];
                 match forbidden.into_iter().find(|&core| has(core)) {
                     Some(core) => Err((core, "forbidden in agent.* events")),
@@ -410,9 +410,9 @@ impl AttributeReader<'_> {
                 }
             }
             _ if !has(SESSION) => Err((SESSION, "required by this event type")),
-            Scope::Session if !has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "required by this event type")),
-            Scope::Command if has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "forbidden in commands")),
-            Scope::Routed if has(CoreAttributes::Seq) => Err((CoreAttributes::Seq, "forbidden in attention.routed")),
+            Scope::Session if !has(CoreAttribute::Seq) => Err((CoreAttribute::Seq, "required by this event type")),
+            Scope::Command if has(CoreAttribute::Seq) => Err((CoreAttribute::Seq, "forbidden in commands")),
+            Scope::Routed if has(CoreAttribute::Seq) => Err((CoreAttribute::Seq, "forbidden in attention.routed")),
             Scope::Session | Scope::Command | Scope::Routed => Ok(()),
         }
     }
@@ -424,7 +424,7 @@ impl AttributeReader<'_> {
     }
 
     #[inline(always)]
-    fn word<T: std::str::FromStr>(&mut self, member: &MemberSpan, rule: EventRule) -> Result<T, EventRule> {
+    fn parse_level<T: std::str::FromStr>(&mut self, member: &MemberSpan, rule: EventRule) -> Result<T, EventRule> {
         let span = self.string(member, rule)?;
         self.resolve(span).parse().map_err(|_| rule)
     }
@@ -485,7 +485,7 @@ impl AttributeReader<'_> {
 
     /// Builds the error for an invalid object: `Undotted` if its `type` has no dot, or else `Invalid` with its `id`.
     #[cold]
-    fn refusal(&self, members: &[MemberSpan], (attribute, rule): RuleFault) -> EventFault {
+    fn event_fault(&self, members: &[MemberSpan], (attribute, rule): RuleFault) -> EventFault {
         let is_dotted = |kind: &str| match json::unescape(kind) {
             Ok(kind) => kind.contains('.'),
             Err(_) => kind.contains('.'),

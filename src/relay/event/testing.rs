@@ -2,8 +2,8 @@
 
 use crate::relay::event::{Event, Fingerprinter, Parser};
 
-/// Calls `look` with an event that has these JSON members, plus defaults for `aep`, `id`, `time`, `source` and `agent`.
-pub(in crate::relay) fn with_event<R>(members: &str, look: impl FnOnce(Event<'_>) -> R) -> R {
+/// Calls `inspect` with an event that has these JSON members, plus defaults for `aep`, `id`, `time`, `source` and `agent`.
+pub(in crate::relay) fn with_event<R>(members: &str, inspect: impl FnOnce(Event<'_>) -> R) -> R {
     let mut text = format!("{{{members}");
     for (name, member) in [
         ("aep", r#""aep":"0.1""#),
@@ -18,14 +18,14 @@ pub(in crate::relay) fn with_event<R>(members: &str, look: impl FnOnce(Event<'_>
         }
     }
     text.push('}');
-    parsed(text.as_bytes(), look)
+    parsed(text.as_bytes(), inspect)
 }
 
-/// Parses `text` and calls `look` with the event.
-pub(in crate::relay) fn parsed<R>(text: &[u8], look: impl FnOnce(Event<'_>) -> R) -> R {
+/// Parses `text` and calls `inspect` with the event.
+pub(in crate::relay) fn parsed<R>(text: &[u8], inspect: impl FnOnce(Event<'_>) -> R) -> R {
     let mut parser = Parser::new(Fingerprinter::new());
     match parser.parse(text) {
-        Ok(event) => look(event),
+        Ok(event) => inspect(event),
         Err(fault) => panic!("{}: {fault}", text.escape_ascii()),
     }
 }

@@ -95,7 +95,7 @@ fn defaults() {
 }
 
 #[test]
-fn each_rule_takes_the_right_and_names_the_attribute_of_the_wrong() {
+fn each_rule_accepts_valid_values_and_names_invalid_attributes() {
     let traceparent = "\"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\"";
     for (name, right, wrong) in [
         ("aep", "\"0.1\"", &["\"0.2\"", "\"\"", "0.1", "null", "\"0.1 \""][..]),
@@ -195,7 +195,7 @@ fn repeated_members_are_refused_after_unescaping() {
 }
 
 #[test]
-fn escaped_names_and_values_mean_what_they_stand_for() {
+fn escaped_names_and_values_are_unescaped() {
     let text = r#"{"\u0061ep":"\u0030.1","id":"\"q\"","t\u0079pe":"tool\u002ecompleted","time":"2026-07-03T10:00:00\u005a","source":"s","agent":"\u00e9","session":"a\nb","seq":1,"z\u006fne":"\t","severity":"\u0069nfo"}"#;
     let batch = batch_of(text);
     let event = batch.event(0);
@@ -275,7 +275,7 @@ fn byte_order_mark_nul_utf8_and_depth_are_named() {
 }
 
 #[test]
-fn what_is_no_event_is_told_apart() {
+fn non_objects_and_undotted_types_have_distinct_errors() {
     for text in ["[]", "[{}]", "1", "\"tool.completed\"", "true", "null"] {
         assert_eq!(fault(text), EventFault::NotAnObject, "{text}");
     }
@@ -315,14 +315,14 @@ fn a_refused_event_keeps_its_id() {
 }
 
 #[test]
-fn a_long_name_is_not_repeated_whole() {
+fn errors_truncate_long_member_names() {
     let name = "é".repeat(100_000);
     let fault = fault(&event_with(&name, "1"));
     assert!(fault.to_string().len() < 400, "{}", fault.to_string().len());
 }
 
 #[test]
-fn every_cut_of_an_event_is_refused_as_json() {
+fn every_truncated_event_is_a_json_error() {
     let text = event_with("data", "{\"a\":[1,\"\\u00e9€\",null]}");
     let mut parser = parser();
     for end in 0..text.len() {
@@ -372,7 +372,7 @@ fn fingerprints_follow_source_and_id_alone() {
 }
 
 #[test]
-fn buffers_of_a_huge_event_are_given_back() {
+fn parser_buffers_shrink_after_a_huge_event() {
     let mut parser = parser();
     let many: String = (0..200_000).map(|number| format!("\"z{number}\":1,")).collect();
     let text = event_with("seq", "1").replacen('{', &format!("{{\n{many}"), 1);
@@ -455,7 +455,7 @@ proptest! {
 
     /// `simd-json` may reject more (wide numbers, lone surrogates), but never less.
     #[test]
-    fn what_simd_json_takes_is_json(text in noisy_event()) {
+    fn json_accepted_by_simd_json_is_accepted(text in noisy_event()) {
         let mut scratch = text.clone().into_bytes();
         if simd_json::to_tape(&mut scratch).is_ok() {
             prop_assert!(!matches!(parser().parse(text.as_bytes()), Err(EventFault::Json(_))), "{}", text);

@@ -133,7 +133,7 @@ impl GrantList {
                     Some(any) => any.contains(session),
                     None => {
                         filter.texts.len() == usize::from(agents.is_some())
-                            && covers_but_for_texts(filter, &Filter::everything())
+                            && covers_ignoring_texts(filter, &Filter::everything())
                     }
                 }
         })
@@ -227,11 +227,11 @@ impl GrantEntry {
 
 /// Returns whether every event that matches `narrow` also matches `wide`.
 fn covers(wide: &Filter, narrow: &Filter) -> bool {
-    covers_but_for_texts(wide, narrow)
+    covers_ignoring_texts(wide, narrow)
         && wide.texts.iter().all(|(attribute, any)| narrow.texts(*attribute).is_some_and(|some| includes(any, some)))
 }
 
-fn covers_but_for_texts(wide: &Filter, narrow: &Filter) -> bool {
+fn covers_ignoring_texts(wide: &Filter, narrow: &Filter) -> bool {
     let scalars = |any: &Scalars, some: &Scalars| {
         includes(&any.texts, &some.texts)
             && includes(&any.integers, &some.integers)

@@ -1,6 +1,6 @@
 //! An index that finds the filters an event may match. The caller must still evaluate these candidates.
 //!
-//! Each filter is indexed by the most selective attribute it restricts: one of `PINS`, then an extension attribute,
+//! Each filter is indexed by the most selective attribute it restricts: one of `INDEXED_ATTRIBUTES`, then an extension attribute,
 //! then `type`. Any other filter is a candidate for every event. A filter is indexed under each listed value, but found
 //! at most once per event: an event has one value per attribute, and a canonical [`Kinds`](super::Kinds) covers a type
 //! at most once. An event costs one lookup per attribute in use, plus its candidates.
@@ -26,7 +26,7 @@ use crate::relay::filter::{Filter, Scalars};
 use prefixes::SessionPrefixes;
 
 /// The indexed string attributes, most selective first.
-const PINS: [Attribute; 8] = [
+const INDEXED_ATTRIBUTES: [Attribute; 8] = [
     Attribute::Session,
     Attribute::Id,
     Attribute::Cause,
@@ -40,8 +40,8 @@ const PINS: [Attribute; 8] = [
 /// An index from events to the targets whose filters may match them.
 #[derive(Debug)]
 pub struct Index<T> {
-    /// One table for each of [`PINS`].
-    attributes: [Buckets<Arc<str>, T>; PINS.len()],
+    /// One table for each of [`INDEXED_ATTRIBUTES`].
+    attributes: [Buckets<Arc<str>, T>; INDEXED_ATTRIBUTES.len()],
     /// The session prefixes of read grants.
     session_prefixes: SessionPrefixes<T>,
     /// By attribute name. Empty tables are removed.
@@ -79,7 +79,7 @@ impl<T: Copy + Ord> Index<T> {
         if filter.is_unsatisfiable() {
             return 0;
         }
-        if let Some(any) = PINS.into_iter().find_map(|attribute| filter.texts(attribute)) {
+        if let Some(any) = INDEXED_ATTRIBUTES.into_iter().find_map(|attribute| filter.texts(attribute)) {
             return any.len() * entry;
         }
         if let Some((_, any)) = filter.extensions().next() {
@@ -104,7 +104,7 @@ impl<T: Copy + Ord> Index<T> {
         if let Some(grants) = selective_grants(filter) {
             return grants.entries().iter().for_each(|grant| self.change_grant(grant, target, change));
         }
-        for (attribute, table) in PINS.into_iter().zip(&mut self.attributes) {
+        for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&mut self.attributes) {
             if let Some(any) = filter.texts(attribute) {
                 for value in any {
                     table.change(value, target, change);
@@ -155,7 +155,7 @@ impl<T: Copy + Ord> Index<T> {
     /// Calls `found` with the target of every entry whose key matches the event.
     pub fn candidates(&self, event: &Event<'_>, found: &mut impl FnMut(T)) {
         self.everything.each(found);
-        for (attribute, table) in PINS.into_iter().zip(&self.attributes) {
+        for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&self.attributes) {
             if !table.is_empty()
                 && let Some(value) = event.attribute(attribute)
             {
@@ -238,8 +238,8 @@ impl<T> Default for ExtensionTable<T> {
 /// Returns a filter's read grants if each of them has a more selective key than the filter itself.
 fn selective_grants(filter: &Filter) -> Option<&GrantList> {
     let rank = |filter: &Filter| {
-        let pins = PINS.into_iter().map(|attribute| filter.texts(attribute).is_some());
-        pins.chain([filter.extensions().next().is_some(), filter.kinds().is_some()]).take_while(|has| !has).count()
+        let keys = INDEXED_ATTRIBUTES.into_iter().map(|attribute| filter.texts(attribute).is_some());
+        keys.chain([filter.extensions().next().is_some(), filter.kinds().is_some()]).take_while(|has| !has).count()
     };
     let rank_of_grant = |grant: &GrantEntry| if grant.sessions.is_some() { 0 } else { rank(&grant.filter) };
     filter.grants().filter(|grants| grants.entries().iter().all(|grant| rank_of_grant(grant) < rank(filter)))

@@ -14,8 +14,8 @@
 pub(crate) mod grants;
 pub mod index;
 
+mod display;
 mod parse;
-mod words;
 
 use std::sync::Arc;
 
@@ -215,7 +215,7 @@ impl Kinds {
         // After sorting, the strings that a prefix covers follow it directly.
         prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_ref()));
         let mut kinds = Self { exact: Box::default(), prefixes: prefixes.into() };
-        kinds.exact = ascending(exact.into_iter().filter(|kind| !kinds.has_prefix_of(kind)).collect());
+        kinds.exact = sorted_unique(exact.into_iter().filter(|kind| !kinds.has_prefix_of(kind)).collect());
         kinds
     }
 
@@ -299,7 +299,7 @@ impl Scalars {
 }
 
 /// Sorts and deduplicates an any-of list.
-fn ascending<V: Ord>(mut values: Vec<V>) -> Box<[V]> {
+fn sorted_unique<V: Ord>(mut values: Vec<V>) -> Box<[V]> {
     values.sort_unstable();
     values.dedup();
     values.into()

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{CAPTURES_ALL, Filter, FilterFault, Kinds, SEVERITIES_ALL, Scalars, Texts, ascending};
+use super::{CAPTURES_ALL, Filter, FilterFault, Kinds, SEVERITIES_ALL, Scalars, Texts, sorted_unique};
 use crate::relay::event::{ATTRIBUTES, Attribute, Capture, Severity, is_extension_name, loose};
 use crate::wire::json::{self, Kind, Value};
 
@@ -93,7 +93,7 @@ impl ScalarBudget {
 
 /// The rules parsed so far. `None` means that the key has not occurred.
 #[derive(Default)]
-struct Draft {
+struct FilterBuilder {
     severities: Option<u8>,
     captures: Option<u8>,
     epochs: Option<Box<[u64]>>,
@@ -106,29 +106,29 @@ struct Draft {
 
 /// Reads a subscription's filter.
 pub(super) fn filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, FilterFault> {
-    read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: false }).map(Draft::finish)
+    read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: false }).map(FilterBuilder::finish)
 }
 
 /// Reads a grant's filter. Returns its rule for `session`, which may have prefixes, apart from the other rules.
 pub(super) fn grant(value: Value<'_>, scalars_max: usize) -> Result<(Option<Kinds>, Filter), FilterFault> {
-    let draft = read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: true })?;
-    Ok((draft.sessions.clone(), draft.finish()))
+    let builder = read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: true })?;
+    Ok((builder.sessions.clone(), builder.finish()))
 }
 
-fn read(value: Value<'_>, mut budget: ScalarBudget) -> Result<Draft, FilterFault> {
+fn read(value: Value<'_>, mut budget: ScalarBudget) -> Result<FilterBuilder, FilterFault> {
     if value.kind != Kind::Object {
         return Err(FilterFault::Invalid(NOT_AN_OBJECT.into()));
     }
-    let mut draft = Draft::default();
+    let mut builder = FilterBuilder::default();
     for member in value.members() {
         let name = json::unescape(member.name)
             .map_err(|_| FilterFault::Invalid("filter: a key contains invalid Unicode (a lone surrogate)".into()))?;
-        draft.add(&name, member.value, &mut budget)?;
+        builder.add(&name, member.value, &mut budget)?;
     }
-    Ok(draft)
+    Ok(builder)
 }
 
-impl Draft {
+impl FilterBuilder {
     fn add(&mut self, name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<(), FilterFault> {
         let key = FilterKey::of(name).ok_or_else(|| invalid(name, "events cannot be filtered by this attribute"))?;
         let repeated = match key {
@@ -145,7 +145,7 @@ impl Draft {
                     _ => literals.filter_map(Literal::text).collect(),
                 };
                 match self.texts.get_mut(attribute as usize) {
-                    Some(slot) => slot.replace((attribute, ascending(any))).is_some(),
+                    Some(slot) => slot.replace((attribute, sorted_unique(any))).is_some(),
                     None => false,
                 }
             }
@@ -218,13 +218,13 @@ fn scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result
         Kind::False => Literal::Boolean(false),
         Kind::Null => return Err(invalid(name, "must not be null")),
         Kind::Array => return Err(invalid(name, "a filter's array of values must not contain another array")),
-        Kind::Object if budget.is_grant => spelled_out(name, value)?,
+        Kind::Object if budget.is_grant => exact_or_prefix(name, value)?,
         Kind::Object => return Err(invalid(name, "must be a string, a number, a boolean, or an array of them")),
     })
 }
 
 /// Reads `{"exact": text}` or `{"prefix": text}`, the forms in which a grant holds text that may contain `*`.
-fn spelled_out<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>, FilterFault> {
+fn exact_or_prefix<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>, FilterFault> {
     let mut members = value.members();
     let only = members.next().filter(|_| members.next().is_none());
     // Text with a NUL could equal the match key of a number.
@@ -279,7 +279,7 @@ fn epochs(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Box
         Literal::Integer(integer) => u64::try_from(integer).ok(),
         _ => None,
     });
-    Ok(ascending(values.collect()))
+    Ok(sorted_unique(values.collect()))
 }
 
 fn any_scalars(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<Scalars, FilterFault> {
@@ -291,7 +291,7 @@ fn any_scalars(name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Resul
             other => texts.push(other.match_text()),
         }
     }
-    Ok(Scalars { texts: ascending(texts), integers: ascending(integers), booleans: ascending(booleans) })
+    Ok(Scalars { texts: sorted_unique(texts), integers: sorted_unique(integers), booleans: sorted_unique(booleans) })
 }
 
 /// Returns the bit set of the levels in a scalar or list. Unknown names are ignored.

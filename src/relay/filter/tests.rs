@@ -220,7 +220,7 @@ fn invalid_filters_name_their_key() {
 }
 
 #[test]
-fn what_is_no_json_object_is_invalid() {
+fn non_object_filters_are_invalid() {
     for text in ["", " ", "[]", "null", "5", "\"type\"", "{", "{}{}", "{\"a\":1,}", "\u{feff}{}", "{\"\\ud800\":1}"] {
         assert!(refused(text).starts_with("filter: "), "{text}");
     }
@@ -236,7 +236,7 @@ fn what_is_no_json_object_is_invalid() {
 }
 
 #[test]
-fn a_refusal_does_not_repeat_a_long_key() {
+fn errors_truncate_long_filter_keys() {
     let detail = refused(&format!("{{\"{}\":1}}", "é".repeat(100_000)));
     assert!(detail.len() < 200, "{}", detail.len());
 }
@@ -252,7 +252,7 @@ fn scalars_are_bounded() {
 }
 
 #[test]
-fn filters_that_say_the_same_are_equal() {
+fn equivalent_filters_are_equal() {
     let hasher = RandomState::new();
     for (a, b) in [
         (r#"{"agent":"a","run":"b"}"#, r#"{"run":["b","b"], "agent":["a"]}"#),
@@ -389,7 +389,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(text in prop::collection::vec(any::<u8>(), 0..64)) {
+    fn arbitrary_bytes_never_panic(text in prop::collection::vec(any::<u8>(), 0..64)) {
         let _ = Filter::parse(&text, 4);
     }
 }

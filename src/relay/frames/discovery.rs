@@ -42,7 +42,7 @@ mod tests {
     use super::{document, hello};
 
     #[test]
-    fn both_are_json_and_share_their_capabilities() {
+    fn document_and_hello_are_json_with_equal_capabilities() {
         let document: serde_json::Value = serde_json::from_str(&document(7)).unwrap();
         let hello: serde_json::Value = serde_json::from_str(&hello("ab12", 7)).unwrap();
         assert_eq!(document["capabilities"], hello["capabilities"]);

@@ -38,19 +38,19 @@ fn write_event(out: &mut dyn Outbox, lane: Lane, event: &Event<'_>, frame: &[u8]
 
 /// The current event, lowered to one capture level.
 #[derive(Debug, Default)]
-struct Form {
-    made: bool,
+struct LoweredForm {
+    is_complete: bool,
     /// Whether `bytes` differs from the event as received.
     rewritten: bool,
     bytes: Vec<u8>,
     /// The incremental rewrite in progress.
-    under_way: Option<Box<Lowering>>,
+    in_progress: Option<Box<Lowering>>,
 }
 
-impl Form {
-    fn forget(&mut self) {
-        self.made = false;
-        self.under_way = None;
+impl LoweredForm {
+    fn clear(&mut self) {
+        self.is_complete = false;
+        self.in_progress = None;
     }
 }
 
@@ -60,8 +60,8 @@ pub type Arrived = (CoreId, u64);
 /// An encoder that caches the current event's frames and reuses its buffers.
 #[derive(Debug, Default)]
 pub struct Frames {
-    to_none: Form,
-    to_metadata: Form,
+    to_none: LoweredForm,
+    to_metadata: LoweredForm,
     frame: Vec<u8>,
     /// The event that `prepare` is lowering.
     prepared: Option<Arrived>,
@@ -74,8 +74,8 @@ impl Frames {
     /// Clears the cache for a new event. Lowered forms are kept if `prepare` built them for `arrived`.
     pub fn next_event(&mut self, arrived: Option<Arrived>) {
         if self.prepared.take().is_none_or(|prepared| Some(prepared) != arrived) {
-            self.to_none.forget();
-            self.to_metadata.forget();
+            self.to_none.clear();
+            self.to_metadata.clear();
         }
         self.runs = [[None; CEILINGS]; BINDINGS];
         self.cursor_runs.clear();
@@ -89,20 +89,20 @@ impl Frames {
             self.prepared = Some(arrived);
         }
         let Some((form, target)) = self.form(event, ceiling) else { return true };
-        if !form.made {
-            let mut lowering = form.under_way.take().unwrap_or_else(|| {
+        if !form.is_complete {
+            let mut lowering = form.in_progress.take().unwrap_or_else(|| {
                 form.bytes.clear();
                 Box::new(Lowering::begin(event, target, &mut form.bytes))
             });
-            form.made = lowering.walk(event, budget, &mut form.bytes);
+            form.is_complete = lowering.walk(event, budget, &mut form.bytes);
             form.rewritten = true;
-            form.under_way = (!form.made).then_some(lowering);
+            form.in_progress = (!form.is_complete).then_some(lowering);
         }
-        form.made
+        form.is_complete
     }
 
     /// Returns the cache slot and level for `ceiling`, or `None` if the event is within it.
-    fn form(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut Form, Capture)> {
+    fn form(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut LoweredForm, Capture)> {
         match ceiling {
             _ if event.capture() <= ceiling => None,
             Capture::None => Some((&mut self.to_none, Capture::None)),
@@ -165,10 +165,10 @@ impl Frames {
         match self.form(event, ceiling) {
             None => event.raw(),
             Some((form, target)) => {
-                if !form.made {
+                if !form.is_complete {
                     form.bytes.clear();
                     form.rewritten = capture::lower(event, target, &mut form.bytes) != Lowered::Unchanged;
-                    form.made = true;
+                    form.is_complete = true;
                 }
                 if form.rewritten { &form.bytes } else { event.raw() }
             }

@@ -3,7 +3,7 @@
 //! This pass runs only after the schema check has failed, so valid events do not pay for it. It records which
 //! attributes the schema does not allow, because a capture ceiling must remove them.
 
-use super::{AttributeReader, CoreAttributes, EMPTY, EventRule, REPEATED, REQUIRED, RuleFault, TEXT};
+use super::{AttributeReader, CoreAttribute, EMPTY, EventRule, REPEATED, REQUIRED, RuleFault, TEXT};
 use crate::relay::event::grammar::{is_dotted_name, is_extension_name};
 use crate::relay::event::{Attribute, Event, Extension, ExtensionValue, Scalar, Scope, Span, loose};
 use crate::wire::json::{Kind, MemberSpan, Value};
@@ -14,7 +14,7 @@ const SEQ_RULE: EventRule = "must be a whole number from 0 to 2^63-1";
 /// Returns whether the event's attribute `name` may stay when a capture ceiling lowers the event.
 pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool {
     event.meta.conforms
-        || match CoreAttributes::named(name) {
+        || match CoreAttribute::named(name) {
             Some(core) => event.meta.disallowed & core.bit() == 0,
             None => match event.extension(name) {
                 Some(Scalar::Text(text)) => loose::scalar_of_key(text).is_none(),
@@ -33,7 +33,7 @@ pub(super) fn read(reader: &mut AttributeReader<'_>, members: &[MemberSpan]) -> 
     let mut seen = 0_u32;
     for member in members {
         let name = reader.name_span(member).unwrap_or_else(|_| reader.raw_span(member.name_start, member.name_end));
-        let Some(core) = CoreAttributes::named(reader.resolve(name)) else {
+        let Some(core) = CoreAttribute::named(reader.resolve(name)) else {
             let value = extension_value(reader, name, member);
             reader.extensions.push(Extension { name, value });
             continue;
@@ -53,7 +53,7 @@ pub(super) fn read(reader: &mut AttributeReader<'_>, members: &[MemberSpan]) -> 
     match reader.meta.scope {
         Scope::Routed if reader.meta.seq.is_some() => reader.meta.scope = Scope::Session,
         Scope::Agent => {
-            let of_a_run = CoreAttributes::Text(Attribute::Run).bit() | CoreAttributes::Text(Attribute::Step).bit();
+            let of_a_run = CoreAttribute::Text(Attribute::Run).bit() | CoreAttribute::Text(Attribute::Step).bit();
             reader.meta.disallowed |= of_a_run;
             seen &= !of_a_run;
         }
@@ -65,7 +65,7 @@ pub(super) fn read(reader: &mut AttributeReader<'_>, members: &[MemberSpan]) -> 
 /// Accepts a value that broke `rule` of the schema, if the reference relay accepts it.
 fn tolerate(
     reader: &mut AttributeReader<'_>,
-    core: CoreAttributes,
+    core: CoreAttribute,
     member: &MemberSpan,
     rule: EventRule,
 ) -> Result<(), EventRule> {
@@ -73,29 +73,27 @@ fn tolerate(
     let is_text = value.raw_string().is_some_and(|text| !text.is_empty());
     let ordinal = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
     match core {
-        CoreAttributes::Aep | CoreAttributes::Severity | CoreAttributes::Capture => return Err(rule),
+        CoreAttribute::Aep | CoreAttribute::Severity | CoreAttribute::Capture => return Err(rule),
         // The schema check has stored the type, and an unknown category has the default scope.
-        CoreAttributes::Text(Attribute::Type) if value.string().is_some_and(|kind| is_dotted_name(&kind)) => {}
-        CoreAttributes::Text(Attribute::Type) => return Err(TYPE_RULE),
-        CoreAttributes::Time | CoreAttributes::Text(Attribute::Id | Attribute::Source | Attribute::Agent)
-            if !is_text =>
-        {
+        CoreAttribute::Text(Attribute::Type) if value.string().is_some_and(|kind| is_dotted_name(&kind)) => {}
+        CoreAttribute::Text(Attribute::Type) => return Err(TYPE_RULE),
+        CoreAttribute::Time | CoreAttribute::Text(Attribute::Id | Attribute::Source | Attribute::Agent) if !is_text => {
             return Err(TEXT);
         }
-        CoreAttributes::Time => {}
-        CoreAttributes::Text(Attribute::Session) if value.kind != Kind::String => return Err("must be a string"),
-        CoreAttributes::Text(attribute) => {
+        CoreAttribute::Time => {}
+        CoreAttribute::Text(Attribute::Session) if value.kind != Kind::String => return Err("must be a string"),
+        CoreAttribute::Text(attribute) => {
             reader.meta.attributes[attribute as usize] = match_text(reader, member);
             if !is_text && attribute != Attribute::Session {
                 reader.meta.disallowed |= core.bit();
             }
         }
-        CoreAttributes::Seq => reader.meta.seq = Some(ordinal(loose::whole_number(value.text)).ok_or(SEQ_RULE)?),
-        CoreAttributes::Epoch => match ordinal(value.floor()) {
+        CoreAttribute::Seq => reader.meta.seq = Some(ordinal(loose::whole_number(value.text)).ok_or(SEQ_RULE)?),
+        CoreAttribute::Epoch => match ordinal(value.floor()) {
             Some(epoch) => reader.meta.epoch = epoch,
             None => reader.meta.disallowed |= core.bit(),
         },
-        CoreAttributes::Traceparent | CoreAttributes::Data => reader.meta.disallowed |= core.bit(),
+        CoreAttribute::Traceparent | CoreAttribute::Data => reader.meta.disallowed |= core.bit(),
     }
     Ok(())
 }

@@ -30,8 +30,8 @@ enum ParseStage {
     SeekingBreaks(usize),
     Compacting(usize),
     ScanningCompacted,
-    Through,
-    CompactedThrough,
+    Done,
+    DoneCompacted,
 }
 
 impl SlicedParse {
@@ -40,17 +40,17 @@ impl SlicedParse {
     /// # Errors
     /// The source is not valid JSON or not an object.
     pub fn walk(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventFault> {
-        let walked = self.go_on(source, budget);
+        let walked = self.advance(source, budget);
         if let Err(fault) = &walked {
             self.fault = Some(fault.clone());
         }
         walked
     }
 
-    fn go_on(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventFault> {
+    fn advance(&mut self, source: &[u8], budget: &mut usize) -> Result<bool, EventFault> {
         loop {
             self.stage = match self.stage {
-                ParseStage::Through | ParseStage::CompactedThrough => return Ok(true),
+                ParseStage::Done | ParseStage::DoneCompacted => return Ok(true),
                 _ if *budget == 0 => return Ok(false),
                 ParseStage::Scanning => {
                     if !self.scan.walk(source, budget)? {
@@ -77,7 +77,7 @@ impl SlicedParse {
                     if !self.scan.walk(&self.compacted, budget)? {
                         return Ok(false);
                     }
-                    ParseStage::CompactedThrough
+                    ParseStage::DoneCompacted
                 }
             };
         }
@@ -91,7 +91,7 @@ impl SlicedParse {
         if memchr2(b'\r', b'\n', piece).is_some() {
             ParseStage::Compacting(object.start)
         } else if end == object.end {
-            ParseStage::Through
+            ParseStage::Done
         } else {
             ParseStage::SeekingBreaks(end)
         }
@@ -107,7 +107,7 @@ impl Parser {
         if let Some(fault) = &sliced.fault {
             return Err(fault.clone());
         }
-        let text = if matches!(sliced.stage, ParseStage::CompactedThrough) { &sliced.compacted } else { source };
+        let text = if matches!(sliced.stage, ParseStage::DoneCompacted) { &sliced.compacted } else { source };
         let (document, members) = sliced.scan.finish(text)?;
         self.read_object(document.root, members)
     }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_come_to_what_one_go_comes_to() {
+    fn incremental_parse_equals_single_pass() {
         let rest = r#""type":"run.started","time":"2026-01-01T00:00:00Z","source":"s","agent":"a","session":"ü","seq":12345678"#;
         let data =
             r#"{"a b":[ 1 , " \" " , {"c":-1.5e10}, [[],{}] ],"text":"long enough for a few slices","u":"\ud800"}"#;

@@ -28,7 +28,7 @@ fn index_of(filters: &[&str]) -> Index<usize> {
 const EVENT: &str = r#""type":"tool.a.b","session":"s","seq":1,"agent":"a","run":"r","step":"t","tenant":"x","n":5"#;
 
 #[test]
-fn the_most_selective_pin_decides() {
+fn filters_are_indexed_by_their_most_selective_attribute() {
     // Each filter matches the event only in its most selective attribute, or only in the others.
     let index = index_of(&[
         r#"{"session":"s","agent":"no","type":"no.*"}"#,
@@ -45,7 +45,7 @@ fn the_most_selective_pin_decides() {
 }
 
 #[test]
-fn any_of_pins_are_entered_under_each_value_and_met_once() {
+fn any_of_filters_are_indexed_under_each_value_and_found_once() {
     let index = index_of(&[
         r#"{"session":["a","s","b"]}"#,
         r#"{"tenant":["y","x",1]}"#,
@@ -78,7 +78,7 @@ fn all_prefixes_of_a_type_are_found_past_their_neighbours() {
 }
 
 #[test]
-fn a_type_of_a_million_tokens_is_no_walk() {
+fn prefix_lookup_handles_a_type_of_a_million_tokens() {
     let mut index = index_of(&[r#"{"type":"tool.*"}"#, r#"{"type":"tool.a.a.a.*"}"#, r#"{"type":"tool.a.b.*"}"#]);
     index.insert(&filter(&format!(r#"{{"type":"tool.{}b.*"}}"#, "a.".repeat(100_000))), 9);
     let long = format!(r#""type":"tool{}","session":"s","seq":1"#, ".a".repeat(1_000_000));
@@ -86,7 +86,7 @@ fn a_type_of_a_million_tokens_is_no_walk() {
 }
 
 #[test]
-fn a_filter_that_matches_nothing_is_not_entered() {
+fn unsatisfiable_filters_are_not_indexed() {
     assert!(index_of(&[r#"{"session":5}"#, r#"{"severity":"fatal"}"#]).is_empty());
 }
 
@@ -128,7 +128,7 @@ fn insertions_are_counted() {
 }
 
 #[test]
-fn memory_returns_when_filters_leave() {
+fn removing_all_filters_frees_the_index() {
     let mut index = Index::default();
     let filters: Vec<Filter> = (0..10_000).map(|n| filter(&format!(r#"{{"session":"s{n}"}}"#))).collect();
     for (target, filter) in filters.iter().enumerate() {
@@ -146,7 +146,7 @@ fn memory_returns_when_filters_leave() {
 
 proptest! {
     #[test]
-    fn every_match_is_a_candidate_met_once(
+    fn every_matching_filter_is_a_candidate_exactly_once(
         entered in prop::collection::vec(filters(), 0..12),
         gone in prop::collection::vec(any::<bool>(), 12),
         event in events(),

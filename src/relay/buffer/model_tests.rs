@@ -14,7 +14,7 @@ enum Step {
     Admit(Option<(u64, u64)>, u8, usize),
     Unkept(Option<(u64, u64)>, u8),
     Trim(usize),
-    CloseAndComeBack,
+    CloseAndRecreate,
     /// Starts a reader after this position, or from the beginning.
     Read(Option<(u64, u64)>),
     /// Reads a page with this byte limit.
@@ -25,7 +25,7 @@ enum Step {
 struct Event {
     placement: Option<Position>,
     arrival: u64,
-    forwarded: u64,
+    duplicate_arrival: u64,
     sequenced: bool,
     fingerprint: u128,
     raw: Vec<u8>,
@@ -54,13 +54,13 @@ struct Reader {
     replay: Option<ReplayCursor>,
     catch_up: CatchUpCursor,
     /// The arrival numbers that the replay must serve, in order.
-    owed: Vec<u64>,
+    expected: Vec<u64>,
     given: Vec<u64>,
     caught_up: Vec<u64>,
-    told: bool,
+    gap_reported: bool,
 }
 
-struct Shadow {
+struct BufferModel {
     pool: SegmentPool,
     buffer: SessionBuffer,
     held: Vec<Event>,
@@ -75,7 +75,7 @@ fn at((epoch, seq): (u64, u64)) -> Position {
     Position { epoch, seq }
 }
 
-impl Shadow {
+impl BufferModel {
     fn new(capacity: usize) -> Self {
         Self {
             pool: SegmentPool::new(PoolBudget::new(capacity)),
@@ -109,7 +109,7 @@ impl Shadow {
                 assert!(before - self.buffer.held_bytes() >= bytes || self.buffer.is_empty());
                 self.evicted.extend(self.held.drain(..evicted));
             }
-            Step::CloseAndComeBack => {
+            Step::CloseAndRecreate => {
                 let marks = std::mem::take(&mut self.buffer).close(&mut self.pool);
                 assert_eq!(self.pool.held_bytes(), 0);
                 self.buffer = SessionBuffer::new(marks);
@@ -125,7 +125,7 @@ impl Shadow {
         Event {
             placement: position.or_else(|| self.held.last().and_then(|last| last.placement)),
             arrival: self.arrival,
-            forwarded: 0,
+            duplicate_arrival: 0,
             sequenced: position.is_some(),
             fingerprint: u128::from(fingerprint % 5) | u128::from(fingerprint) << 64,
             raw: (0..bytes).map(|at| (at as u64 * 31 + self.arrival) as u8).collect(),
@@ -144,7 +144,7 @@ impl Shadow {
         };
         if let Some(held) = self.held.iter_mut().find(|held| held.fingerprint == event.fingerprint) {
             assert_eq!(admission, Admission::Duplicate);
-            held.forwarded = self.arrival;
+            held.duplicate_arrival = self.arrival;
             return;
         }
         let (placement, arrival) = event.key();
@@ -159,16 +159,16 @@ impl Shadow {
 
     fn subscribe(&mut self, from: Option<Position>) {
         let marks = self.buffer.marks();
-        let owed = self.held.iter().filter(|event| event.is_after(from)).map(|event| event.arrival).collect();
+        let expected = self.held.iter().filter(|event| event.is_after(from)).map(|event| event.arrival).collect();
         self.reader = Some(Reader {
             from,
             arrived_until: self.arrival,
             replay: Some(from.map_or_else(|| ReplayCursor::everything(marks), |from| ReplayCursor::after(marks, from))),
             catch_up: CatchUpCursor::after(self.arrival),
-            owed,
+            expected,
             given: Vec::new(),
             caught_up: Vec::new(),
-            told: false,
+            gap_reported: false,
         });
     }
 
@@ -180,13 +180,13 @@ impl Shadow {
         let by_arrival = self.replay_done(&reader);
         let mut visit = |stored: Stored<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
         let finished = if let Some(cursor) = reader.replay {
-            reader.told |= self.buffer.overtaken(&cursor).is_some();
+            reader.gap_reported |= self.buffer.overtaken(&cursor).is_some();
             let until = reader.arrived_until;
             let end = self.buffer.page(&self.pool, cursor, until, bytes_max, &mut scratch, &mut visit);
             reader.replay = Some(end.next).filter(|_| !end.finished);
             end.finished
         } else {
-            reader.told |= self.buffer.catch_up_overtaken(&reader.catch_up).is_some();
+            reader.gap_reported |= self.buffer.catch_up_overtaken(&reader.catch_up).is_some();
             let cursor = reader.catch_up;
             let end = self.buffer.page(&self.pool, cursor, self.arrival, bytes_max, &mut scratch, &mut visit);
             reader.catch_up = end.next;
@@ -197,8 +197,9 @@ impl Shadow {
         let bytes: usize = served.iter().map(|(_, _, raw)| raw.len()).sum();
         assert!(bytes <= bytes_max || served.len() == 1);
         for (number, position, raw) in served {
-            let bears = |event: &&Event| event.arrival == number || (by_arrival && event.forwarded == number);
-            let event = self.held.iter().find(bears).expect("only held events are served");
+            let has_number =
+                |event: &&Event| event.arrival == number || (by_arrival && event.duplicate_arrival == number);
+            let event = self.held.iter().find(has_number).expect("only held events are served");
             assert_eq!((event.position(), &event.raw), (position, &raw));
             if by_arrival { &mut reader.caught_up } else { &mut reader.given }.push(number);
         }
@@ -216,18 +217,18 @@ impl Shadow {
     fn check_reader(&self, reader: &Reader, by_arrival: bool) {
         let lost = |number: &u64| self.evicted.iter().any(|event| event.arrival == *number);
         if !by_arrival {
-            let mut owed = reader.owed.clone();
-            owed.retain(|number| reader.given.contains(number) || !lost(number));
-            assert_eq!(owed, reader.given);
-            assert!(owed.len() == reader.owed.len() || reader.told || reader.from.is_none());
+            let mut expected = reader.expected.clone();
+            expected.retain(|number| reader.given.contains(number) || !lost(number));
+            assert_eq!(expected, reader.given);
+            assert!(expected.len() == reader.expected.len() || reader.gap_reported || reader.from.is_none());
         } else {
             assert!(reader.caught_up.is_sorted_by(|a, b| a < b));
             for event in self.admitted.iter().filter(|event| event.arrival > reader.arrived_until) {
                 let number = event.arrival;
-                assert!(reader.caught_up.contains(&number) || (lost(&number) && reader.told));
+                assert!(reader.caught_up.contains(&number) || (lost(&number) && reader.gap_reported));
             }
-            for event in self.held.iter().filter(|event| event.forwarded > reader.arrived_until) {
-                assert!(reader.caught_up.contains(&event.forwarded));
+            for event in self.held.iter().filter(|event| event.duplicate_arrival > reader.arrived_until) {
+                assert!(reader.caught_up.contains(&event.duplicate_arrival));
             }
         }
     }
@@ -281,7 +282,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         12 => (position(), 0..FINGERPRINTS, bytes).prop_map(|(position, id, bytes)| Step::Admit(position, id, bytes)),
         1 => (position(), 0..FINGERPRINTS).prop_map(|(position, id)| Step::Unkept(position, id)),
         1 => (0usize..100_000).prop_map(Step::Trim),
-        1 => Just(Step::CloseAndComeBack),
+        1 => Just(Step::CloseAndRecreate),
         3 => position().prop_map(Step::Read),
         6 => (0usize..30_000).prop_map(Step::Page),
     ];
@@ -293,8 +294,8 @@ proptest! {
 
     #[test]
     fn behaves_like_the_model(chunks in 1usize..12, steps in steps()) {
-        let mut shadow = Shadow::new(chunks * CHUNK_BYTES + 3000);
-        steps.into_iter().for_each(|step| shadow.take(step));
+        let mut model = BufferModel::new(chunks * CHUNK_BYTES + 3000);
+        steps.into_iter().for_each(|step| model.take(step));
     }
 }
 
@@ -335,7 +336,7 @@ impl Session {
 }
 
 #[test]
-fn a_survivor_does_not_pin_what_came_after_it() {
+fn long_lived_event_does_not_pin_later_segments() {
     let mut session = Session::new(64 << 20);
     session.admit((9, 0), 300, 1000).unwrap();
     for seq in 0..100_000 {
@@ -347,19 +348,19 @@ fn a_survivor_does_not_pin_what_came_after_it() {
 }
 
 #[test]
-fn scattered_survivors_are_poured_together() {
+fn scattered_live_records_are_compacted() {
     let mut session = Session::new(64 << 20);
     // One event in fifty stays; the others sort lower and are evicted.
     for number in 0..100_000 {
         session.admit((u64::from(number % 50 == 0), number), 300, 2000).unwrap();
-        assert!(session.buffer.log.is_tidy());
+        assert!(session.buffer.log.is_compact());
     }
     assert!(session.buffer.log.held_bytes() <= 2 * 2000 * 308 + 2 * CHUNK_BYTES);
     session.check();
 }
 
 #[test]
-fn dead_bytes_make_room_when_the_arena_has_none() {
+fn full_pool_compacts_a_segment_to_admit_an_event() {
     let mut session = Session::new(4 * CHUNK_BYTES);
     let mut seq = 0;
     while session.admit((seq % 3, seq), 2000, 1000).is_ok() {
@@ -377,7 +378,7 @@ fn dead_bytes_make_room_when_the_arena_has_none() {
 }
 
 #[test]
-fn the_largest_event_goes_in_and_out_whole() {
+fn largest_event_is_stored_intact_and_fully_freed() {
     let mut session = Session::new(20 << 20);
     session.admit((0, 1), 16 << 20, 10).unwrap();
     let held = session.pool.held_bytes();
@@ -404,7 +405,7 @@ fn the_same_event_is_admitted_again_once_it_was_evicted() {
 }
 
 #[test]
-fn a_duplicate_forwarded_without_end_takes_no_memory() {
+fn repeated_duplicates_do_not_grow_the_buffer() {
     let mut session = Session::new(1 << 20);
     for arrival in 1..100_000 {
         let event = NewEvent {

@@ -33,14 +33,14 @@ impl fmt::Display for Filter {
             object.raw(attribute.as_str(), &any_of(any.iter().map(|text| scalar_json(text))));
         }
         for (name, any) in &self.extensions {
-            object.raw(name, &any.words());
+            object.raw(name, &any.to_json());
         }
         f.write_str(&String::from_utf8_lossy(&object.finish()))
     }
 }
 
 impl Scalars {
-    fn words(&self) -> Vec<u8> {
+    fn to_json(&self) -> Vec<u8> {
         let integers = self.integers.iter().map(|integer| integer.to_string().into_bytes());
         let booleans = self.booleans.iter().map(|boolean| boolean.to_string().into_bytes());
         any_of(self.texts.iter().map(|text| scalar_json(text)).chain(integers).chain(booleans))
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_in_words_is_the_same_filter() {
+    fn displayed_filter_parses_to_an_equal_filter() {
         for text in [
             "{}",
             r#"{"type":"tool.*"}"#,
