@@ -22,7 +22,7 @@ use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
 use ring::SendRing;
-use socket::{BareSocket, field, push_text, upgrade};
+use socket::{BareSocket, header, push_text, upgrade};
 
 /// Baseline server for fan-out benchmarks. Writes each event to every consumer without parsing it.
 #[derive(Debug, Parser)]
@@ -86,9 +86,9 @@ struct Bare {
     /// The consumers' indices in `connections`.
     consumers: Vec<usize>,
     /// With `--coalesce`: the frames of this event loop iteration.
-    turn: Frames,
+    coalesced: Frames,
     /// With `--keep`: the SSE frames of all events.
-    kept: Vec<u8>,
+    stored: Vec<u8>,
 }
 
 fn main() -> ExitCode {
@@ -116,8 +116,8 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
         poll,
         connections: Vec::new(),
         consumers: Vec::new(),
-        turn: Frames::default(),
-        kept: Vec::new(),
+        coalesced: Frames::default(),
+        stored: Vec::new(),
     };
     let mut events = Events::with_capacity(1024);
     let mut buffer = vec![0; READ_BYTES];
@@ -133,11 +133,11 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
                 bare.on_ready(event.token().0, event.is_readable(), &mut buffer);
             }
         }
-        if !bare.turn.event_stream.is_empty() {
-            let mut turn = std::mem::take(&mut bare.turn);
-            bare.write_to_all(&turn);
-            turn.clear();
-            bare.turn = turn;
+        if !bare.coalesced.event_stream.is_empty() {
+            let mut coalesced = std::mem::take(&mut bare.coalesced);
+            bare.write_to_all(&coalesced);
+            coalesced.clear();
+            bare.coalesced = coalesced;
         }
     }
 }
@@ -163,13 +163,13 @@ impl Bare {
 
     fn on_ready(&mut self, index: usize, readable: bool, buffer: &mut [u8]) {
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
-        let mut alive = connection.flush(&self.kept).is_ok();
+        let mut alive = connection.flush(&self.stored).is_ok();
         while alive && readable {
             let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
             match connection.socket.stream.read(buffer) {
                 Ok(count @ 1..) if connection.role == Role::Http => {
                     connection.input.extend_from_slice(&buffer[..count]);
-                    alive = self.requests(index);
+                    alive = self.handle_requests(index);
                 }
                 // Ignore input from consumers.
                 Ok(1..) => {}
@@ -187,18 +187,18 @@ impl Bare {
     }
 
     /// Handles a connection's complete requests. Returns false if it must be closed.
-    fn requests(&mut self, index: usize) -> bool {
+    fn handle_requests(&mut self, index: usize) -> bool {
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return false };
         let input = std::mem::take(&mut connection.input);
         let mut rest = &input[..];
         while let Some(end) = memmem::find(rest, b"\r\n\r\n") {
-            let (head, behind) = rest.split_at(end + 4);
-            let length = field(head, b"content-length: ").and_then(|digits| digits.parse().ok()).unwrap_or(0);
-            if behind.len() < length {
+            let (head, after) = rest.split_at(end + 4);
+            let length = header(head, b"content-length: ").and_then(|digits| digits.parse().ok()).unwrap_or(0);
+            if after.len() < length {
                 break;
             }
-            let (body, next) = behind.split_at(length);
-            self.answer(index, head, body);
+            let (body, next) = after.split_at(length);
+            self.respond(index, head, body);
             rest = next;
         }
         let rest = rest.to_vec();
@@ -209,7 +209,7 @@ impl Bare {
         fits
     }
 
-    fn answer(&mut self, index: usize, head: &[u8], body: &[u8]) {
+    fn respond(&mut self, index: usize, head: &[u8], body: &[u8]) {
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
         let answer = if head.starts_with(b"POST /events") {
             let accepted = self.publish(body);
@@ -233,7 +233,7 @@ impl Bare {
         connection.socket.write(&answer);
         if connection.replayed.is_some() {
             // An error recurs on the socket's next readiness event.
-            let _ = connection.flush(&self.kept);
+            let _ = connection.flush(&self.stored);
         }
         if close {
             let _ = connection.socket.stream.shutdown(std::net::Shutdown::Write);
@@ -247,7 +247,7 @@ impl Bare {
         for line in body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()) {
             accepted += 1;
             if self.arguments.coalesce {
-                self.turn.push(line);
+                self.coalesced.push(line);
                 continue;
             }
             alone.clear();
@@ -287,14 +287,14 @@ impl Bare {
             return self.submit_to_all(frames);
         }
         if self.arguments.keep {
-            self.kept.extend_from_slice(&frames.event_stream);
+            self.stored.extend_from_slice(&frames.event_stream);
         }
         for &index in &self.consumers {
             let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { continue };
             match connection.role {
-                // A replaying consumer reads the event from `kept`.
+                // A replaying consumer reads the event from `stored`.
                 Role::EventStream if connection.replayed.is_some() => {
-                    let _ = connection.flush(&self.kept);
+                    let _ = connection.flush(&self.stored);
                 }
                 Role::EventStream => connection.socket.write(&frames.event_stream),
                 Role::WebSocket => connection.socket.write(&frames.websocket),
@@ -306,12 +306,12 @@ impl Bare {
 
 impl Connection {
     /// Writes the backlog, then the stored events that a replay has not sent yet.
-    fn flush(&mut self, kept: &[u8]) -> io::Result<()> {
+    fn flush(&mut self, stored: &[u8]) -> io::Result<()> {
         if !self.socket.flush()? {
             return Ok(());
         }
-        while let Some(from) = self.replayed.filter(|&from| from < kept.len()) {
-            match self.socket.stream.write(&kept[from..]) {
+        while let Some(from) = self.replayed.filter(|&from| from < stored.len()) {
+            match self.socket.stream.write(&stored[from..]) {
                 Ok(taken) => self.replayed = Some(from + taken),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error),
@@ -342,7 +342,7 @@ impl Frames {
 }
 
 /// Returns the bytes between two delimiters.
-fn between<'a>(text: &'a [u8], before: &[u8], behind: &[u8]) -> Option<&'a [u8]> {
+fn between<'a>(text: &'a [u8], before: &[u8], after: &[u8]) -> Option<&'a [u8]> {
     let rest = text.get(memmem::find(text, before)? + before.len()..)?;
-    rest.get(..memmem::find(rest, behind)?)
+    rest.get(..memmem::find(rest, after)?)
 }

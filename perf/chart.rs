@@ -5,7 +5,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
 
-mod ink;
+mod palette;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 use serde_json::Value;
 
-use ink::{FAINT, GRID, MAIN, OTHER, PAPER, TEXT};
+use palette::{BACKGROUND, FAINT, GRID, MAIN, OTHER, TEXT};
 
 /// Draw the results of `perf/compare` as an SVG chart.
 #[derive(Debug, Parser)]
@@ -63,7 +63,7 @@ const BOLD: i32 = 17;
 const SMALL: i32 = 15;
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// One server's ratios to the baseline, and its median CPU time.
 #[derive(Debug)]
@@ -88,8 +88,8 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     match draw(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            let _unread = writeln!(std::io::stderr(), "aep-chart: {why}");
+        Err(reason) => {
+            let _unread = writeln!(std::io::stderr(), "aep-chart: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -106,7 +106,7 @@ fn draw(arguments: &Arguments) -> Result<(), String> {
             arguments.from.display()
         ));
     }
-    let svg = picture(&charts, &about(&document)).map_err(|e| e.to_string())?;
+    let svg = render_svg(&charts, &about(&document)).map_err(|e| e.to_string())?;
     std::fs::write(&arguments.to, svg).map_err(|e| format!("{}: {e}", arguments.to.display()))
 }
 
@@ -147,20 +147,20 @@ fn bar(servers: &Value, (name, server): &(&str, &'static str)) -> Option<Bar> {
 
 /// Returns a line about the machine and a line with the date and commit.
 fn about(document: &Value) -> [String; 2] {
-    let said = |name: &str| document.get("machine").and_then(|all| all.get(name)?.as_str()).unwrap_or("?");
-    let machine = said("machine");
+    let text = |name: &str| document.get("machine").and_then(|all| all.get(name)?.as_str()).unwrap_or("?");
+    let machine = text("machine");
     // Omit the vendor's suffix from the kernel version.
     let kernel = machine.rfind("Linux ").unwrap_or(machine.len());
     let end = machine[kernel..].find('-').map_or(machine.len(), |dash| kernel + dash);
-    [machine[..end].into(), format!("{}, commit {}", said("date"), said("commit"))]
+    [machine[..end].into(), format!("{}, commit {}", text("date"), text("commit"))]
 }
 
-fn picture(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAreaErrorKind<std::io::Error>> {
+fn render_svg(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAreaErrorKind<std::io::Error>> {
     let height: i32 = HEAD + charts.iter().map(Chart::height).sum::<i32>();
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, (WIDTH as u32, height.unsigned_abs())).into_drawing_area();
-        area.fill(&PAPER)?;
+        area.fill(&BACKGROUND)?;
         head(&area, about, charts.iter().flat_map(|chart| &chart.bars).map(|bar| bar.rounds).max().unwrap_or(0))?;
         let mut y = HEAD;
         for chart in charts {
@@ -169,16 +169,16 @@ fn picture(charts: &[Chart], about: &[String; 2]) -> Result<String, DrawingAreaE
         }
         area.present()?;
     }
-    Ok(ink::titled(&svg, TITLE, &format!("<style>{}</style>", ink::dark())))
+    Ok(palette::titled(&svg, TITLE, &format!("<style>{}</style>", palette::dark_mode_css())))
 }
 
 /// Draws the title, machine description and legend.
-fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> Drawn {
+fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> DrawResult {
     let title = ("sans-serif", LARGE).into_font().style(FontStyle::Bold).color(&TEXT);
     area.draw(&Text::new(TITLE, (MARGIN, 12), title))?;
-    words(area, SUBTITLE, (MARGIN, 44), HPos::Left, &TEXT)?;
-    words(area, machine, (MARGIN, 66), HPos::Left, &FAINT)?;
-    words(area, when, (MARGIN, 83), HPos::Left, &FAINT)?;
+    draw_text(area, SUBTITLE, (MARGIN, 44), HPos::Left, &TEXT)?;
+    draw_text(area, machine, (MARGIN, 66), HPos::Left, &FAINT)?;
+    draw_text(area, when, (MARGIN, 83), HPos::Left, &FAINT)?;
     let y = 106;
     area.draw(&Rectangle::new([(MARGIN, y - 7), (MARGIN + 34, y + 7)], OTHER.filled()))?;
     whisker(area, (MARGIN + 24, MARGIN + 46), y)?;
@@ -186,7 +186,7 @@ fn head(area: &Area<'_>, [machine, when]: &[String; 2], rounds: u64) -> Drawn {
         1 => "a single round; shorter is better".into(),
         _ => format!("median of {rounds} rounds, with min and max; shorter is better"),
     };
-    words(area, &legend, (MARGIN + 54, y), HPos::Left, &TEXT)
+    draw_text(area, &legend, (MARGIN + 54, y), HPos::Left, &TEXT)
 }
 
 impl Chart {
@@ -194,7 +194,7 @@ impl Chart {
         HEADING + self.bars.len() as i32 * ROW + AXIS
     }
 
-    fn draw(&self, area: &Area<'_>, top: i32) -> Drawn {
+    fn draw(&self, area: &Area<'_>, top: i32) -> DrawResult {
         let title = ("sans-serif", BOLD).into_font().style(FontStyle::Bold).color(&TEXT);
         area.draw(&Text::new(self.title.clone(), (MARGIN, top + 4), title))?;
         let greatest = self.bars.iter().map(|bar| bar.greatest.max(bar.ratio)).fold(1.0, f64::max);
@@ -204,28 +204,28 @@ impl Chart {
         for tick in (0..).map(|count| f64::from(count) * step).take_while(|tick| *tick <= greatest) {
             let x = place(tick);
             area.draw(&PathElement::new([(x, first), (x, last + 3)], GRID.stroke_width(1)))?;
-            words(area, &format!("{tick} ×"), (x, last + 11), HPos::Center, &FAINT)?;
+            draw_text(area, &format!("{tick} ×"), (x, last + 11), HPos::Center, &FAINT)?;
         }
         for (bar, y) in self.bars.iter().zip((first + ROW / 2..).step_by(ROW as usize)) {
             let fill = if bar.ours { MAIN } else { OTHER };
-            words(area, bar.server, (LEFT - 8, y), HPos::Right, &TEXT)?;
+            draw_text(area, bar.server, (LEFT - 8, y), HPos::Right, &TEXT)?;
             area.draw(&Rectangle::new([(LEFT, y - 7), (place(bar.ratio), y + 7)], fill.filled()))?;
             if bar.greatest > bar.least {
                 whisker(area, (place(bar.least), place(bar.greatest)), y)?;
             }
-            words(area, &format!("{} ×", shown(bar.ratio)), (COLUMNS[0], y), HPos::Right, &TEXT)?;
-            words(area, &format!("{} µs", shown(bar.micros)), (COLUMNS[1], y), HPos::Right, &FAINT)?;
+            draw_text(area, &format!("{} ×", shown(bar.ratio)), (COLUMNS[0], y), HPos::Right, &TEXT)?;
+            draw_text(area, &format!("{} µs", shown(bar.micros)), (COLUMNS[1], y), HPos::Right, &FAINT)?;
         }
         Ok(())
     }
 }
 
-fn words(area: &Area<'_>, text: &str, at: (i32, i32), to: HPos, color: &RGBColor) -> Drawn {
+fn draw_text(area: &Area<'_>, text: &str, at: (i32, i32), to: HPos, color: &RGBColor) -> DrawResult {
     let style = ("sans-serif", SMALL).into_font().color(color).pos(Pos::new(to, VPos::Center));
     area.draw(&Text::new(text, at, style))
 }
 
-fn whisker(area: &Area<'_>, (from, to): (i32, i32), y: i32) -> Drawn {
+fn whisker(area: &Area<'_>, (from, to): (i32, i32), y: i32) -> DrawResult {
     let line = |ends: [(i32, i32); 2]| area.draw(&PathElement::new(ends, TEXT.stroke_width(1)));
     line([(from, y), (to, y)])?;
     line([(from, y - 3), (from, y + 3)])?;
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_measured_is_drawn_for_any_number_of_consumers_and_nothing_else() {
+    fn only_measured_fanout_scenarios_are_charted() {
         let document = serde_json::json!({
             "machine": {"machine": "Some CPU, 2 processors, Linux 6.1.2-of-somebody", "date": "2026-01-01", "commit": "abc"},
             "summary": {
@@ -274,9 +274,9 @@ mod tests {
             ("SSE, 5000 consumers, one event at a time", 2),
         ];
         assert_eq!(drawn, expected);
-        let svg = picture(&charts, &about(&document)).unwrap();
-        for said in [TITLE, "Some CPU, 2 processors, Linux 6.1.2\n", "median of 3 rounds", "1.05 ×", "5.80 µs"] {
-            assert!(svg.contains(said), "{said}: {svg}");
+        let svg = render_svg(&charts, &about(&document)).unwrap();
+        for text in [TITLE, "Some CPU, 2 processors, Linux 6.1.2\n", "median of 3 rounds", "1.05 ×", "5.80 µs"] {
+            assert!(svg.contains(text), "{text}: {svg}");
         }
         assert!(svg.contains("prefers-color-scheme:dark"));
     }

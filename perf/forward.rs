@@ -94,7 +94,7 @@ fn serve(arguments: &Arguments) -> io::Result<Infallible> {
             if event.token() == LISTENER {
                 forwarder.accept(&listener)?;
             } else if !forwarder.on_ready(event.token().0, event.is_readable(), &mut buffer) {
-                forwarder.forget(event.token().0);
+                forwarder.remove(event.token().0);
             }
         }
     }
@@ -117,8 +117,8 @@ impl Forwarder {
     }
 
     /// Handles a readiness event. Returns false if the device has disconnected.
-    fn on_ready(&mut self, place: usize, readable: bool, buffer: &mut [u8]) -> bool {
-        let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut) else { return true };
+    fn on_ready(&mut self, index: usize, readable: bool, buffer: &mut [u8]) -> bool {
+        let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut) else { return true };
         if device.socket.flush().is_err() {
             return false;
         }
@@ -126,21 +126,21 @@ impl Forwarder {
             return true;
         }
         loop {
-            let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut) else { return true };
+            let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut) else { return true };
             let count = match device.socket.stream.read(buffer) {
                 Ok(0) => return false,
                 Ok(count) => count,
                 Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
             };
             if device.input.is_empty() {
-                let used = self.take(place, &mut buffer[..count]);
-                self.keep(place, &buffer[used..count]);
+                let used = self.consume(index, &mut buffer[..count]);
+                self.buffer_input(index, &buffer[used..count]);
             } else {
                 let mut input = std::mem::take(&mut device.input);
                 input.extend_from_slice(&buffer[..count]);
-                let used = self.take(place, &mut input);
+                let used = self.consume(index, &mut input);
                 input.drain(..used);
-                self.keep(place, &input);
+                self.buffer_input(index, &input);
             }
             // A short read has emptied the socket.
             if count < buffer.len() {
@@ -149,21 +149,21 @@ impl Forwarder {
         }
     }
 
-    fn keep(&mut self, place: usize, rest: &[u8]) {
-        if let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut) {
+    fn buffer_input(&mut self, index: usize, rest: &[u8]) {
+        if let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut) {
             device.input.extend_from_slice(rest);
         }
     }
 
-    fn forget(&mut self, place: usize) {
-        self.devices[place] = None;
-        self.groups.values_mut().for_each(|group| group.retain(|(member, _)| *member != place));
-        self.devices.iter_mut().flatten().for_each(|device| device.peers.retain(|peer| *peer != place));
+    fn remove(&mut self, index: usize) {
+        self.devices[index] = None;
+        self.groups.values_mut().for_each(|group| group.retain(|(member, _)| *member != index));
+        self.devices.iter_mut().flatten().for_each(|device| device.peers.retain(|peer| *peer != index));
     }
 
     /// Forwards complete frames. Returns the number of bytes consumed.
-    fn take(&mut self, place: usize, input: &mut [u8]) -> usize {
-        let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut) else { return input.len() };
+    fn consume(&mut self, index: usize, input: &mut [u8]) -> usize {
+        let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut) else { return input.len() };
         let mut used = 0;
         if device.stage == Stage::Http {
             let Some(end) = memmem::find(input, b"\r\n\r\n") else { return 0 };
@@ -186,7 +186,7 @@ impl Forwarder {
                 device.socket.write(&self.frames);
                 self.frames.clear();
                 let ids = [&b"\"deviceId\":\""[..], b"\"targetDesktopDeviceId\":\""].map(|name| between(payload, name));
-                self.register(place, ids);
+                self.register(index, ids);
                 // A device waits for this reply before it sends more.
                 return used;
             }
@@ -198,23 +198,23 @@ impl Forwarder {
                 peer.socket.write(&self.frames);
             }
         }
-        if let Some(device) = self.devices.get_mut(place).and_then(Option::as_mut).filter(|_| !peers.is_empty()) {
+        if let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut).filter(|_| !peers.is_empty()) {
             device.peers = peers;
         }
         used
     }
 
     /// Pairs a phone with its desktop, whichever registers first.
-    fn register(&mut self, place: usize, [id, desktop]: [Option<&[u8]>; 2]) {
+    fn register(&mut self, index: usize, [id, desktop]: [Option<&[u8]>; 2]) {
         let group = self.groups.entry(desktop.or(id).unwrap_or_default().to_vec()).or_default();
         for &(member, _) in group.iter().filter(|(_, is_phone)| *is_phone != desktop.is_some()) {
-            for (one, other) in [(place, member), (member, place)] {
+            for (one, other) in [(index, member), (member, index)] {
                 if let Some(device) = self.devices.get_mut(one).and_then(Option::as_mut) {
                     device.peers.push(other);
                 }
             }
         }
-        group.push((place, desktop.is_some()));
+        group.push((index, desktop.is_some()));
     }
 }
 

@@ -7,8 +7,8 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "in a test a panic is the report"))]
 
-mod ink;
 mod load;
+mod palette;
 
 use std::process::ExitCode;
 

@@ -39,14 +39,14 @@ impl BareSocket {
 
 /// Returns the response to a WebSocket upgrade request.
 pub(crate) fn upgrade(head: &[u8]) -> Vec<u8> {
-    let accept = derive_accept_key(field(head, b"sec-websocket-key: ").unwrap_or_default().as_bytes());
+    let accept = derive_accept_key(header(head, b"sec-websocket-key: ").unwrap_or_default().as_bytes());
     let head =
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ";
     format!("{head}{accept}\r\n\r\n").into_bytes()
 }
 
 /// Returns a header's value. `name` includes `: ` and is matched case-insensitively.
-pub(crate) fn field<'a>(head: &'a [u8], name: &[u8]) -> Option<&'a str> {
+pub(crate) fn header<'a>(head: &'a [u8], name: &[u8]) -> Option<&'a str> {
     let line = head
         .split(|&byte| byte == b'\n')
         .find(|line| line.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name)))?;

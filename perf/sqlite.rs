@@ -36,8 +36,8 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    let told = measure(&Arguments::parse()).and_then(|report| Ok(writeln!(io::stdout(), "{report:#}")?));
-    match told {
+    let result = measure(&Arguments::parse()).and_then(|report| Ok(writeln!(io::stdout(), "{report:#}")?));
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let _unread = writeln!(io::stderr(), "aep-sqlite: {error}");

@@ -13,7 +13,7 @@ use super::failure::Failure;
 use super::progress::Progress;
 
 /// Maximum of consumers × followed sessions. Tracking each pair takes memory.
-const ACCOUNTS_MAX: u64 = 20_000_000;
+const TRACKED_PAIRS_MAX: u64 = 20_000_000;
 
 const STATUS: &str = "\
 Example:
@@ -221,7 +221,7 @@ impl SessionArgs {
             }
         }
         let strands = u64::from(pace.publishers) * u64::from(session::STRANDS);
-        if self.connections() * strands > ACCOUNTS_MAX {
+        if self.connections() * strands > TRACKED_PAIRS_MAX {
             return Err(Failure::Usage(
                 "aep-load cannot track this many streams and publishers; lower --subscribers, --streams or \
                  --publishers"
@@ -548,7 +548,7 @@ impl LoadArgs {
                 Filter::Sessions(count) if count > sessions => return usage("--filter: must not exceed --sessions"),
                 Filter::Sessions(count) => count,
             };
-            if u64::from(*consumers) * u64::from(followed) > ACCOUNTS_MAX {
+            if u64::from(*consumers) * u64::from(followed) > TRACKED_PAIRS_MAX {
                 return usage(
                     "aep-load cannot track this many consumers and sessions; lower --consumers or --sessions",
                 );
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused() {
+    fn conflicting_arguments_are_rejected() {
         for bad in [
             &["--publishers", "3", "--sessions", "2"],
             &["--filter", "3", "--sessions", "2"],
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn target_and_kind_may_stand_before_and_behind_the_scenario() {
+    fn target_and_kind_may_precede_or_follow_the_subcommand() {
         let parse = |arguments: &[&str]| {
             let common = Arguments::parse_from(arguments).common;
             (common.target, common.kind)
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_size_is_named_and_taken() {
+    fn minimum_size_in_the_error_is_accepted() {
         let Err(Failure::Usage(what)) = fanout(&["--size", "1"]) else { unreachable!() };
         let least = what.split(' ').find(|word| word.parse::<usize>().is_ok()).unwrap();
         assert!(fanout(&["--size", least]).is_ok(), "{what}");

@@ -170,7 +170,7 @@ impl Check {
     /// Records a received event. Returns its mark if it belongs to this run and is new, or the reason if it is invalid.
     pub(crate) fn on_event(&mut self, received: Received) -> Result<Option<Mark>, &'static str> {
         let mark = match received {
-            Received::Whole(mark) => mark,
+            Received::Intact(mark) => mark,
             Received::Foreign => return Ok(None),
             Received::Damaged(why) => {
                 self.on_damage();
@@ -195,7 +195,7 @@ impl Check {
     }
 
     /// Records a notice that `count` events were dropped.
-    pub(crate) fn on_shed(&mut self, count: u64) {
+    pub(crate) fn on_dropped(&mut self, count: u64) {
         self.tally.shed += count;
     }
 
@@ -277,7 +277,7 @@ mod tests {
 
     fn see(check: &mut Check, session: u32, seqs: &[u64]) {
         for &seq in seqs {
-            let _noted = check.on_event(Received::Whole(Mark { run: 0, session, seq, at: 0 }));
+            let _noted = check.on_event(Received::Intact(Mark { run: 0, session, seq, at: 0 }));
         }
     }
 
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_event_is_out_of_order_once_and_neither_lost_nor_double() {
+    fn late_event_counts_once_as_out_of_order() {
         let mut check = Check::new(Follows::all(1));
         see(&mut check, 0, &[1, 5, 3]);
         let tally = check.close(&[5], false);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_seen_again_is_a_double() {
+    fn repeated_event_is_a_duplicate() {
         let mut check = Check::new(Follows::all(1));
         see(&mut check, 0, &[1, 2, 2, 1]);
         let tally = check.close(&[2], false);
@@ -355,36 +355,36 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_announced_is_not_lost() {
+    fn reported_drops_are_not_lost() {
         let mut check = Check::new(Follows::all(1));
         see(&mut check, 0, &[1, 4]);
-        check.on_shed(2);
+        check.on_dropped(2);
         assert!(check.close(&[4], false).is_sound());
         assert_eq!(check.close(&[5], false).lost, 1);
     }
 
     #[test]
-    fn what_was_announced_is_missing_or_the_announcement_is_false() {
+    fn reporting_more_drops_than_are_missing_is_an_error() {
         let mut check = Check::new(Follows::all(1));
         see(&mut check, 0, &[1, 2, 4]);
-        check.on_shed(3);
+        check.on_dropped(3);
         let tally = check.close(&[4], false);
         assert_eq!((tally.lost, tally.misannounced), (0, 2));
         assert!(!tally.is_sound());
     }
 
     #[test]
-    fn what_was_announced_behind_the_position_resumed_from_comes_again() {
+    fn resume_discards_reported_drops_after_its_position() {
         let mut check = Check::new(Follows::all(1));
         see(&mut check, 0, &[1, 4]);
-        check.on_shed(2 + 3);
+        check.on_dropped(2 + 3);
         assert_eq!(check.on_resume(), 3);
         see(&mut check, 0, &[5, 6, 7]);
         assert!(check.close(&[7], false).is_sound());
     }
 
     #[test]
-    fn a_stream_that_ends_within_something_is_torn_unless_something_is_missing() {
+    fn partial_last_message_is_damage_unless_an_event_is_lost() {
         let mut check = Check::new(Follows::all(1));
         see(&mut check, 0, &[1, 2]);
         assert_eq!(check.close(&[2], true).damaged, 1);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_resumes_behind_the_last_number_it_saw() {
+    fn resume_position_is_the_last_seq_seen() {
         let mut check = Check::new(Follows::all(2));
         see(&mut check, 1, &[1, 2]);
         assert_eq!(check.positions().collect::<Vec<_>>(), [(0, 0), (1, 2)]);

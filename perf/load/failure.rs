@@ -12,7 +12,7 @@ pub(crate) enum Failure {
     /// The arguments are invalid.
     Usage(String),
     /// The server is unreachable or dropped the connection.
-    Absent(ListenAddress, io::Error),
+    Unreachable(ListenAddress, io::Error),
     /// The server refused a request.
     Refused {
         request: &'static str,
@@ -27,7 +27,7 @@ pub(crate) enum Failure {
         with_token: bool,
     },
     /// The server speaks a different protocol.
-    Stranger(String),
+    WrongProtocol(String),
     /// A local operation failed.
     Local(&'static str, io::Error),
     /// The `--report` file cannot be written.
@@ -42,10 +42,10 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Usage(what) => f.write_str(what),
-            Self::Absent(address, error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            Self::Unreachable(address, error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 write!(f, "nothing is listening on {address}: is the server running?")
             }
-            Self::Absent(address, error) => write!(f, "cannot connect to {address}: {error}"),
+            Self::Unreachable(address, error) => write!(f, "cannot connect to {address}: {error}"),
             Self::Unauthorized { request, with_token: false } => {
                 write!(f, "{request} was refused with 401: the server requires a token; set AEP_TOKEN")
             }
@@ -56,7 +56,7 @@ impl fmt::Display for Failure {
                 write!(f, "{request} was refused with 503: the server is at its connection limit or shutting down")
             }
             Self::Refused { request, status, answer } => write!(f, "{request} was refused with {status}: {answer}"),
-            Self::Stranger(what) => write!(f, "{what}; check --target and --kind"),
+            Self::WrongProtocol(what) => write!(f, "{what}; check --target and --kind"),
             Self::Local(what, error) => write!(f, "{what} failed: {error}"),
             Self::Page(path, error) => write!(f, "cannot write the report to {}: {error}", path.display()),
             Self::Stuck(what) => f.write_str(what),

@@ -34,7 +34,7 @@ use report::{Page, Verdict};
 /// Exit status if events were lost, duplicated, reordered or damaged.
 const FAULTY: u8 = 1;
 /// Exit status if the run could not start or ended early.
-const NOT_MADE: u8 = 2;
+const INCOMPLETE: u8 = 2;
 
 /// Runs the command line and returns the exit status.
 pub(crate) fn run() -> ExitCode {
@@ -42,28 +42,28 @@ pub(crate) fn run() -> ExitCode {
         Ok(Verdict::Sound) => ExitCode::SUCCESS,
         Ok(Verdict::Faulty) => ExitCode::from(FAULTY),
         Ok(Verdict::Incomplete(why)) => {
-            tell(&format!("incomplete: {why}"));
-            ExitCode::from(NOT_MADE)
+            print_error(&format!("incomplete: {why}"));
+            ExitCode::from(INCOMPLETE)
         }
         Err(Failure::Interrupted) => {
-            tell("interrupted before anything was measured");
-            ExitCode::from(NOT_MADE)
+            print_error("interrupted before anything was measured");
+            ExitCode::from(INCOMPLETE)
         }
         Err(failure) => {
-            tell(&failure.to_string());
-            ExitCode::from(NOT_MADE)
+            print_error(&failure.to_string());
+            ExitCode::from(INCOMPLETE)
         }
     }
 }
 
-fn tell(what: &str) {
+fn print_error(what: &str) {
     // If stderr is closed, the exit status still reports the failure.
     let _unread = writeln!(std::io::stderr(), "aep-load: {what}");
 }
 
 /// Runs the scenario and writes its report.
 fn load(Arguments { command, mut common }: Arguments) -> Result<Verdict, Failure> {
-    interrupt::on_signals(&common.interrupted, NOT_MADE)
+    interrupt::on_signals(&common.interrupted, INCOMPLETE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
     let page = common.report.as_deref().map(Page::open).transpose()?;
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.

@@ -68,8 +68,8 @@ fn thread_cpu(thread: &Path) -> Option<Duration> {
 fn stat_cpu(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The command name may contain anything, so count fields from its closing parenthesis.
-    let behind = stat.rsplit(')').next().unwrap_or_default();
-    let ticks: u32 = behind.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
+    let after = stat.rsplit(')').next().unwrap_or_default();
+    let ticks: u32 = after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u32>().ok()).sum();
     TICK * ticks
 }
 

@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
 /// The redraw interval.
-const REDRAWN: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// The bar's number of steps.
 const WHOLE: u64 = 1000;
 
@@ -20,22 +20,26 @@ const WHOLE: u64 = 1000;
 pub(crate) struct Progress {
     bar: ProgressBar,
     began: Instant,
-    course: Arc<Mutex<Course>>,
+    state: Arc<Mutex<ProgressState>>,
 }
 
 #[derive(Debug)]
-struct Course {
+struct ProgressState {
     /// When the current phase started.
     since: Instant,
     /// The planned duration of the later phases.
     ahead: Duration,
-    told: Instant,
+    last_redraw: Instant,
 }
 
 impl Default for Progress {
     fn default() -> Self {
         let (bar, now) = (ProgressBar::hidden(), Instant::now());
-        Self { bar, began: now, course: Arc::new(Mutex::new(Course { since: now, ahead: Duration::ZERO, told: now })) }
+        Self {
+            bar,
+            began: now,
+            state: Arc::new(Mutex::new(ProgressState { since: now, ahead: Duration::ZERO, last_redraw: now })),
+        }
     }
 }
 
@@ -48,24 +52,24 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template("{bar:24.green/black.bright} {percent:>3} %, {wide_msg}") {
             self.bar.set_style(style.progress_chars("━╸━"));
         }
-        self.course.lock().ahead = planned;
+        self.state.lock().ahead = planned;
     }
 
     /// Starts the next phase, which accounts for `planned` of the total.
     pub(crate) fn next(&self, planned: Duration) {
-        let mut course = self.course.lock();
-        course.since = Instant::now();
-        course.ahead = course.ahead.saturating_sub(planned);
+        let mut state = self.state.lock();
+        state.since = Instant::now();
+        state.ahead = state.ahead.saturating_sub(planned);
     }
 
     /// Updates the bar with the completed fraction of the phase and a status text.
-    pub(crate) fn tell(&self, share: f64, doing: impl FnOnce() -> String) {
-        let mut course = self.course.lock();
-        if self.bar.is_hidden() || course.told.elapsed() < REDRAWN {
+    pub(crate) fn update(&self, share: f64, doing: impl FnOnce() -> String) {
+        let mut state = self.state.lock();
+        if self.bar.is_hidden() || state.last_redraw.elapsed() < REDRAW_INTERVAL {
             return;
         }
-        course.told = Instant::now();
-        let left = left(course.since.elapsed(), share) + course.ahead;
+        state.last_redraw = Instant::now();
+        let left = left(state.since.elapsed(), share) + state.ahead;
         let passed = self.began.elapsed().as_secs_f64();
         self.bar.set_message(format!("{} left: {}", rounded(left), doing()));
         self.bar.set_position((passed / (passed + left.as_secs_f64()) * WHOLE as f64) as u64);
@@ -102,14 +106,14 @@ mod tests {
     }
 
     #[test]
-    fn stretches_to_come_are_counted_until_they_begin() {
+    fn planned_time_shrinks_as_phases_start() {
         let mut progress = Progress::default();
         progress.start(Duration::from_secs(10));
         progress.next(Duration::from_secs(4));
-        assert_eq!(progress.course.lock().ahead, Duration::from_secs(6));
+        assert_eq!(progress.state.lock().ahead, Duration::from_secs(6));
         // A phase without a time limit.
         progress.next(Duration::ZERO);
         progress.next(Duration::from_secs(60));
-        assert_eq!(progress.course.lock().ahead, Duration::ZERO);
+        assert_eq!(progress.state.lock().ahead, Duration::ZERO);
     }
 }

@@ -13,10 +13,10 @@ use super::arguments::{Binding, Common, ConsumerArgs, Kind, LoadArgs, Publishing
 use super::consumers::{Fleet, Plan};
 use super::event::replay::Replay;
 use super::event::trace::Trace;
-use super::event::{Author, EventSource};
+use super::event::{EventGenerator, EventSource};
 use super::failure::Failure;
 use super::process;
-use super::publishers::{Pace, Press};
+use super::publishers::{Pace, Publishers};
 use super::report::{Report, shown};
 use super::shared::Shared;
 use super::span::{Span, Timeline};
@@ -39,11 +39,11 @@ pub(crate) struct Rig<'a> {
 }
 
 /// A phase's name and a function that returns its completed fraction.
-struct Doing<'a>(&'a str, &'a dyn Fn() -> f64);
+struct PhaseProgress<'a>(&'a str, &'a dyn Fn() -> f64);
 
 /// The counters at the start of a span.
 #[derive(Debug)]
-struct Before {
+struct CounterSnapshot {
     at: Instant,
     sent: u64,
     delivered: u64,
@@ -54,7 +54,7 @@ struct Before {
     threads: HashMap<u32, Duration>,
 }
 
-impl Before {
+impl CounterSnapshot {
     /// Returns the fraction of `time` that has elapsed since the start.
     fn share_of(&self, time: Duration) -> f64 {
         (self.at.elapsed().as_secs_f64() / time.as_secs_f64()).min(1.0)
@@ -123,7 +123,7 @@ impl<'a> Rig<'a> {
     ) -> Result<(Fleet, Span), Failure> {
         let (fleet, span, ended) = self.opening(plans, ramp, replay)?;
         let measured = if replay { span.delivered } else { self.shared.open.load(Ordering::SeqCst) };
-        self.keep_if(measured > 0, ended)?;
+        self.defer_failure(measured > 0, ended)?;
         Ok((fleet, span))
     }
 
@@ -140,7 +140,7 @@ impl<'a> Rig<'a> {
             self.target.servers().try_for_each(Target::require_cursors)?;
         }
         let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
-        let before = self.before();
+        let before = self.snapshot();
         let fleet = Fleet::start(&self.target, &self.shared, plans, self.consumer_threads(), ramp)?;
         let mut timeline = self.timeline(&before);
         let opened = || {
@@ -149,9 +149,9 @@ impl<'a> Rig<'a> {
             if replay { delivered / due } else { open / wanted as f64 }
         };
         self.common.progress.next(Duration::ZERO);
-        let watched = self.watch(&mut timeline, &Doing("opening", &opened), Duration::ZERO, || {
+        let watched = self.monitor(&mut timeline, &PhaseProgress("opening", &opened), Duration::ZERO, || {
             let all_open = self.shared.open.load(Ordering::SeqCst) == wanted;
-            all_open && (!replay || self.shared.is_settled() || (!resumes && self.nobody_left().is_some()))
+            all_open && (!replay || self.shared.is_settled() || (!resumes && self.all_disconnected().is_some()))
         });
         let open = self.shared.open.load(Ordering::SeqCst);
         let ended = match watched {
@@ -159,14 +159,14 @@ impl<'a> Rig<'a> {
             Ok(()) if open < wanted => {
                 Some(Failure::Stuck(format!("the server confirmed only {open} of {wanted} subscriptions")))
             }
-            Ok(()) if replay && !resumes && !self.shared.is_settled() => self.nobody_left(),
+            Ok(()) if replay && !resumes && !self.shared.is_settled() => self.all_disconnected(),
             Ok(()) => None,
         };
         Ok((fleet, self.span(&before, None, timeline), ended))
     }
 
     /// Records the failure for a partial report if anything was `measured`, and returns it as an error otherwise.
-    fn keep_if(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
+    fn defer_failure(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
         match ended {
             Some(failure) if measured => {
                 self.cut_short.borrow_mut().get_or_insert(failure);
@@ -183,43 +183,50 @@ impl<'a> Rig<'a> {
     }
 
     /// Connects publishers.
-    pub(crate) fn press(&self, load: &LoadArgs) -> Result<Press, Failure> {
+    pub(crate) fn publishers(&self, load: &LoadArgs) -> Result<Publishers, Failure> {
         let (size, kind, severity) = (load.pace.size, &load.event_type, load.severity.as_deref());
         let source = match &self.shared.replay {
             Some(replay) => EventSource::Replayed(Arc::clone(replay)),
-            None => EventSource::Generated(Author::new(self.shared.run, self.sessions, size, kind, severity, &now())),
+            None => EventSource::Generated(EventGenerator::new(
+                self.shared.run,
+                self.sessions,
+                size,
+                kind,
+                severity,
+                &now(),
+            )),
         };
-        self.press_of(source, load.pace.publishers, load.publish)
+        self.publishers_for(source, load.pace.publishers, load.publish)
     }
 
     /// Connects publishers of the events from `source`.
-    pub(crate) fn press_of(
+    pub(crate) fn publishers_for(
         &self,
         source: EventSource,
         publishers: u32,
         publishing: Publishing,
-    ) -> Result<Press, Failure> {
-        Press::new(&self.target, &self.shared, source, publishers, publishing, self.common.patience)
+    ) -> Result<Publishers, Failure> {
+        Publishers::new(&self.target, &self.shared, source, publishers, publishing, self.common.patience)
     }
 
     /// Publishes without measuring, and waits for delivery.
-    pub(crate) fn prepare(&self, press: &mut Press, pace: &Pace, doing: &str) -> Result<(), Failure> {
-        let (_, ended) = self.stretch(press, pace, doing);
+    pub(crate) fn prepare(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> Result<(), Failure> {
+        let (_, ended) = self.run_phase(publishers, pace, doing);
         ended.map_or(Ok(()), Err)
     }
 
     /// Measures a publishing phase, until everything is delivered or progress stops.
-    pub(crate) fn publish(&self, press: &mut Press, pace: &Pace, doing: &str) -> Result<Span, Failure> {
+    pub(crate) fn publish(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> Result<Span, Failure> {
         self.shared.measured_from.store(self.shared.now(), Ordering::SeqCst);
-        let (span, ended) = self.stretch(press, pace, doing);
-        self.keep_if(!press.answering.is_empty(), ended)?;
+        let (span, ended) = self.run_phase(publishers, pace, doing);
+        self.defer_failure(!publishers.response_times.is_empty(), ended)?;
         Ok(span)
     }
 
     /// Runs a publishing phase. Also returns the failure that ended it, if any.
-    fn stretch(&self, press: &mut Press, pace: &Pace, doing: &str) -> (Span, Option<Failure>) {
-        press.reset();
-        let before = self.before();
+    fn run_phase(&self, publishers: &mut Publishers, pace: &Pace, doing: &str) -> (Span, Option<Failure>) {
+        publishers.reset();
+        let before = self.snapshot();
         let mut timeline = self.timeline(&before);
         let published = || {
             let sent = self.shared.sent.load(Ordering::Relaxed) - before.sent;
@@ -230,11 +237,11 @@ impl<'a> Rig<'a> {
         let failed = AtomicBool::new(false);
         let (published, cpu) = std::thread::scope(|scope| {
             let publishing = scope.spawn(|| {
-                let published = press.publish(pace);
+                let published = publishers.publish(pace);
                 failed.store(published.is_err(), Ordering::SeqCst);
                 (published, process::this_thread_cpu())
             });
-            let watched = self.watch(&mut timeline, &Doing(doing, &published), GRACE, || {
+            let watched = self.monitor(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
                 publishing.is_finished() && (self.shared.is_settled() || failed.load(Ordering::SeqCst))
             });
             if let Err(failure) = watched {
@@ -247,13 +254,13 @@ impl<'a> Rig<'a> {
         });
         // A consumer's failure also stops publishing, so it takes precedence.
         let ended = self.shared.take_failure().or(published.err());
-        let ended = ended.or_else(|| self.shared.is_winding_up().then_some(Failure::Interrupted));
+        let ended = ended.or_else(|| self.shared.is_publishing_stopped().then_some(Failure::Interrupted));
         (self.span(&before, Some(cpu), timeline), ended)
     }
 
     /// Measures an idle phase of this duration.
     pub(crate) fn hold(&self, time: Duration) -> Result<Span, Failure> {
-        let before = self.before();
+        let before = self.snapshot();
         let mut timeline = self.timeline(&before);
         self.common.progress.next(time);
         let ended = loop {
@@ -262,18 +269,18 @@ impl<'a> Rig<'a> {
                 break None;
             }
             if let Err(failure) =
-                self.watch_once(&mut timeline, &Doing("holding", &|| before.share_of(time)), left.min(TICK))
+                self.monitor_once(&mut timeline, &PhaseProgress("holding", &|| before.share_of(time)), left.min(TICK))
             {
                 break Some(failure);
             }
             if self.is_interrupted() {
                 break Some(Failure::Interrupted);
             }
-            if let Some(failure) = self.nobody_left() {
+            if let Some(failure) = self.all_disconnected() {
                 break Some(failure);
             }
         };
-        self.keep_if(true, ended)?;
+        self.defer_failure(true, ended)?;
         Ok(self.span(&before, None, timeline))
     }
 
@@ -286,7 +293,7 @@ impl<'a> Rig<'a> {
     }
 
     /// Returns a failure if the server has ended every consumer's connection.
-    fn nobody_left(&self) -> Option<Failure> {
+    fn all_disconnected(&self) -> Option<Failure> {
         let (ended, open) = (&self.shared.ended, &self.shared.open);
         let all = ended.load(Ordering::SeqCst) >= open.load(Ordering::SeqCst);
         all.then(|| Failure::Stuck("the server ended every connection".into()))
@@ -298,24 +305,24 @@ impl<'a> Rig<'a> {
 
     /// Waits until `done`, or until there is no progress for twice `--patience`. After an interrupt, fails once `grace`
     /// has passed.
-    fn watch(
+    fn monitor(
         &self,
         timeline: &mut Timeline<'_>,
-        doing: &Doing<'_>,
+        doing: &PhaseProgress<'_>,
         grace: Duration,
         mut done: impl FnMut() -> bool,
     ) -> Result<(), Failure> {
-        let mut last = (self.movement(), Instant::now());
+        let mut last = (self.progress_counters(), Instant::now());
         let mut interrupted = None;
         while !done() {
-            self.watch_once(timeline, doing, TICK)?;
+            self.monitor_once(timeline, doing, TICK)?;
             if self.is_interrupted() {
-                self.shared.wind_up();
+                self.shared.stop_publishing();
                 if interrupted.get_or_insert_with(Instant::now).elapsed() >= grace {
                     return Err(Failure::Interrupted);
                 }
             }
-            let movement = self.movement();
+            let movement = self.progress_counters();
             if movement != last.0 {
                 last = (movement, Instant::now());
             } else if last.1.elapsed() > self.common.patience * 2 {
@@ -326,16 +333,21 @@ impl<'a> Rig<'a> {
         Ok(())
     }
 
-    fn watch_once(&self, timeline: &mut Timeline<'_>, doing: &Doing<'_>, tick: Duration) -> Result<(), Failure> {
+    fn monitor_once(
+        &self,
+        timeline: &mut Timeline<'_>,
+        doing: &PhaseProgress<'_>,
+        tick: Duration,
+    ) -> Result<(), Failure> {
         std::thread::sleep(tick);
         if self.shared.is_stopped()
             && let Some(failure) = self.shared.take_failure()
         {
             return Err(failure);
         }
-        timeline.look(&self.shared);
-        let Doing(doing, share) = doing;
-        self.common.progress.tell(share(), || {
+        timeline.sample(&self.shared);
+        let PhaseProgress(doing, share) = doing;
+        self.common.progress.update(share(), || {
             let count = |count: &AtomicU64| shown(count.load(Ordering::Relaxed) as f64);
             let Shared { open, sent, delivered, .. } = &*self.shared;
             let (open, sent, delivered) = (count(open), count(sent), count(delivered));
@@ -344,7 +356,7 @@ impl<'a> Rig<'a> {
         Ok(())
     }
 
-    fn movement(&self) -> [u64; 5] {
+    fn progress_counters(&self) -> [u64; 5] {
         let Shared { delivered, unsettled, sent, open, scheduled_waits, .. } = &*self.shared;
         [delivered, unsettled, sent, open, scheduled_waits].map(|count| count.load(Ordering::Relaxed))
     }
@@ -353,8 +365,8 @@ impl<'a> Rig<'a> {
         self.common.threads.map_or_else(|| processors().saturating_sub(1).max(1), usize::from)
     }
 
-    fn before(&self) -> Before {
-        Before {
+    fn snapshot(&self) -> CounterSnapshot {
+        CounterSnapshot {
             at: Instant::now(),
             sent: self.shared.sent.load(Ordering::SeqCst),
             delivered: self.shared.delivered.load(Ordering::SeqCst),
@@ -366,12 +378,12 @@ impl<'a> Rig<'a> {
         }
     }
 
-    fn timeline(&self, before: &Before) -> Timeline<'a> {
+    fn timeline(&self, before: &CounterSnapshot) -> Timeline<'a> {
         let cpu = before.server_cpu.unwrap_or_default();
         Timeline::new(&self.common.pid, before.at, before.sent, before.delivered, cpu)
     }
 
-    fn span(&self, before: &Before, publisher: Option<Duration>, timeline: Timeline<'_>) -> Span {
+    fn span(&self, before: &CounterSnapshot, publisher: Option<Duration>, timeline: Timeline<'_>) -> Span {
         let seconds = before.at.elapsed().as_secs_f64();
         let server_cpu = before.server_cpu.map(|cpu| process::cpu(&self.common.pid).saturating_sub(cpu));
         let threads: Vec<f64> = process::own_threads_cpu()

@@ -15,9 +15,9 @@ use super::event::session_name;
 use super::failure::Failure;
 
 /// Maximum distinct problems listed in the report. Further ones are discarded.
-const TROUBLES_MAX: usize = 5;
+const PROBLEMS_MAX: usize = 5;
 /// The value of `wanted` while no publisher waits.
-const NOBODY: u64 = u64::MAX;
+const NO_WAITER: u64 = u64::MAX;
 /// The unit of the follower count in a session's counter. The count of events is below it.
 const FOLLOWER: u64 = 1 << 40;
 
@@ -57,10 +57,10 @@ pub(crate) struct Shared {
     /// Set when the run has failed.
     pub(crate) stop: AtomicBool,
     /// Set when publishing must stop.
-    winding_up: AtomicBool,
+    publishing_stopped: AtomicBool,
     wanted: AtomicU64,
     gate: OnceLock<mio::Waker>,
-    troubles: Mutex<Vec<String>>,
+    problems: Mutex<Vec<String>>,
     failure: Mutex<Option<Failure>>,
 }
 
@@ -83,10 +83,10 @@ impl Shared {
             ended: AtomicU64::new(0),
             measured_from: AtomicU64::new(u64::MAX),
             stop: AtomicBool::new(false),
-            winding_up: AtomicBool::new(false),
-            wanted: AtomicU64::new(NOBODY),
+            publishing_stopped: AtomicBool::new(false),
+            wanted: AtomicU64::new(NO_WAITER),
             gate: OnceLock::new(),
-            troubles: Mutex::new(Vec::new()),
+            problems: Mutex::new(Vec::new()),
             failure: Mutex::new(None),
         }
     }
@@ -141,7 +141,7 @@ impl Shared {
     pub(crate) fn on_delivered(&self, count: u64) {
         let delivered = self.delivered.fetch_add(count, Ordering::SeqCst) + count;
         if delivered >= self.wanted.load(Ordering::SeqCst) {
-            self.wanted.store(NOBODY, Ordering::SeqCst);
+            self.wanted.store(NO_WAITER, Ordering::SeqCst);
             self.open_gate();
         }
     }
@@ -165,7 +165,7 @@ impl Shared {
     }
 
     /// Returns whether at most `ahead` deliveries are outstanding. If not, the gate's waker fires once that holds.
-    pub(crate) fn is_within(&self, ahead: u64) -> bool {
+    pub(crate) fn is_within_window(&self, ahead: u64) -> bool {
         let wanted = self.due.load(Ordering::SeqCst).saturating_sub(ahead);
         if self.delivered.load(Ordering::SeqCst) >= wanted {
             return true;
@@ -182,24 +182,24 @@ impl Shared {
     }
 
     /// Records a non-fatal problem.
-    pub(crate) fn trouble(&self, what: impl Into<String>) {
-        let (what, mut troubles) = (what.into(), self.troubles.lock());
-        if troubles.len() < TROUBLES_MAX && !troubles.contains(&what) {
-            troubles.push(what);
+    pub(crate) fn record_problem(&self, what: impl Into<String>) {
+        let (what, mut problems) = (what.into(), self.problems.lock());
+        if problems.len() < PROBLEMS_MAX && !problems.contains(&what) {
+            problems.push(what);
         }
     }
 
-    pub(crate) fn troubles(&self) -> Vec<String> {
-        self.troubles.lock().clone()
+    pub(crate) fn problems(&self) -> Vec<String> {
+        self.problems.lock().clone()
     }
 
     /// Stops publishing. Events in flight may still arrive.
-    pub(crate) fn wind_up(&self) {
-        self.winding_up.store(true, Ordering::SeqCst);
+    pub(crate) fn stop_publishing(&self) {
+        self.publishing_stopped.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_winding_up(&self) -> bool {
-        self.winding_up.load(Ordering::SeqCst)
+    pub(crate) fn is_publishing_stopped(&self) -> bool {
+        self.publishing_stopped.load(Ordering::SeqCst)
     }
 
     /// Aborts the run. Only the first failure is kept.
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due_follows_from_followers_and_events() {
+    fn expected_deliveries_are_events_times_followers() {
         let shared = Shared::new(1, 2);
         shared.on_follower(0, false);
         shared.on_follower(0, false);
@@ -240,10 +240,10 @@ mod tests {
         shared.on_follower(0, false);
         shared.next_seq(0);
         shared.next_seq(0);
-        assert!(shared.is_within(2));
-        assert!(!shared.is_within(1));
+        assert!(shared.is_within_window(2));
+        assert!(!shared.is_within_window(1));
         shared.on_delivered(1);
-        assert!(shared.is_within(1));
+        assert!(shared.is_within_window(1));
         assert!(!shared.is_settled());
         shared.on_delivered(1);
         assert!(shared.is_settled());

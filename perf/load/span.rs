@@ -128,7 +128,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Records a slice if `SLICE` has passed since the last one.
-    pub(crate) fn look(&mut self, shared: &Shared) {
+    pub(crate) fn sample(&mut self, shared: &Shared) {
         let (then, sent, delivered, cpu) = self.last;
         let passed = then.elapsed();
         if passed < SLICE {
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_dealt_out_in_turn_and_their_figures_spread() {
+    fn slices_are_assigned_to_parts_round_robin() {
         let slice = |sent| Slice { seconds: 0.5, sent, server_cpu: Duration::from_micros(60), ..Slice::default() };
         let span = Span { timeline: [10, 10, 10, 10, 10, 30, 10].map(slice).into(), ..Span::default() };
         let sent: Vec<u64> = span.parts().iter().map(|part| part.sent).collect();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slice_has_no_spread_and_nothing_no_figure() {
+    fn spread_needs_two_finite_values() {
         let one = Slice { seconds: 0.25, sent: 1, ..Slice::default() };
         assert_eq!(Span { timeline: vec![one], ..Span::default() }.spread(Slice::events_per_s), None);
         assert_eq!(Span { timeline: vec![one, one], ..Span::default() }.spread(Slice::cpu_us_per_delivery), None);

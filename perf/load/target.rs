@@ -152,12 +152,12 @@ impl Target {
             // `TcpStream`'s reads and writes work on any stream socket.
             ListenAddress::Unix(path) => UnixStream::connect(path).map(|stream| OwnedFd::from(stream).into()),
         };
-        connected.map_err(|error| self.absent(error))
+        connected.map_err(|error| self.connection_failure(error))
     }
 
     /// Returns the failure for a connection error.
-    pub(crate) fn absent(&self, error: io::Error) -> Failure {
-        Failure::Absent(self.address.clone(), error)
+    pub(crate) fn connection_failure(&self, error: io::Error) -> Failure {
+        Failure::Unreachable(self.address.clone(), error)
     }
 
     /// Returns whether the server speaks the activity relay's protocol.
@@ -172,19 +172,19 @@ impl Target {
                 self.connect()?;
             }
             Kind::Bare => {
-                self.ask("GET /healthz", "/healthz", "\"ok\":true")?;
+                self.get("GET /healthz", "/healthz", "\"ok\":true")?;
             }
             Kind::Sessions => {
-                self.ask("GET /healthz", "/healthz", "\"ok\":true")?;
+                self.get("GET /healthz", "/healthz", "\"ok\":true")?;
                 self.pending().map_err(|failure| match failure {
-                    Failure::Stranger(_) => {
+                    Failure::WrongProtocol(_) => {
                         Failure::Usage("the session transport is disabled; start the relay with --sessions".into())
                     }
                     other => other,
                 })?;
             }
             Kind::Aep | Kind::Reference => {
-                self.ask("GET /healthz", "/healthz", "\"ok\":true")?;
+                self.get("GET /healthz", "/healthz", "\"ok\":true")?;
                 self.discovery()?;
             }
         }
@@ -205,11 +205,11 @@ impl Target {
             "source": "aep://aep-load", "agent": "aep-load", "session": MARKER_SESSION, "seq": 2,
         })
         .to_string();
-        let fields = format!(
+        let headers = format!(
             "{VERSION_HEADER}Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n",
             event.len()
         );
-        let request = [self.request("POST", "/events", &fields), event.into_bytes()].concat();
+        let request = [self.request("POST", "/events", &headers), event.into_bytes()].concat();
         self.exchange("POST /events", &request, "").map(|_| ())
     }
 
@@ -234,13 +234,13 @@ impl Target {
 
     /// Returns the relay's number of pending tracked deliveries.
     pub(crate) fn pending(&self) -> Result<u64, Failure> {
-        let stats = self.ask("GET /aep/api/stats", "/aep/api/stats", "\"pending\":")?;
+        let stats = self.get("GET /aep/api/stats", "/aep/api/stats", "\"pending\":")?;
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap_or_default();
         Ok(stats["pending"].as_u64().unwrap_or_default())
     }
 
     fn discovery(&self) -> Result<String, Failure> {
-        self.ask("GET /.well-known/aep", "/.well-known/aep", "\"aep\":")
+        self.get("GET /.well-known/aep", "/.well-known/aep", "\"aep\":")
     }
 
     /// Returns the failure for an error response.
@@ -254,29 +254,29 @@ impl Target {
     /// Posts setup events to a session.
     pub(crate) fn post(&self, session: &str, events: &[Vec<u8>]) -> Result<(), Failure> {
         let body = events.join(&b'\n');
-        let fields =
+        let headers =
             format!("Content-Type: application/x-ndjson\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
-        let request = [self.request("POST", &session_path(session), &fields), body].concat();
+        let request = [self.request("POST", &session_path(session), &headers), body].concat();
         self.exchange("opening a session", &request, "\"rejected\":0,").map(|_| ())
     }
 
     /// Returns this target with a different token.
-    pub(crate) fn signed_in(self, token: String) -> Self {
+    pub(crate) fn with_token(self, token: String) -> Self {
         Self { token: Some(token), ..self }
     }
 
     /// Adds a device to the token's account.
-    pub(crate) fn enter_device(&self, id: &str, kind: &str) -> Result<(), Failure> {
+    pub(crate) fn add_device(&self, id: &str, kind: &str) -> Result<(), Failure> {
         let body = format!(r#"{{"id":"{id}","type":"{kind}","name":"aep-load"}}"#);
-        let fields =
+        let headers =
             format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n", body.len());
-        let request = [self.request("POST", "/api/devices", &fields), body.into_bytes()].concat();
+        let request = [self.request("POST", "/api/devices", &headers), body.into_bytes()].concat();
         self.exchange("adding a device", &request, id).map(|_| ())
     }
 
     /// Returns the account's device list as JSON.
     pub(crate) fn devices(&self) -> Result<String, Failure> {
-        self.ask("GET /api/devices", "/api/devices", "\"devices\":")
+        self.get("GET /api/devices", "/api/devices", "\"devices\":")
     }
 
     /// Returns a device's upgrade request and decoder. The decoder sends `first` after the upgrade.
@@ -286,35 +286,36 @@ impl Target {
     }
 
     /// Sends a GET request and returns the response body, which must contain `expected`.
-    fn ask(&self, request: &'static str, path: &str, expected: &str) -> Result<String, Failure> {
+    fn get(&self, request: &'static str, path: &str, expected: &str) -> Result<String, Failure> {
         self.exchange(request, &self.request("GET", path, "Connection: close\r\n"), expected)
     }
 
     fn exchange(&self, request: &'static str, bytes: &[u8], expected: &str) -> Result<String, Failure> {
-        let absent = |error| self.absent(error);
+        let absent = |error| self.connection_failure(error);
         let stream = self.connect()?;
         stream.set_read_timeout(Some(PREFLIGHT_TIMEOUT)).map_err(absent)?;
         let mut stream = Transport::new(stream, self.tls.as_ref()).map_err(absent)?;
         stream.write_all(bytes).map_err(absent)?;
         let mut answer = Vec::new();
         stream.take(1 << 20).read_to_end(&mut answer).map_err(absent)?;
-        let stranger = || Failure::Stranger(format!("{} sent an unexpected response to {request}", self.authority));
-        let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(stranger)?;
-        let (mut framing, mut body) = (head.body().map_err(|_| stranger())?, Vec::new());
+        let wrong_protocol =
+            || Failure::WrongProtocol(format!("{} sent an unexpected response to {request}", self.authority));
+        let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(wrong_protocol)?;
+        let (mut framing, mut body) = (head.body().map_err(|_| wrong_protocol())?, Vec::new());
         while !rest.is_empty() && !framing.is_done() {
-            body.extend_from_slice(framing.next(&mut rest).map_err(|_| stranger())?);
+            body.extend_from_slice(framing.next(&mut rest).map_err(|_| wrong_protocol())?);
         }
         let body = String::from_utf8_lossy(&body);
         match head.status {
             200..=202 if body.contains(expected) => Ok(body.into_owned()),
-            200..=202 | 404 => Err(stranger()),
+            200..=202 | 404 => Err(wrong_protocol()),
             status => Err(self.refused(request, status, body.trim().to_owned())),
         }
     }
 
-    fn request(&self, method: &str, path: &str, fields: &str) -> Vec<u8> {
+    fn request(&self, method: &str, path: &str, headers: &str) -> Vec<u8> {
         let token = self.token.as_ref().map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n"));
-        format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n{token}{fields}\r\n", self.authority).into_bytes()
+        format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n{token}{headers}\r\n", self.authority).into_bytes()
     }
 
     /// Returns a consumer's initial request and its decoder.
@@ -429,16 +430,16 @@ impl Target {
 
     fn push_post(&self, out: &mut Vec<u8>, path: &str, kind: &str, bytes: usize) {
         let version = if self.is_relay() { VERSION_HEADER } else { "" };
-        let fields = format!("{version}Content-Type: {kind}\r\nContent-Length: {bytes}\r\n");
-        out.extend_from_slice(&self.request("POST", path, &fields));
+        let headers = format!("{version}Content-Type: {kind}\r\nContent-Length: {bytes}\r\n");
+        out.extend_from_slice(&self.request("POST", path, &headers));
     }
 
     fn upgrade(&self, path: &str, more: &str) -> Vec<u8> {
-        let fields = format!(
+        let headers = format!(
             "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n\
              Sec-WebSocket-Key: {WEBSOCKET_KEY}\r\n{more}"
         );
-        self.request("GET", path, &fields)
+        self.request("GET", path, &headers)
     }
 
     fn nats_opening(&self, then: &str) -> Vec<u8> {
@@ -592,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_that_make_no_sense_are_refused() {
+    fn invalid_targets_are_rejected() {
         for bad in ["http://127.0.0.1:1/path", "ftp:", ""] {
             assert!(Target::new(bad, Kind::Aep).is_err(), "{bad:?}");
         }

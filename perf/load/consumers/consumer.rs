@@ -5,9 +5,9 @@ use std::io::{self, Read as _};
 use mio::{Registry, Token};
 
 use super::Plan;
-use super::link::{Link, Turn};
+use super::link::{Link, LinkStatus};
 use crate::load::check::Check;
-use crate::load::decode::Said;
+use crate::load::decode::ServerMessage;
 use crate::load::failure::Failure;
 use crate::load::shared::Shared;
 use crate::load::target::{CursorRequest, Subscription, Target};
@@ -22,7 +22,7 @@ pub(crate) struct Consumer {
     /// Whether it has subscribed before, in which case a new connection resumes.
     pub(crate) was_open: bool,
     /// Events until the next deliberate disconnect.
-    pub(crate) until_cut: u64,
+    pub(crate) until_disconnect: u64,
     /// When the current connection was started, in nanoseconds of the run.
     pub(crate) began: u64,
 }
@@ -30,8 +30,8 @@ pub(crate) struct Consumer {
 impl Consumer {
     pub(crate) fn new(plan: Plan) -> Self {
         let check = Check::new(plan.follows);
-        let until_cut = plan.cut_every.unwrap_or(u64::MAX);
-        Self { plan, check, link: None, server: 0, was_open: false, until_cut, began: 0 }
+        let until_disconnect = plan.cut_every.unwrap_or(u64::MAX);
+        Self { plan, check, link: None, server: 0, was_open: false, until_disconnect, began: 0 }
     }
 
     /// Starts connecting. With several targets, each reconnect goes to the next one.
@@ -42,7 +42,7 @@ impl Consumer {
         now: u64,
         registry: &Registry,
         token: Token,
-    ) -> Turn {
+    ) -> LinkStatus {
         self.server = if self.was_open { self.server + 1 } else { target.assign() };
         let cursor = self.plan.uses_cursor.then(|| CursorRequest {
             initial: if self.plan.from_beginning { "start" } else { "now" },
@@ -60,15 +60,15 @@ impl Consumer {
             compress: self.plan.compress,
             full_capture: shared.replay.is_some(),
             run: shared.run,
-            session: self.plan.watches.as_ref().map(|watched| &*watched.session),
+            session: self.plan.session_stream.as_ref().map(|watched| &*watched.session),
         });
         self.began = now;
         match Link::begin(target, (out, decoder), self.plan.stalls, registry, token) {
             Ok(link) => {
                 self.link = Some(link);
-                Turn::On
+                LinkStatus::Open
             }
-            Err(error) => Turn::Failed(absent(target, error)),
+            Err(error) => LinkStatus::Failed(connection_failure(target, error)),
         }
     }
 
@@ -87,8 +87,8 @@ impl Consumer {
     }
 
     /// Returns whether the connection has a partly received message.
-    pub(crate) fn is_within(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.decoder.is_within())
+    pub(crate) fn is_mid_message(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.decoder.is_mid_message())
     }
 
     pub(crate) fn mark_open(&mut self) {
@@ -98,26 +98,30 @@ impl Consumer {
         }
     }
 
-    pub(crate) fn cut(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.link = None;
     }
 
     /// Sends queued bytes, and passes received messages to `on`. If the server has `closed`, reads to the end.
-    pub(crate) fn turn(
+    pub(crate) fn on_ready(
         &mut self,
         target: &Target,
         closed: bool,
         buffer: &mut [u8],
-        on: &mut dyn FnMut(&mut Check, Said<'_>),
-    ) -> Turn {
-        let Self { link: Some(link), check, plan, was_open, server, .. } = self else { return Turn::On };
+        on: &mut dyn FnMut(&mut Check, ServerMessage<'_>),
+    ) -> LinkStatus {
+        let Self { link: Some(link), check, plan, was_open, server, .. } = self else { return LinkStatus::Open };
         let lost = |error: io::Error| {
-            if *was_open { Turn::Ended(error.to_string()) } else { Turn::Failed(absent(target.server(*server), error)) }
+            if *was_open {
+                LinkStatus::Ended(error.to_string())
+            } else {
+                LinkStatus::Failed(connection_failure(target.server(*server), error))
+            }
         };
         if plan.stalls && link.open {
-            return link.flush().map_or_else(lost, |()| Turn::On);
+            return link.flush().map_or_else(lost, |()| LinkStatus::Open);
         }
-        link.turn(closed, buffer, &mut |said| on(check, said)).unwrap_or_else(lost)
+        link.on_ready(closed, buffer, &mut |message| on(check, message)).unwrap_or_else(lost)
     }
 
     /// Reads a stalled consumer's backlog, subtracting the bytes from the budget `left`, and drops the connection if it
@@ -131,8 +135,8 @@ impl Consumer {
                 Ok(count @ 1..) => {
                     *left = left.saturating_sub(count);
                     let input = buffer.get(..count).unwrap_or_default();
-                    let fed = link.decoder.feed(input, &mut link.out, &mut |said| {
-                        if let Said::Shed(count) = said {
+                    let fed = link.decoder.feed(input, &mut link.out, &mut |message| {
+                        if let ServerMessage::Dropped(count) = message {
                             shed += count;
                         }
                     });
@@ -150,10 +154,10 @@ impl Consumer {
     }
 }
 
-fn absent(target: &Target, error: io::Error) -> Failure {
+fn connection_failure(target: &Target, error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset | io::ErrorKind::TimedOut => {
-            target.absent(error)
+            target.connection_failure(error)
         }
         _ => Failure::Local("a consumer's connection", error),
     }

@@ -7,7 +7,7 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use crate::load::decode::{Decoder, Hear};
+use crate::load::decode::{Decoder, MessageHandler};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
 use crate::load::transport::Transport;
@@ -27,8 +27,8 @@ pub(crate) struct Link {
 
 /// A connection's state after a readiness event.
 #[derive(Debug)]
-pub(crate) enum Turn {
-    On,
+pub(crate) enum LinkStatus {
+    Open,
     /// The server closed the connection, for this reason.
     Ended(String),
     /// The server violated the protocol, in this way.
@@ -55,29 +55,34 @@ impl Link {
     /// Marks the handshake as complete.
     pub(crate) fn mark_open(&mut self) {
         if !std::mem::replace(&mut self.open, true) {
-            acknowledge_alike(self.stream.socket());
+            enable_quickack(self.stream.socket());
         }
     }
 
     /// Sends queued bytes, and passes received messages to `on`. If the server has `closed`, reads to the end.
-    pub(crate) fn turn(&mut self, closed: bool, buffer: &mut [u8], on: Hear<'_>) -> io::Result<Turn> {
+    pub(crate) fn on_ready(
+        &mut self,
+        closed: bool,
+        buffer: &mut [u8],
+        on: MessageHandler<'_>,
+    ) -> io::Result<LinkStatus> {
         self.flush()?;
         loop {
             match self.stream.read(buffer) {
-                Ok(0) => return Ok(Turn::Ended("end of stream".into())),
+                Ok(0) => return Ok(LinkStatus::Ended("end of stream".into())),
                 Ok(count) => {
                     let input = buffer.get(..count).unwrap_or_default();
                     if let Err(fault) = self.decoder.feed(input, &mut self.out, on) {
-                        return Ok(Turn::Broken(fault.0));
+                        return Ok(LinkStatus::Broken(fault.0));
                     }
                     self.flush()?;
                     // A short read has emptied the socket, and new data triggers a new edge. Only a pending EOF does
                     // not.
                     if count < buffer.len() && !closed {
-                        return Ok(Turn::On);
+                        return Ok(LinkStatus::Open);
                     }
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Turn::On),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(LinkStatus::Open),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -128,7 +133,7 @@ fn connect(address: &ListenAddress, stalls: bool) -> io::Result<TcpStream> {
 /// Enables `TCP_QUICKACK`, the state that a connection reaches anyway after a short silence. Linux treats a client that
 /// has just replied, as in a WebSocket handshake, as interactive, and delays its ACKs while events keep arriving. That
 /// would bias the comparison by each server's handshake.
-fn acknowledge_alike(stream: &TcpStream) {
+fn enable_quickack(stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     let _as_it_is = socket2::SockRef::from(stream).set_tcp_quickack(true);
     #[cfg(not(target_os = "linux"))]

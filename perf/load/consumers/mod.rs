@@ -2,12 +2,12 @@
 //!
 //! [`Fleet`] distributes the consumers and merges their results. The threads share only [`Shared`] counters.
 
+mod acks;
 mod consumer;
-mod crew;
-mod desk;
 mod latencies;
 mod link;
-mod watch;
+mod stream_check;
+mod worker;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use hdrhistogram::Histogram;
 
 use super::arguments::{Binding, ConsumerArgs, Filter};
 use super::check::{Follows, Tally};
-use super::event::session::Course;
+use super::event::session::SessionWorkload;
 use super::failure::Failure;
 use super::shared::Shared;
 use super::span::nanoseconds;
 use super::target::Target;
 
-use crew::Crew;
 use latencies::Latencies;
-pub(crate) use link::{Link, Turn};
-use watch::Outcomes;
+pub(crate) use link::{Link, LinkStatus};
+use stream_check::Outcomes;
+use worker::ConsumerWorker;
 
 /// The configuration of one consumer.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ pub(crate) struct Plan {
     /// Disconnects and resumes after this many events.
     pub(crate) cut_every: Option<u64>,
     /// The session to read, on the session transport.
-    pub(crate) watches: Option<Watched>,
+    pub(crate) session_stream: Option<SessionStream>,
 }
 
 impl Plan {
@@ -62,7 +62,7 @@ impl Plan {
             stalls: false,
             from_beginning: false,
             cut_every: None,
-            watches: None,
+            session_stream: None,
         }
     }
 
@@ -79,8 +79,8 @@ impl Plan {
 
 /// The configuration of one stream on the session transport.
 #[derive(Debug, Clone)]
-pub(crate) struct Watched {
-    pub(crate) course: Arc<Course>,
+pub(crate) struct SessionStream {
+    pub(crate) workload: Arc<SessionWorkload>,
     pub(crate) session: Arc<str>,
     /// Whether this stream acknowledges tracked events.
     pub(crate) acknowledges: bool,
@@ -133,7 +133,7 @@ fn session_filter(names: impl Iterator<Item = String>) -> Arc<[String]> {
 
 /// The combined results of consumers.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ConsumerStats {
     pub(crate) tally: Tally,
     pub(crate) latency: Latencies,
     /// Nanoseconds from connecting to being subscribed.
@@ -156,7 +156,7 @@ pub(crate) struct Seen {
     pub(crate) acknowledging: Histogram<u64>,
 }
 
-impl Seen {
+impl ConsumerStats {
     pub(crate) fn new() -> Self {
         Self {
             tally: Tally::default(),
@@ -200,7 +200,7 @@ fn add_histogram(sum: &mut Histogram<u64>, other: &Histogram<u64>) {
 #[derive(Debug)]
 pub(crate) struct Fleet {
     shared: Arc<Shared>,
-    crews: Vec<JoinHandle<Seen>>,
+    workers: Vec<JoinHandle<ConsumerStats>>,
     stop: Arc<std::sync::atomic::AtomicBool>,
 }
 
@@ -221,22 +221,23 @@ impl Fleet {
             }
         }
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let mut crews = Vec::new();
+        let mut workers = Vec::new();
         for share in shares {
             let ramp = ramp.map(|ramp| ramp / threads as f64);
-            let crew = Crew::new(Arc::clone(target), Arc::clone(shared), Arc::clone(&stop), share, ramp)?;
+            let worker = ConsumerWorker::new(Arc::clone(target), Arc::clone(shared), Arc::clone(&stop), share, ramp)?;
             let thread = std::thread::Builder::new().name("consumers".into());
-            crews.push(thread.spawn(move || crew.run()).map_err(|error| Failure::Local("a consumer thread", error))?);
+            workers
+                .push(thread.spawn(move || worker.run()).map_err(|error| Failure::Local("a consumer thread", error))?);
         }
-        Ok(Self { shared: Arc::clone(shared), crews, stop })
+        Ok(Self { shared: Arc::clone(shared), workers, stop })
     }
 
     /// Stops all consumers and returns their results.
-    pub(crate) fn finish(self) -> Seen {
+    pub(crate) fn finish(self) -> ConsumerStats {
         self.stop.store(true, Ordering::SeqCst);
-        let mut seen = Seen::new();
-        for crew in self.crews {
-            match crew.join() {
+        let mut seen = ConsumerStats::new();
+        for worker in self.workers {
+            match worker.join() {
                 Ok(share) => seen.add(&share),
                 Err(_) => {
                     self.shared.fail(Failure::Local("a consumer thread", std::io::Error::other("the thread panicked")));

@@ -7,7 +7,7 @@ use memchr::{memchr, memmem};
 
 use super::http::{Body, Head, HeadReader};
 use super::inflate::GzipBody;
-use super::{Fault, Hear, Labels, MESSAGE_BYTES_MAX, Said, beginning};
+use super::{Labels, MESSAGE_BYTES_MAX, MessageHandler, ProtocolError, ServerMessage, excerpt};
 
 /// A session whose gap notice stands in for `: open`, which the reference relay does not send.
 pub(crate) const MARKER_SESSION: &str = "aep-load-marker";
@@ -38,18 +38,18 @@ impl EventStream {
         self.gzip.is_some()
     }
 
-    pub(super) fn is_within(&self) -> bool {
+    pub(super) fn is_mid_message(&self) -> bool {
         match &self.state {
             State::Head(_) | State::Refusal(..) => true,
-            State::Body(body) => body.is_within() || !self.messages.pending.is_empty(),
+            State::Body(body) => body.is_mid_message() || !self.messages.pending.is_empty(),
         }
     }
 
-    pub(crate) fn feed(&mut self, input: &[u8], on: Hear<'_>) -> Result<(), Fault> {
+    pub(crate) fn feed(&mut self, input: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let mut rest = input;
         if let State::Head(reader) = &mut self.state {
-            let Some((head, behind)) = reader.feed(input)? else { return Ok(()) };
-            rest = behind;
+            let Some((head, after)) = reader.feed(input)? else { return Ok(()) };
+            rest = after;
             self.state = self.on_head(&head, on)?;
         }
         match &mut self.state {
@@ -71,27 +71,27 @@ impl EventStream {
                     }
                 }
                 if body.is_done() {
-                    on(Said::Refused(*status, beginning(text)));
+                    on(ServerMessage::Refused(*status, excerpt(text)));
                 }
             }
         }
         Ok(())
     }
 
-    fn on_head(&mut self, head: &Head, on: Hear<'_>) -> Result<State, Fault> {
+    fn on_head(&mut self, head: &Head, on: MessageHandler<'_>) -> Result<State, ProtocolError> {
         let body = head.body()?;
         if head.status != 200 {
             if body.is_done() {
-                on(Said::Refused(head.status, String::new()));
+                on(ServerMessage::Refused(head.status, String::new()));
             }
             return Ok(State::Refusal(head.status, body, Vec::new()));
         }
-        if !head.field("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
-            return Err(Fault::new("the response is not an SSE stream"));
+        if !head.header("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
+            return Err(ProtocolError::new("the response is not an SSE stream"));
         }
-        self.gzip = (head.field("content-encoding") == Some("gzip")).then(|| Box::new(GzipBody::new()));
+        self.gzip = (head.header("content-encoding") == Some("gzip")).then(|| Box::new(GzipBody::new()));
         if self.messages.dialect == Dialect::Any {
-            on(Said::Open);
+            on(ServerMessage::Open);
         }
         Ok(State::Body(body))
     }
@@ -129,53 +129,53 @@ struct Messages {
 }
 
 impl Messages {
-    fn feed(&mut self, piece: &[u8], on: Hear<'_>) -> Result<(), Fault> {
+    fn feed(&mut self, piece: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let mut rest = piece;
         if !self.pending.is_empty() {
             // The terminator may start in the last buffered byte, but not earlier.
-            let seam = self.pending.len() - 1;
+            let boundary = self.pending.len() - 1;
             self.pending.extend_from_slice(piece);
-            let Some(end) = self.pending.get(seam..).and_then(|tail| memmem::find(tail, b"\n\n")) else {
-                return self.bounded();
+            let Some(end) = self.pending.get(boundary..).and_then(|tail| memmem::find(tail, b"\n\n")) else {
+                return self.check_size();
             };
-            let message_bytes = seam + end + 2;
+            let message_bytes = boundary + end + 2;
             let mut pending = std::mem::take(&mut self.pending);
             self.on_message(pending.get(..message_bytes).unwrap_or_default(), on)?;
-            let behind = piece.len() - (pending.len() - message_bytes);
-            rest = piece.get(behind..).unwrap_or_default();
+            let after = piece.len() - (pending.len() - message_bytes);
+            rest = piece.get(after..).unwrap_or_default();
             pending.clear();
             self.pending = pending;
         }
         while let Some(end) = memmem::find(rest, b"\n\n") {
-            let (message, behind) = rest.split_at(end + 2);
+            let (message, after) = rest.split_at(end + 2);
             self.on_message(message, on)?;
-            rest = behind;
+            rest = after;
         }
         self.pending.extend_from_slice(rest);
-        self.bounded()
+        self.check_size()
     }
 
-    fn bounded(&self) -> Result<(), Fault> {
+    fn check_size(&self) -> Result<(), ProtocolError> {
         if self.pending.len() > MESSAGE_BYTES_MAX {
-            return Err(Fault::new("an SSE message is too large"));
+            return Err(ProtocolError::new("an SSE message is too large"));
         }
         Ok(())
     }
 
     /// Handles one message, its blank line included.
-    fn on_message(&mut self, message: &[u8], on: Hear<'_>) -> Result<(), Fault> {
-        let strange = || Fault::new(format!("received an unrecognized SSE message: {}", beginning(message)));
+    fn on_message(&mut self, message: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
+        let unrecognized = || ProtocolError::new(format!("received an unrecognized SSE message: {}", excerpt(message)));
         let mut fields = Fields::default();
         let (mut is_comment, is_relay) = (false, self.dialect != Dialect::Any);
         self.joined.clear();
         let mut rest = message.get(..message.len() - 1).unwrap_or_default();
         while let Some(end) = memchr(b'\n', rest) {
-            let (line, behind) = rest.split_at(end);
-            rest = behind.get(1..).unwrap_or_default();
+            let (line, after) = rest.split_at(end);
+            rest = after.get(1..).unwrap_or_default();
             let (field, value) = line.split_at(memchr(b':', line).map_or(line.len(), |colon| colon + 1));
             let value = match value.strip_prefix(b" ") {
                 Some(value) => value,
-                None if is_relay => return Err(strange()),
+                None if is_relay => return Err(unrecognized()),
                 None => value,
             };
             let first = match field {
@@ -186,17 +186,17 @@ impl Messages {
                     is_comment = true;
                     let is_known = on_comment(self.dialect, value, on);
                     if is_relay && !is_known {
-                        return Err(strange());
+                        return Err(unrecognized());
                     }
                     None
                 }
                 b"retry:" if self.dialect == Dialect::Cursors => None,
-                _ if is_relay => return Err(strange()),
+                _ if is_relay => return Err(unrecognized()),
                 _ => None,
             };
             if let Some(first) = first {
                 if is_relay {
-                    return Err(strange());
+                    return Err(unrecognized());
                 }
                 if field == b"data:" {
                     if self.joined.is_empty() {
@@ -209,66 +209,68 @@ impl Messages {
         }
         if !is_relay {
             match fields.data {
-                Some(line) if self.joined.is_empty() => on(Said::Event(line, None)),
-                Some(_) => on(Said::Event(&self.joined, None)),
+                Some(line) if self.joined.is_empty() => on(ServerMessage::Event(line, None)),
+                Some(_) => on(ServerMessage::Event(&self.joined, None)),
                 None => {}
             }
             return Ok(());
         }
         if self.dialect == Dialect::Cursors {
-            return on_cursor_message(&fields, is_comment, on).ok_or_else(strange);
+            return on_cursor_message(&fields, is_comment, on).ok_or_else(unrecognized);
         }
         match (fields.data, fields.id, fields.name) {
-            (Some(data), Some(id), Some(name)) if !is_comment => on(Said::Event(data, Some(Labels { id, name }))),
+            (Some(data), Some(id), Some(name)) if !is_comment => {
+                on(ServerMessage::Event(data, Some(Labels { id, name })))
+            }
             (Some(data), None, Some(name)) if !is_comment && self.dialect == Dialect::Sessions => {
-                on(Said::Event(data, Some(Labels { id: b"", name })));
+                on(ServerMessage::Event(data, Some(Labels { id: b"", name })));
             }
             (None, None, None) if is_comment => {}
             (None, Some(_), None) if !is_comment && self.dialect == Dialect::Sessions => {}
-            _ => return Err(strange()),
+            _ => return Err(unrecognized()),
         }
         Ok(())
     }
 }
 
 /// Handles a message of a stream with cursors. Returns `None` if the protocol has no such message.
-fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: Hear<'_>) -> Option<()> {
+fn on_cursor_message(fields: &Fields<'_>, is_comment: bool, on: MessageHandler<'_>) -> Option<()> {
     match (fields.name, fields.data) {
-        (None, Some(event)) if !is_comment => on(Said::Event(event, None)),
+        (None, Some(event)) if !is_comment => on(ServerMessage::Event(event, None)),
         (None, None) if is_comment || fields.id.is_some() => {}
         (Some(name), Some(data)) => {
             let notice: serde_json::Value = serde_json::from_slice(data).ok()?;
             match name {
-                b"gap" => on(Said::Gap),
-                b"dropped" => on(Said::Shed(notice["count"].as_u64()?)),
-                b"closing" => on(Said::Goodbye(notice["reason"].as_str()?)),
+                b"gap" => on(ServerMessage::Gap),
+                b"dropped" => on(ServerMessage::Dropped(notice["count"].as_u64()?)),
+                b"closing" => on(ServerMessage::Closing(notice["reason"].as_str()?)),
                 _ => return None,
             }
         }
         _ => return None,
     }
     if let Some(cursor) = fields.id {
-        on(Said::Cursor(cursor));
+        on(ServerMessage::Cursor(cursor));
     }
     Some(())
 }
 
 /// Handles a comment. Returns whether the protocol defines it.
-fn on_comment(dialect: Dialect, comment: &[u8], on: Hear<'_>) -> bool {
+fn on_comment(dialect: Dialect, comment: &[u8], on: MessageHandler<'_>) -> bool {
     let comment = std::str::from_utf8(comment).unwrap_or_default();
     let is_session = dialect == Dialect::Sessions;
     match comment.split_once(' ').unwrap_or((comment, "")) {
-        ("open", "") => on(Said::Open),
+        ("open", "") => on(ServerMessage::Open),
         ("heartbeat", "") if is_session => {}
         ("live", "") if dialect == Dialect::Cursors => {}
         ("ping" | "replay-complete" | "dropped", _) if is_session => return false,
         ("dropped", count) if count.bytes().all(|byte| byte.is_ascii_digit()) => match count.parse() {
-            Ok(count) => on(Said::Shed(count)),
+            Ok(count) => on(ServerMessage::Dropped(count)),
             Err(_) => return false,
         },
-        ("replay-exhausted", gap) if gap.starts_with(MARKER_SESSION) => on(Said::Open),
-        ("replay-exhausted", _) => on(Said::Exhausted),
-        ("shutting-down", "") => on(Said::Goodbye("shutting-down")),
+        ("replay-exhausted", gap) if gap.starts_with(MARKER_SESSION) => on(ServerMessage::Open),
+        ("replay-exhausted", _) => on(ServerMessage::Exhausted),
+        ("shutting-down", "") => on(ServerMessage::Closing("shutting-down")),
         ("ping" | "replay-complete", "") => {}
         _ => return false,
     }
@@ -278,7 +280,7 @@ fn on_comment(dialect: Dialect, comment: &[u8], on: Hear<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::Decoder;
-    use super::super::testing::{assert_said, said};
+    use super::super::testing::{assert_decodes, decode_in_pieces};
     use super::*;
 
     fn stream() -> Decoder {
@@ -298,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn events_and_comments_come_out_of_any_cut() {
+    fn events_and_comments_decode_at_any_split() {
         let input = chunks(&[
             ": open\n\n",
             "id: s:0:1\nevent: tool.output\ndata: {\"a\":1}\n\n",
@@ -314,11 +316,11 @@ mod tests {
             "exhausted",
             "goodbye shutting-down",
         ];
-        assert_said(stream, &input, &expected);
+        assert_decodes(stream, &input, &expected);
     }
 
     #[test]
-    fn what_is_not_to_the_letter_is_a_fault_of_a_relay() {
+    fn relay_streams_reject_nonconforming_messages() {
         for message in [
             "\n\n",
             "x\n\n",
@@ -335,21 +337,21 @@ mod tests {
             ": dropped +1\n\n",
             ": open 1\n\n",
         ] {
-            let (all, _, result) = said(stream(), &chunks(&[message]), 1000);
+            let (all, _, result) = decode_in_pieces(stream(), &chunks(&[message]), 1000);
             assert!(result.is_err(), "{message:?}: {all:?}");
         }
     }
 
     #[test]
-    fn a_session_s_stream_has_events_beside_its_log_and_places_alone() {
+    fn session_streams_allow_events_without_id_and_ids_without_data() {
         let stream = || Decoder::EventStream(EventStream::new(Dialect::Sessions));
         let input = chunks(&[
             ": open\n\nid: a\n\nevent: session.ready\ndata: {}\n\n",
             "id: b\nevent: task.output\ndata: {}\n\n: heartbeat\n\n",
         ]);
-        assert_said(stream, &input, &["open", "event {} of  session.ready", "event {} of b task.output"]);
+        assert_decodes(stream, &input, &["open", "event {} of  session.ready", "event {} of b task.output"]);
         for message in [": ping\n\n", ": dropped 1\n\n", "data: {}\n\n", "event: a.b\n\n", "id: a\nevent: a.b\n\n"] {
-            assert!(said(stream(), &chunks(&[message]), 1000).2.is_err(), "{message:?}");
+            assert!(decode_in_pieces(stream(), &chunks(&[message]), 1000).2.is_err(), "{message:?}");
         }
     }
 
@@ -362,38 +364,39 @@ mod tests {
         ]);
         let expected =
             ["open", "cursor A", "gap", "event 1", "cursor B", "event 2", "cursor C", "shed 3", "goodbye busy"];
-        assert_said(stream, &input, &expected);
-        assert!(said(stream(), &chunks(&["id: s:0:1\nevent: a.b\ndata: {}\n\n"]), 1000).2.is_err());
+        assert_decodes(stream, &input, &expected);
+        assert!(decode_in_pieces(stream(), &chunks(&["id: s:0:1\nevent: a.b\ndata: {}\n\n"]), 1000).2.is_err());
     }
 
     #[test]
     fn messages_across_chunks_and_data_of_several_lines_are_joined() {
         let input = chunks(&["id: 7\ndata: on", "e\ndata: two\n", "\ndata:three\n\nda", "ta: four\n", "\n: hi\n\n"]);
-        assert_said(other, &input, &["open", "event one\ntwo", "event three", "event four"]);
+        assert_decodes(other, &input, &["open", "event one\ntwo", "event three", "event four"]);
     }
 
     #[test]
-    fn what_is_begun_is_known() {
+    fn partial_messages_are_detected() {
         let input = chunks(&[": open\n\n", ": ping\n\n"]);
         let mut decoder = stream();
         let mut within = Vec::new();
         for byte in &input {
             decoder.feed(&[*byte], &mut Vec::new(), &mut |_| {}).unwrap();
-            within.push(decoder.is_within());
+            within.push(decoder.is_mid_message());
         }
         let ends = within.iter().filter(|within| !**within).count();
         assert_eq!((ends, within.last()), (3, Some(&false)), "behind the head and behind each chunk");
     }
 
     #[test]
-    fn a_refusal_says_its_status_and_words() {
+    fn refusal_reports_its_status_and_body() {
         let input = b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 24\r\n\r\n{\"error\":\"unauthorized\"}";
-        assert_said(stream, input, &["refused 401 {\"error\":\"unauthorized\"}"]);
+        assert_decodes(stream, input, &["refused 401 {\"error\":\"unauthorized\"}"]);
     }
 
     #[test]
-    fn another_content_type_is_a_fault() {
-        let (_, _, result) = said(stream(), b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>", 1000);
+    fn wrong_content_type_is_an_error() {
+        let (_, _, result) =
+            decode_in_pieces(stream(), b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>", 1000);
         assert!(result.is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use memchr::{memchr, memmem};
 
-use super::Fault;
+use super::ProtocolError;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const SIZE_LINE_BYTES_MAX: usize = 256;
@@ -12,40 +12,41 @@ const SIZE_LINE_BYTES_MAX: usize = 256;
 pub(crate) struct Head {
     pub(crate) status: u16,
     /// Headers, with lowercase names.
-    pub(crate) fields: Vec<(String, String)>,
+    pub(crate) headers: Vec<(String, String)>,
 }
 
 impl Head {
-    fn parse(bytes: &[u8]) -> Result<Self, Fault> {
-        let text = std::str::from_utf8(bytes).map_err(|_| Fault::new("the response headers are not UTF-8"))?;
+    fn parse(bytes: &[u8]) -> Result<Self, ProtocolError> {
+        let text = std::str::from_utf8(bytes).map_err(|_| ProtocolError::new("the response headers are not UTF-8"))?;
         let mut lines = text.split("\r\n");
         let status = lines
             .next()
             .and_then(|line| line.strip_prefix("HTTP/1."))
             .and_then(|line| line.get(2..5))
             .and_then(|code| code.parse().ok())
-            .ok_or_else(|| Fault::new("the response is not HTTP"))?;
-        let fields = lines
+            .ok_or_else(|| ProtocolError::new("the response is not HTTP"))?;
+        let headers = lines
             .filter_map(|line| line.split_once(':'))
             .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
             .collect();
-        Ok(Self { status, fields })
+        Ok(Self { status, headers })
     }
 
     /// Returns a header's value. `name` must be lowercase.
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns a decoder for the body.
-    pub(crate) fn body(&self) -> Result<Body, Fault> {
-        if self.field("transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
-            return Ok(Body::Chunked(Chunked { line: Vec::new(), left: 0, place: Place::Size }));
+    pub(crate) fn body(&self) -> Result<Body, ProtocolError> {
+        if self.header("transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
+            return Ok(Body::Chunked(Chunked { line: Vec::new(), left: 0, place: ChunkPart::Size }));
         }
-        match self.field("content-length") {
-            Some(length) => {
-                length.parse().map(Body::Length).map_err(|_| Fault::new("the response has an invalid Content-Length"))
-            }
+        match self.header("content-length") {
+            Some(length) => length
+                .parse()
+                .map(Body::Length)
+                .map_err(|_| ProtocolError::new("the response has an invalid Content-Length")),
             None => Ok(Body::UntilClose),
         }
     }
@@ -57,12 +58,12 @@ pub(crate) struct HeadReader(Vec<u8>);
 
 impl HeadReader {
     /// Adds input. Once the headers are complete, returns them and the rest of `input`.
-    pub(crate) fn feed<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Head, &'a [u8])>, Fault> {
+    pub(crate) fn feed<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Head, &'a [u8])>, ProtocolError> {
         let known = self.0.len();
         self.0.extend_from_slice(input);
         let Some(end) = memmem::find(&self.0, b"\r\n\r\n") else {
             if self.0.len() > HEAD_BYTES_MAX {
-                return Err(Fault::new("the response headers are too large"));
+                return Err(ProtocolError::new("the response headers are too large"));
             }
             return Ok(None);
         };
@@ -88,11 +89,11 @@ pub(crate) struct Chunked {
     line: Vec<u8>,
     /// Bytes remaining in the chunk, including its CRLF.
     left: u64,
-    place: Place,
+    place: ChunkPart,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ChunkPart {
     Size,
     Data,
     Trailer,
@@ -101,7 +102,7 @@ enum Place {
 
 impl Body {
     /// Advances `input` and returns the next piece of content, which is empty if `input` has no more.
-    pub(crate) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], Fault> {
+    pub(crate) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
         match self {
             Self::Length(left) => {
                 let (piece, rest) = input.split_at(clamp(*left, input.len()));
@@ -115,12 +116,12 @@ impl Body {
     }
 
     /// Returns whether a chunk or the trailer is partly received.
-    pub(crate) fn is_within(&self) -> bool {
+    pub(crate) fn is_mid_message(&self) -> bool {
         match self {
             Self::Chunked(chunked) => match chunked.place {
-                Place::Size => !chunked.line.is_empty(),
-                Place::Data | Place::Trailer => true,
-                Place::End => false,
+                ChunkPart::Size => !chunked.line.is_empty(),
+                ChunkPart::Data | ChunkPart::Trailer => true,
+                ChunkPart::End => false,
             },
             Self::Length(_) | Self::UntilClose => false,
         }
@@ -129,40 +130,40 @@ impl Body {
     pub(crate) fn is_done(&self) -> bool {
         match self {
             Self::Length(left) => *left == 0,
-            Self::Chunked(chunked) => chunked.place == Place::End,
+            Self::Chunked(chunked) => chunked.place == ChunkPart::End,
             Self::UntilClose => false,
         }
     }
 }
 
 impl Chunked {
-    fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], Fault> {
+    fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
         loop {
             match self.place {
-                Place::End => return Ok(&[]),
-                Place::Data => {
+                ChunkPart::End => return Ok(&[]),
+                ChunkPart::Data => {
                     // The last two bytes of `left` are the chunk's CRLF.
                     let (taken, rest) = input.split_at(clamp(self.left, input.len()));
                     let content = clamp(self.left.saturating_sub(2), taken.len());
                     let (piece, end) = taken.split_at(content);
                     if !is_end(end, self.left - content as u64) {
-                        return Err(Fault::new("an HTTP chunk's size differs from its declared length"));
+                        return Err(ProtocolError::new("an HTTP chunk's size differs from its declared length"));
                     }
                     self.left -= taken.len() as u64;
                     if self.left == 0 {
-                        self.place = Place::Size;
+                        self.place = ChunkPart::Size;
                     }
                     *input = rest;
                     if !piece.is_empty() || rest.is_empty() {
                         return Ok(piece);
                     }
                 }
-                Place::Size | Place::Trailer => {
+                ChunkPart::Size | ChunkPart::Trailer => {
                     let Some(end) = memchr(b'\n', input) else {
                         self.line.extend_from_slice(input);
                         *input = &[];
                         if self.line.len() > SIZE_LINE_BYTES_MAX {
-                            return Err(Fault::new("an HTTP chunk header is too large"));
+                            return Err(ProtocolError::new("an HTTP chunk header is too large"));
                         }
                         return Ok(&[]);
                     };
@@ -182,11 +183,12 @@ impl Chunked {
         }
     }
 
-    fn on_line(&mut self, line: &[u8]) -> Result<(), Fault> {
-        let line = line.strip_suffix(b"\r\n").ok_or_else(|| Fault::new("an HTTP chunk line does not end in CR LF"))?;
-        if self.place == Place::Trailer {
+    fn on_line(&mut self, line: &[u8]) -> Result<(), ProtocolError> {
+        let line =
+            line.strip_suffix(b"\r\n").ok_or_else(|| ProtocolError::new("an HTTP chunk line does not end in CR LF"))?;
+        if self.place == ChunkPart::Trailer {
             if line.is_empty() {
-                self.place = Place::End;
+                self.place = ChunkPart::End;
             }
             return Ok(());
         }
@@ -196,8 +198,8 @@ impl Chunked {
             .filter(|digits| !digits.starts_with('+'))
             .and_then(|digits| u64::from_str_radix(digits, 16).ok())
             .filter(|&size| size < u64::MAX - 2)
-            .ok_or_else(|| Fault::new("an HTTP chunk size is invalid"))?;
-        (self.place, self.left) = if size == 0 { (Place::Trailer, 0) } else { (Place::Data, size + 2) };
+            .ok_or_else(|| ProtocolError::new("an HTTP chunk size is invalid"))?;
+        (self.place, self.left) = if size == 0 { (ChunkPart::Trailer, 0) } else { (ChunkPart::Data, size + 2) };
         Ok(())
     }
 }
@@ -216,14 +218,14 @@ mod tests {
     use super::*;
 
     /// Decodes a response in pieces of `piece` bytes. Returns the content and whether it is complete.
-    fn content(response: &[u8], piece: usize) -> Result<(Vec<u8>, bool), Fault> {
+    fn content(response: &[u8], piece: usize) -> Result<(Vec<u8>, bool), ProtocolError> {
         let (mut reader, mut body, mut all) = (HeadReader::default(), None, Vec::new());
         for cut in response.chunks(piece) {
             let mut rest = cut;
             if body.is_none() {
-                let Some((head, behind)) = reader.feed(cut)? else { continue };
+                let Some((head, after)) = reader.feed(cut)? else { continue };
                 body = Some(head.body()?);
-                rest = behind;
+                rest = after;
             }
             let body = body.as_mut().unwrap();
             while !rest.is_empty() && !body.is_done() {
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_read_the_same_however_they_are_cut() {
+    fn bodies_decode_at_any_split() {
         let cases: [(&[u8], &[u8], bool); 4] = [
             (b"HTTP/1.1 202 Accepted\r\nContent-Length: 5\r\n\r\nhello", b"hello", true),
             (
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_http_is_a_fault() {
+    fn malformed_http_is_an_error() {
         for bad in ["+OK hello\r\n\r\n", "HTTP/1.1 two hundred\r\n\r\n"] {
             assert!(HeadReader::default().feed(bad.as_bytes()).is_err(), "{bad:?}");
         }

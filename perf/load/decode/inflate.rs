@@ -3,7 +3,7 @@
 use crc32fast::Hasher;
 use flate2::{Decompress, FlushDecompress, Status};
 
-use super::{Fault, MESSAGE_BYTES_MAX};
+use super::{MESSAGE_BYTES_MAX, ProtocolError};
 
 /// Bytes inflated per call into the library.
 const STEP_BYTES: usize = 4096;
@@ -14,15 +14,16 @@ const GZIP_HEADER_BYTES: usize = 10;
 const FLUSH_MARKER: [u8; 4] = [0, 0, 0xff, 0xff];
 
 /// Receives inflated bytes.
-type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Fault>;
+type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), ProtocolError>;
 
 /// Inflates `input` and advances it. Returns true if the deflate stream has ended.
-fn inflate(state: &mut Decompress, input: &mut &[u8], sink: Sink<'_>) -> Result<bool, Fault> {
+fn inflate(state: &mut Decompress, input: &mut &[u8], sink: Sink<'_>) -> Result<bool, ProtocolError> {
     let mut buffer = [0; STEP_BYTES];
     loop {
         let (taken, made) = (state.total_in(), state.total_out());
         let status = state.decompress(input, &mut buffer, FlushDecompress::None);
-        let status = status.map_err(|error| Fault::new(format!("received corrupt compressed data: {error}")))?;
+        let status =
+            status.map_err(|error| ProtocolError::new(format!("received corrupt compressed data: {error}")))?;
         let (taken, made) = ((state.total_in() - taken) as usize, (state.total_out() - made) as usize);
         *input = &input[taken..];
         sink(&buffer[..made])?;
@@ -48,11 +49,11 @@ impl GzipBody {
     }
 
     /// Inflates the next bytes of the body.
-    pub(super) fn feed(&mut self, mut input: &[u8], sink: Sink<'_>) -> Result<(), Fault> {
+    pub(super) fn feed(&mut self, mut input: &[u8], sink: Sink<'_>) -> Result<(), ProtocolError> {
         while self.header_bytes < GZIP_HEADER_BYTES {
             let Some(byte) = input.split_off_first() else { return Ok(()) };
             if GZIP_MAGIC.get(self.header_bytes).is_some_and(|expected| expected != byte) {
-                return Err(Fault::new("the response does not start with a plain gzip header"));
+                return Err(ProtocolError::new("the response does not start with a plain gzip header"));
             }
             self.header_bytes += 1;
         }
@@ -67,7 +68,7 @@ impl GzipBody {
             trailer.extend_from_slice(input);
             let expected = [self.checksum.clone().finalize(), self.state.total_out() as u32].map(u32::to_le_bytes);
             if !expected.as_flattened().starts_with(trailer) {
-                return Err(Fault::new("the gzip trailer does not match the stream"));
+                return Err(ProtocolError::new("the gzip trailer does not match the stream"));
             }
         }
         Ok(())
@@ -95,12 +96,16 @@ impl MessageInflater {
     }
 
     /// Inflates the payload of one message.
-    pub(super) fn inflate(&mut self, mut payload: &[u8]) -> Result<&[u8], Fault> {
+    pub(super) fn inflate(&mut self, mut payload: &[u8]) -> Result<&[u8], ProtocolError> {
         let Self { state, keeps_history, message } = self;
         message.clear();
         let mut append = |text: &[u8]| {
             message.extend_from_slice(text);
-            if message.len() > MESSAGE_BYTES_MAX { Err(Fault::new("a WebSocket message is too large")) } else { Ok(()) }
+            if message.len() > MESSAGE_BYTES_MAX {
+                Err(ProtocolError::new("a WebSocket message is too large"))
+            } else {
+                Ok(())
+            }
         };
         let has_ended =
             inflate(state, &mut payload, &mut append)? || inflate(state, &mut &FLUSH_MARKER[..], &mut append)?;
@@ -120,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    fn gunzip(body: &[u8], piece: usize) -> Result<Vec<u8>, Fault> {
+    fn gunzip(body: &[u8], piece: usize) -> Result<Vec<u8>, ProtocolError> {
         let (mut gzip, mut text) = (GzipBody::new(), Vec::new());
         let mut append = |bytes: &[u8]| {
             text.extend_from_slice(bytes);

@@ -1,4 +1,4 @@
-//! Incremental decoders from a server's bytes to [`Said`] values, without I/O.
+//! Incremental decoders from a server's bytes to [`ServerMessage`] values, without I/O.
 //!
 //! Events borrow from the input unless they span reads. A decoder buffers at most one incomplete message, of up to
 //! [`MESSAGE_BYTES_MAX`].
@@ -14,13 +14,13 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// A decoded message from the server.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Said<'a> {
+pub(crate) enum ServerMessage<'a> {
     /// The server has processed everything sent: a consumer is subscribed, or a publisher's batch is accepted.
     Open,
     /// An event, with its SSE labels if the protocol has them.
     Event(&'a [u8], Option<Labels<'a>>),
     /// This many events were dropped.
-    Shed(u64),
+    Dropped(u64),
     /// Some events after the resume position are no longer available.
     Exhausted,
     /// A cursor that covers all events before it.
@@ -28,13 +28,13 @@ pub(crate) enum Said<'a> {
     /// A consumer with a cursor may have missed events.
     Gap,
     /// The server will close the connection, for this reason.
-    Goodbye(&'a str),
+    Closing(&'a str),
     /// A request was refused: the status (0 if the protocol has none) and the start of the response.
     Refused(u16, String),
 }
 
 /// A callback for decoded messages.
-pub(crate) type Hear<'a> = &'a mut dyn FnMut(Said<'_>);
+pub(crate) type MessageHandler<'a> = &'a mut dyn FnMut(ServerMessage<'_>);
 
 /// The `id:` and `event:` fields of an SSE message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,9 +45,9 @@ pub(crate) struct Labels<'a> {
 
 /// A protocol violation by the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Fault(pub(crate) String);
+pub(crate) struct ProtocolError(pub(crate) String);
 
-impl Fault {
+impl ProtocolError {
     pub(crate) fn new(what: impl Into<String>) -> Self {
         Self(what.into())
     }
@@ -63,7 +63,12 @@ pub(crate) enum Decoder {
 
 impl Decoder {
     /// Decodes `input`, and appends any protocol replies to `reply`.
-    pub(crate) fn feed(&mut self, input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<(), Fault> {
+    pub(crate) fn feed(
+        &mut self,
+        input: &[u8],
+        reply: &mut Vec<u8>,
+        on: MessageHandler<'_>,
+    ) -> Result<(), ProtocolError> {
         match self {
             Self::EventStream(stream) => stream.feed(input, on),
             Self::WebSocket(socket) => socket.feed(input, reply, on),
@@ -81,11 +86,11 @@ impl Decoder {
     }
 
     /// Returns whether a message is partly received.
-    pub(crate) fn is_within(&self) -> bool {
+    pub(crate) fn is_mid_message(&self) -> bool {
         match self {
-            Self::EventStream(stream) => stream.is_within(),
-            Self::WebSocket(socket) => socket.is_within(),
-            Self::Nats(nats) => nats.is_within(),
+            Self::EventStream(stream) => stream.is_mid_message(),
+            Self::WebSocket(socket) => socket.is_mid_message(),
+            Self::Nats(nats) => nats.is_mid_message(),
         }
     }
 }
@@ -97,7 +102,11 @@ struct Pending(Vec<u8>);
 impl Pending {
     /// Passes the buffered bytes and `input` to `whole`, which returns how many it consumed, and buffers the rest.
     /// Nothing is copied if the buffer is empty and all input is consumed.
-    fn feed(&mut self, input: &[u8], whole: impl FnOnce(&[u8]) -> Result<usize, Fault>) -> Result<(), Fault> {
+    fn feed(
+        &mut self,
+        input: &[u8],
+        whole: impl FnOnce(&[u8]) -> Result<usize, ProtocolError>,
+    ) -> Result<(), ProtocolError> {
         if self.0.is_empty() {
             let used = whole(input)?;
             self.0.extend_from_slice(input.get(used..).unwrap_or_default());
@@ -115,7 +124,7 @@ impl Pending {
 }
 
 /// Returns the first 200 bytes of `text` on one line, for an error message.
-fn beginning(text: &[u8]) -> String {
+fn excerpt(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text.get(..200).unwrap_or(text));
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -124,26 +133,30 @@ fn beginning(text: &[u8]) -> String {
 pub(crate) mod testing {
     //! Helpers that feed a decoder its input in pieces of every size.
 
-    use super::{Decoder, Fault, Labels, Said};
+    use super::{Decoder, Labels, ProtocolError, ServerMessage};
 
     /// Decodes `input` in pieces of `piece` bytes. Returns the messages as text, the replies and the result.
-    pub(crate) fn said(mut decoder: Decoder, input: &[u8], piece: usize) -> (Vec<String>, Vec<u8>, Result<(), Fault>) {
+    pub(crate) fn decode_in_pieces(
+        mut decoder: Decoder,
+        input: &[u8],
+        piece: usize,
+    ) -> (Vec<String>, Vec<u8>, Result<(), ProtocolError>) {
         let (mut all, mut reply) = (Vec::new(), Vec::new());
         let result = input.chunks(piece).try_for_each(|cut| {
-            decoder.feed(cut, &mut reply, &mut |said| {
-                all.push(match said {
-                    Said::Open => "open".to_owned(),
-                    Said::Event(event, None) => format!("event {}", String::from_utf8_lossy(event)),
-                    Said::Event(event, Some(Labels { id, name })) => {
+            decoder.feed(cut, &mut reply, &mut |message| {
+                all.push(match message {
+                    ServerMessage::Open => "open".to_owned(),
+                    ServerMessage::Event(event, None) => format!("event {}", String::from_utf8_lossy(event)),
+                    ServerMessage::Event(event, Some(Labels { id, name })) => {
                         let [event, id, name] = [event, id, name].map(String::from_utf8_lossy);
                         format!("event {event} of {id} {name}")
                     }
-                    Said::Shed(count) => format!("shed {count}"),
-                    Said::Cursor(cursor) => format!("cursor {}", String::from_utf8_lossy(cursor)),
-                    Said::Gap => "gap".to_owned(),
-                    Said::Exhausted => "exhausted".to_owned(),
-                    Said::Goodbye(reason) => format!("goodbye {reason}"),
-                    Said::Refused(status, answer) => format!("refused {status} {answer}"),
+                    ServerMessage::Dropped(count) => format!("shed {count}"),
+                    ServerMessage::Cursor(cursor) => format!("cursor {}", String::from_utf8_lossy(cursor)),
+                    ServerMessage::Gap => "gap".to_owned(),
+                    ServerMessage::Exhausted => "exhausted".to_owned(),
+                    ServerMessage::Closing(reason) => format!("goodbye {reason}"),
+                    ServerMessage::Refused(status, answer) => format!("refused {status} {answer}"),
                 });
             })
         });
@@ -151,9 +164,9 @@ pub(crate) mod testing {
     }
 
     /// Asserts that every piece size yields the `expected` messages.
-    pub(crate) fn assert_said(decoder: impl Fn() -> Decoder, input: &[u8], expected: &[&str]) {
+    pub(crate) fn assert_decodes(decoder: impl Fn() -> Decoder, input: &[u8], expected: &[&str]) {
         for piece in 1..=input.len() {
-            let (all, _, result) = said(decoder(), input, piece);
+            let (all, _, result) = decode_in_pieces(decoder(), input, piece);
             assert_eq!(result, Ok(()), "pieces of {piece}");
             assert_eq!(all, expected, "pieces of {piece}");
         }

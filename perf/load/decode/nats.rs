@@ -2,7 +2,7 @@
 
 use memchr::memchr;
 
-use super::{Fault, Hear, MESSAGE_BYTES_MAX, Pending, Said, beginning};
+use super::{MESSAGE_BYTES_MAX, MessageHandler, Pending, ProtocolError, ServerMessage, excerpt};
 
 #[derive(Debug, Default)]
 pub(crate) struct Nats {
@@ -10,56 +10,66 @@ pub(crate) struct Nats {
 }
 
 impl Nats {
-    pub(crate) fn feed(&mut self, input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<(), Fault> {
+    pub(crate) fn feed(
+        &mut self,
+        input: &[u8],
+        reply: &mut Vec<u8>,
+        on: MessageHandler<'_>,
+    ) -> Result<(), ProtocolError> {
         self.pending.feed(input, |bytes| operations(bytes, reply, on))
     }
 
-    pub(super) fn is_within(&self) -> bool {
+    pub(super) fn is_mid_message(&self) -> bool {
         !self.pending.is_empty()
     }
 }
 
 /// Handles the complete operations at the start of `input`. Returns their length in bytes.
-fn operations(input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<usize, Fault> {
+fn operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) -> Result<usize, ProtocolError> {
     let mut used = 0;
     loop {
         let rest = input.get(used..).unwrap_or_default();
         let Some(end) = memchr(b'\n', rest) else { return Ok(used) };
         let line = rest.get(..end).unwrap_or_default().trim_ascii_end();
-        let behind = end + 1;
+        let after = end + 1;
         if let Some(arguments) = line.strip_prefix(b"MSG ") {
             let bytes = arguments
                 .rsplit(|&byte| byte == b' ')
                 .next()
                 .and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<usize>().ok())
                 .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
-                .ok_or_else(|| Fault::new("a NATS MSG line has no length"))?;
+                .ok_or_else(|| ProtocolError::new("a NATS MSG line has no length"))?;
             // Payload and its CRLF.
-            let Some(payload) = rest.get(behind..behind + bytes) else { return Ok(used) };
-            let Some(end) = rest.get(behind + bytes..behind + bytes + 2) else { return Ok(used) };
+            let Some(payload) = rest.get(after..after + bytes) else { return Ok(used) };
+            let Some(end) = rest.get(after + bytes..after + bytes + 2) else { return Ok(used) };
             if end != b"\r\n" {
-                return Err(Fault::new("a NATS message's size differs from its declared length"));
+                return Err(ProtocolError::new("a NATS message's size differs from its declared length"));
             }
-            on(Said::Event(payload, None));
-            used += behind + bytes + 2;
+            on(ServerMessage::Event(payload, None));
+            used += after + bytes + 2;
             continue;
         }
         match line {
             b"PING" => reply.extend_from_slice(b"PONG\r\n"),
             // Our requests end with a PING, so the PONG confirms everything before it.
-            b"PONG" => on(Said::Open),
+            b"PONG" => on(ServerMessage::Open),
             _ if line.starts_with(b"INFO ") || line == b"+OK" => {}
-            _ if line.starts_with(b"-ERR") => on(Said::Refused(0, beginning(line))),
-            _ => return Err(Fault::new(format!("received a line that is not the NATS protocol: {}", beginning(line)))),
+            _ if line.starts_with(b"-ERR") => on(ServerMessage::Refused(0, excerpt(line))),
+            _ => {
+                return Err(ProtocolError::new(format!(
+                    "received a line that is not the NATS protocol: {}",
+                    excerpt(line)
+                )));
+            }
         }
-        used += behind;
+        used += after;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Decoder;
-    use super::super::testing::{assert_said, said};
+    use super::super::testing::{assert_decodes, decode_in_pieces};
     use super::*;
 
     fn nats() -> Decoder {
@@ -67,17 +77,17 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_out_of_any_cut() {
+    fn messages_decode_at_any_split() {
         let input = b"INFO {\"a\":1}\r\nPONG\r\nMSG load.1 1 5\r\nhe\nlo\r\nPING\r\nMSG load.1 1 0\r\n\r\n";
-        assert_said(nats, input, &["open", "event he\nlo", "event "]);
-        assert_eq!(said(nats(), input, 3).1, b"PONG\r\n");
+        assert_decodes(nats, input, &["open", "event he\nlo", "event "]);
+        assert_eq!(decode_in_pieces(nats(), input, 3).1, b"PONG\r\n");
     }
 
     #[test]
-    fn errors_refuse_and_strangers_are_faults() {
-        assert_said(nats, b"-ERR 'Authorization Violation'\r\n", &["refused 0 -ERR 'Authorization Violation'"]);
-        assert!(said(nats(), b"HTTP/1.1 400 Bad Request\r\n", 100).2.is_err());
-        assert!(said(nats(), b"MSG a 1 x\r\n", 100).2.is_err());
-        assert!(said(nats(), b"MSG a 1 1\r\nxyz\r\n", 100).2.is_err());
+    fn err_is_a_refusal_and_other_protocols_are_errors() {
+        assert_decodes(nats, b"-ERR 'Authorization Violation'\r\n", &["refused 0 -ERR 'Authorization Violation'"]);
+        assert!(decode_in_pieces(nats(), b"HTTP/1.1 400 Bad Request\r\n", 100).2.is_err());
+        assert!(decode_in_pieces(nats(), b"MSG a 1 x\r\n", 100).2.is_err());
+        assert!(decode_in_pieces(nats(), b"MSG a 1 1\r\nxyz\r\n", 100).2.is_err());
     }
 }

@@ -11,7 +11,7 @@ use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use super::http::HeadReader;
 use super::inflate::MessageInflater;
-use super::{Fault, Hear, MESSAGE_BYTES_MAX, Pending, Said, beginning};
+use super::{MESSAGE_BYTES_MAX, MessageHandler, Pending, ProtocolError, ServerMessage, excerpt};
 
 /// The masking key. A fixed key is safe without a proxy in front of the server under test.
 const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x9e];
@@ -35,12 +35,12 @@ pub(crate) struct WebSocket {
 
 impl WebSocket {
     /// Creates a decoder for an upgrade request with this `key`. It sends `greeting` after the upgrade, and reports
-    /// `Said::Open` after `awaited` `subscribed` replies and for each `pong`.
+    /// `ServerMessage::Open` after `awaited` `subscribed` replies and for each `pong`.
     pub(crate) fn new(key: &str, greeting: Vec<String>, awaited: usize) -> Self {
         Self { awaited: Some(awaited), ..Self::plain(key, greeting) }
     }
 
-    /// Creates a decoder that reports `Said::Open` after the upgrade, and every text message as an event.
+    /// Creates a decoder that reports `ServerMessage::Open` after the upgrade, and every text message as an event.
     pub(crate) fn plain(key: &str, greeting: Vec<String>) -> Self {
         let accept = Some(derive_accept_key(key.as_bytes()));
         Self {
@@ -57,32 +57,37 @@ impl WebSocket {
         self.inflater.is_some()
     }
 
-    pub(crate) fn feed(&mut self, input: &[u8], reply: &mut Vec<u8>, on: Hear<'_>) -> Result<(), Fault> {
+    pub(crate) fn feed(
+        &mut self,
+        input: &[u8],
+        reply: &mut Vec<u8>,
+        on: MessageHandler<'_>,
+    ) -> Result<(), ProtocolError> {
         let mut rest = input;
         if let Some(accept) = &self.accept {
-            let Some((head, behind)) = self.head.feed(input)? else { return Ok(()) };
+            let Some((head, after)) = self.head.feed(input)? else { return Ok(()) };
             if head.status != 101 {
-                on(Said::Refused(head.status, beginning(behind)));
+                on(ServerMessage::Refused(head.status, excerpt(after)));
                 return Ok(());
             }
-            if head.field("sec-websocket-accept") != Some(accept) {
-                return Err(Fault::new("the response has a wrong Sec-WebSocket-Accept header"));
+            if head.header("sec-websocket-accept") != Some(accept) {
+                return Err(ProtocolError::new("the response has a wrong Sec-WebSocket-Accept header"));
             }
             self.accept = None;
-            self.inflater = head.field("sec-websocket-extensions").and_then(MessageInflater::negotiated).map(Box::new);
-            rest = behind;
+            self.inflater = head.header("sec-websocket-extensions").and_then(MessageInflater::negotiated).map(Box::new);
+            rest = after;
             for text in self.greeting.drain(..) {
                 push_text(reply, text.as_bytes());
             }
             if self.awaited.unwrap_or(0) == 0 {
-                on(Said::Open);
+                on(ServerMessage::Open);
             }
         }
         let awaited = &mut self.awaited;
         self.pending.feed(rest, |bytes| frames(bytes, self.inflater.as_deref_mut(), awaited, reply, on))
     }
 
-    pub(super) fn is_within(&self) -> bool {
+    pub(super) fn is_mid_message(&self) -> bool {
         self.accept.is_some() || !self.pending.is_empty()
     }
 }
@@ -93,43 +98,43 @@ fn frames(
     mut inflater: Option<&mut MessageInflater>,
     awaited: &mut Option<usize>,
     reply: &mut Vec<u8>,
-    on: Hear<'_>,
-) -> Result<usize, Fault> {
+    on: MessageHandler<'_>,
+) -> Result<usize, ProtocolError> {
     let mut used = 0;
     loop {
         let rest = input.get(used..).unwrap_or_default();
         let mut cursor = Cursor::new(rest);
-        let parsed = FrameHeader::parse(&mut cursor).map_err(|error| Fault::new(error.to_string()))?;
+        let parsed = FrameHeader::parse(&mut cursor).map_err(|error| ProtocolError::new(error.to_string()))?;
         let Some((header, bytes)) = parsed else { return Ok(used) };
         let bytes = usize::try_from(bytes)
             .ok()
             .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
-            .ok_or_else(|| Fault::new("a WebSocket frame is too large"))?;
+            .ok_or_else(|| ProtocolError::new("a WebSocket frame is too large"))?;
         let start = usize::try_from(cursor.position()).unwrap_or(usize::MAX);
         let Some(payload) = rest.get(start..start.saturating_add(bytes)) else { return Ok(used) };
         if header.mask.is_some() || !header.is_final {
-            return Err(Fault::new("received a masked or fragmented WebSocket frame"));
+            return Err(ProtocolError::new("received a masked or fragmented WebSocket frame"));
         }
         let payload = match (&mut inflater, header.rsv1, header.rsv2 || header.rsv3) {
             (_, false, false) => payload,
             (Some(inflater), true, false) if matches!(header.opcode, OpCode::Data(_)) => inflater.inflate(payload)?,
-            _ => return Err(Fault::new("a WebSocket frame has reserved bits set")),
+            _ => return Err(ProtocolError::new("a WebSocket frame has reserved bits set")),
         };
         if matches!(header.opcode, OpCode::Control(_)) && bytes > CONTROL_BYTES_MAX {
-            return Err(Fault::new("a WebSocket control frame is too large"));
+            return Err(ProtocolError::new("a WebSocket control frame is too large"));
         }
         match header.opcode {
             OpCode::Data(Data::Text) => match awaited {
                 Some(awaited) => on_text(payload, awaited, on)?,
-                None => on(Said::Event(payload, None)),
+                None => on(ServerMessage::Event(payload, None)),
             },
             OpCode::Control(Control::Ping) => push_frame(reply, OpCode::Control(Control::Pong), payload),
             OpCode::Control(Control::Pong) => {}
             OpCode::Control(Control::Close) => {
-                on(Said::Goodbye(&beginning(payload.get(2..).unwrap_or_default())));
+                on(ServerMessage::Closing(&excerpt(payload.get(2..).unwrap_or_default())));
                 push_frame(reply, OpCode::Control(Control::Close), payload.get(..2).unwrap_or_default());
             }
-            other => return Err(Fault::new(format!("received an unexpected {other} frame"))),
+            other => return Err(ProtocolError::new(format!("received an unexpected {other} frame"))),
         }
         used += start + bytes;
     }
@@ -146,37 +151,37 @@ fn is_event(text: &[u8]) -> bool {
 }
 
 /// Handles an event or a protocol frame.
-fn on_text(text: &[u8], awaited: &mut usize, on: Hear<'_>) -> Result<(), Fault> {
+fn on_text(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> Result<(), ProtocolError> {
     if is_event(text) {
-        on(Said::Event(text, None));
+        on(ServerMessage::Event(text, None));
         return Ok(());
     }
     // This frame follows every burst of events, so it is worth recognizing without a JSON parser.
     let cursor = text.strip_prefix(br#"{"type":"cursor","cursor":""#).and_then(|rest| rest.strip_suffix(b"\"}"));
     if let Some(cursor) = cursor.filter(|cursor| !cursor.contains(&b'"')) {
-        on(Said::Cursor(cursor));
+        on(ServerMessage::Cursor(cursor));
         return Ok(());
     }
-    let strange = || Fault::new(format!("received an unrecognized WebSocket message: {}", beginning(text)));
-    let frame: serde_json::Value = serde_json::from_slice(text).map_err(|_| strange())?;
+    let unrecognized = || ProtocolError::new(format!("received an unrecognized WebSocket message: {}", excerpt(text)));
+    let frame: serde_json::Value = serde_json::from_slice(text).map_err(|_| unrecognized())?;
     match frame["type"].as_str().unwrap_or_default() {
         // The reference relay sends `ping` as a heartbeat and needs no reply.
         "hello" | "ping" => {}
         "subscribed" if *awaited > 0 => {
             *awaited -= 1;
             if *awaited == 0 {
-                on(Said::Open);
+                on(ServerMessage::Open);
             }
         }
         // A publisher sends a ping after its hello and after every batch, so a pong confirms those.
-        "pong" => on(Said::Open),
-        "dropped" => on(Said::Shed(frame["count"].as_u64().ok_or_else(strange)?)),
-        "cursor" => on(Said::Cursor(frame["cursor"].as_str().ok_or_else(strange)?.as_bytes())),
-        "gap" => on(Said::Gap),
-        "replay-exhausted" => on(Said::Exhausted),
-        "closing" => on(Said::Goodbye(frame["reason"].as_str().unwrap_or("closing"))),
-        "error" => on(Said::Refused(0, beginning(text))),
-        _ => return Err(strange()),
+        "pong" => on(ServerMessage::Open),
+        "dropped" => on(ServerMessage::Dropped(frame["count"].as_u64().ok_or_else(unrecognized)?)),
+        "cursor" => on(ServerMessage::Cursor(frame["cursor"].as_str().ok_or_else(unrecognized)?.as_bytes())),
+        "gap" => on(ServerMessage::Gap),
+        "replay-exhausted" => on(ServerMessage::Exhausted),
+        "closing" => on(ServerMessage::Closing(frame["reason"].as_str().unwrap_or("closing"))),
+        "error" => on(ServerMessage::Refused(0, excerpt(text))),
+        _ => return Err(unrecognized()),
     }
     Ok(())
 }
@@ -197,7 +202,7 @@ fn push_frame(out: &mut Vec<u8>, opcode: OpCode, payload: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::super::Decoder;
-    use super::super::testing::{assert_said, said};
+    use super::super::testing::{assert_decodes, decode_in_pieces};
     use super::*;
 
     const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -218,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn events_and_frames_come_out_of_any_cut() {
+    fn events_and_frames_decode_at_any_split() {
         let input = answer(&[
             r#"{"type":"hello"}"#,
             r#"{"type":"subscribed","id":"0"}"#,
@@ -226,14 +231,14 @@ mod tests {
             r#"{"type":"dropped","count":3}"#,
             r#"{"type":"closing","reason":"slow-consumer"}"#,
         ]);
-        assert_said(socket, &input, &["open", r#"event {"aep":"0.1","n":1}"#, "shed 3", "goodbye slow-consumer"]);
+        assert_decodes(socket, &input, &["open", r#"event {"aep":"0.1","n":1}"#, "shed 3", "goodbye slow-consumer"]);
     }
 
     #[test]
     fn the_greeting_and_pongs_are_sent_masked() {
         let mut input = answer(&[]);
         input.extend_from_slice(&[0x89, 1, b'x']);
-        let reply = said(socket(), &input, 1000).1;
+        let reply = decode_in_pieces(socket(), &input, 1000).1;
         let mut expected = vec![0x81, 0x82];
         expected.extend_from_slice(&MASK);
         expected.extend_from_slice(&[b'h' ^ MASK[0], b'i' ^ MASK[1]]);
@@ -244,15 +249,15 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_wrong_answers_are_told() {
-        assert_eq!(said(socket(), b"HTTP/1.1 503 Busy\r\n\r\n", 100).0, ["refused 503 "]);
+    fn refusals_and_invalid_responses_are_reported() {
+        assert_eq!(decode_in_pieces(socket(), b"HTTP/1.1 503 Busy\r\n\r\n", 100).0, ["refused 503 "]);
         let wrong = UPGRADE.replace("s3pP", "xxxx");
-        assert!(said(socket(), wrong.as_bytes(), 1000).2.is_err());
+        assert!(decode_in_pieces(socket(), wrong.as_bytes(), 1000).2.is_err());
         let mut fragmented = answer(&[]);
         fragmented.extend_from_slice(&[0x01, 1, b'x']);
-        assert!(said(socket(), &fragmented, 1000).2.is_err());
+        assert!(decode_in_pieces(socket(), &fragmented, 1000).2.is_err());
         for text in ["", "x", r#"{"type":"droppee","count":1}"#, r#"{"type":"dropped","cnt":1}"#, r#"{"bep":"0.1"}"#] {
-            assert!(said(socket(), &answer(&[text]), 1000).2.is_err(), "{text}");
+            assert!(decode_in_pieces(socket(), &answer(&[text]), 1000).2.is_err(), "{text}");
         }
     }
 }

@@ -31,8 +31,8 @@ const BEFORE_SUM: &[u8] = b"\",\"sum\":\"";
 const SUM_BYTES: usize = 8;
 const END: &[u8] = b"\"}}";
 /// The size of a reader's cache of verified events, and the largest event it stores.
-const KNOWN_EVENTS: usize = 1024;
-const KNOWN_BYTES_MAX: usize = 32 << 10;
+const CACHED_EVENTS: usize = 1024;
+const CACHED_BYTES_MAX: usize = 32 << 10;
 pub(crate) const EVENT_BYTES_MAX: usize = 0xff_ffff;
 /// The largest sequence number that fits in an event of the minimum size.
 const LONGEST_SEQ: u64 = 999_999_999;
@@ -55,7 +55,7 @@ pub(crate) struct Mark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Received {
     /// An intact event of this run.
-    Whole(Mark),
+    Intact(Mark),
     /// An altered event of this run, with the reason.
     Damaged(&'static str),
     /// Not an event of this run.
@@ -63,12 +63,12 @@ pub(crate) enum Received {
 }
 
 /// The fixed text of a session's events: before the id's number, before `seq`'s value, before the mark, and at the end.
-pub(crate) type Frame = [Vec<u8>; 4];
+pub(crate) type FixedText = [Vec<u8>; 4];
 
 /// Where a run's events come from.
 #[derive(Debug)]
 pub(crate) enum EventSource {
-    Generated(Author),
+    Generated(EventGenerator),
     Replayed(Arc<Replay>),
 }
 
@@ -76,7 +76,7 @@ impl EventSource {
     /// Appends the event `seq` of a session, which is due to be sent at `at`.
     pub(crate) fn write(&self, out: &mut Vec<u8>, session: u32, seq: u64, at: u64) {
         match self {
-            Self::Generated(author) => author.write(out, session, seq, at),
+            Self::Generated(generator) => generator.write(out, session, seq, at),
             Self::Replayed(replay) => replay.write(out, session, seq, at),
         }
     }
@@ -84,23 +84,23 @@ impl EventSource {
 
 /// Generates the events of one run.
 #[derive(Debug)]
-pub(crate) struct Author {
+pub(crate) struct EventGenerator {
     run: u32,
     /// Indexed by session number.
-    sessions: Vec<Frame>,
+    sessions: Vec<FixedText>,
     /// The length to which events are padded.
     size: usize,
     filler: Vec<u8>,
 }
 
-impl Author {
+impl EventGenerator {
     /// Creates a generator for `sessions` sessions. Events are padded to `size` bytes, but never truncated.
     pub(crate) fn new(run: u32, sessions: u32, size: usize, kind: &str, severity: Option<&str>, time: &str) -> Self {
         Self::of(run, size, (0..sessions).map(|number| frame(run, number, kind, severity, time)).collect())
     }
 
     /// Creates a generator from each session's fixed text.
-    pub(crate) fn of(run: u32, size: usize, sessions: Vec<Frame>) -> Self {
+    pub(crate) fn of(run: u32, size: usize, sessions: Vec<FixedText>) -> Self {
         Self { run, sessions, size, filler: vec![b'x'; size] }
     }
 
@@ -136,7 +136,7 @@ impl Author {
 }
 
 /// Builds the fixed text of a session's events.
-fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str) -> Frame {
+fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str) -> FixedText {
     let severity = severity.map_or(String::new(), |level| format!(",\"severity\":\"{level}\""));
     let after_id = format!(
         "\",\"type\":\"{kind}\",\"time\":\"{time}\",\"source\":\"aep-load\",\"agent\":\"load\",\
@@ -153,14 +153,14 @@ fn frame(run: u32, session: u32, kind: &str, severity: Option<&str>, time: &str)
 
 /// Returns the smallest `--size` that all events of such a run fit in.
 pub(crate) fn event_bytes_min(sessions: u32, kind: &str, severity: Option<&str>) -> usize {
-    least(frame(0, sessions.saturating_sub(1), kind, severity, SOME_TIME))
+    unpadded_bytes(frame(0, sessions.saturating_sub(1), kind, severity, SOME_TIME))
 }
 
 /// Returns the maximum length of an event without padding.
-fn least(frame: Frame) -> usize {
-    let author = Author::of(0, 0, vec![frame]);
+fn unpadded_bytes(frame: FixedText) -> usize {
+    let generator = EventGenerator::of(0, 0, vec![frame]);
     let mut event = Vec::new();
-    author.write(&mut event, 0, LONGEST_SEQ, 0);
+    generator.write(&mut event, 0, LONGEST_SEQ, 0);
     event.len()
 }
 
@@ -170,7 +170,7 @@ pub(crate) fn session_name(run: u32, session: u32) -> String {
 
 /// Verifies the events of one run.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct EventVerifier {
     run: u32,
     mark: Finder<'static>,
     /// Finds the run's id, which occurs several times in each of its events.
@@ -178,21 +178,21 @@ pub(crate) struct Reader {
     /// The prefix of the run's session names.
     session: String,
     /// Verified events, by checksum. Other consumers receive the same events, and comparing is cheaper than verifying.
-    known: Vec<Known>,
+    cached: Vec<CachedEvent>,
     /// Set if the run replays a trace.
     replay: Option<Arc<Replay>>,
 }
 
 /// A verified event and its labels, if any.
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct CachedEvent {
     event: Vec<u8>,
     id: Vec<u8>,
     name: Vec<u8>,
     mark: Option<Mark>,
 }
 
-impl Known {
+impl CachedEvent {
     /// Returns the mark if the event and its labels equal the cached ones.
     fn read(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Option<Mark> {
         let is_same =
@@ -202,22 +202,22 @@ impl Known {
 
     fn set(&mut self, event: &[u8], labels: Option<&Labels<'_>>, mark: Mark) {
         let (id, name): (&[u8], &[u8]) = labels.map_or((b"", b""), |labels| (labels.id, labels.name));
-        for (known, new) in [(&mut self.event, event), (&mut self.id, id), (&mut self.name, name)] {
-            known.clear();
-            known.extend_from_slice(new);
+        for (cached, new) in [(&mut self.event, event), (&mut self.id, id), (&mut self.name, name)] {
+            cached.clear();
+            cached.extend_from_slice(new);
         }
         self.mark = Some(mark);
     }
 }
 
-impl Reader {
+impl EventVerifier {
     pub(crate) fn new(run: u32) -> Self {
         Self {
             run,
             mark: Finder::new(MARK_KEY),
             name: Finder::new(format!("{run:08x}").as_bytes()).into_owned(),
             session: format!("load-{run:08x}-"),
-            known: vec![Known::default(); KNOWN_EVENTS],
+            cached: vec![CachedEvent::default(); CACHED_EVENTS],
             replay: None,
         }
     }
@@ -229,20 +229,21 @@ impl Reader {
 
     /// Verifies that an event and its SSE labels are exactly what was sent.
     pub(crate) fn read(&mut self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
-        let place = if self.replay.is_some() { crc32fast::hash(event) as usize % KNOWN_EVENTS } else { place(event) };
-        if let Some(mark) = self.known.get(place).and_then(|known| known.read(event, labels)) {
-            return Received::Whole(mark);
+        let place =
+            if self.replay.is_some() { crc32fast::hash(event) as usize % CACHED_EVENTS } else { cache_slot(event) };
+        if let Some(mark) = self.cached.get(place).and_then(|cached| cached.read(event, labels)) {
+            return Received::Intact(mark);
         }
-        let received = self.read_anew(event, labels);
-        if let (Received::Whole(mark), Some(known)) = (received, self.known.get_mut(place))
-            && event.len() <= KNOWN_BYTES_MAX
+        let received = self.verify(event, labels);
+        if let (Received::Intact(mark), Some(cached)) = (received, self.cached.get_mut(place))
+            && event.len() <= CACHED_BYTES_MAX
         {
-            known.set(event, labels, mark);
+            cached.set(event, labels, mark);
         }
         received
     }
 
-    fn read_anew(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
+    fn verify(&self, event: &[u8], labels: Option<&Labels<'_>>) -> Received {
         if let Some(replay) = &self.replay {
             return replay.verify(event, labels);
         }
@@ -260,7 +261,7 @@ impl Reader {
         if labels.is_some_and(|labels| !self.is_labelled(event, mark, labels)) {
             return Received::Damaged("the SSE id: or event: line does not match the event");
         }
-        Received::Whole(mark)
+        Received::Intact(mark)
     }
 
     fn mark(&self, event: &[u8]) -> Option<Mark> {
@@ -298,11 +299,11 @@ fn is_of_type(event: &[u8], name: &[u8]) -> Option<bool> {
 }
 
 /// Returns the event's cache slot, derived from its checksum.
-fn place(event: &[u8]) -> usize {
+fn cache_slot(event: &[u8]) -> usize {
     let digits = event.get(summed(event).len()..).unwrap_or_default();
     let digits = digits.first_chunk().map_or(0, |digits| u64::from_le_bytes(*digits));
     // The low four bits distinguish most hexadecimal digits. The multiplication mixes them into the high bits.
-    ((digits & 0x0f0f_0f0f_0f0f_0f0f).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % KNOWN_EVENTS
+    ((digits & 0x0f0f_0f0f_0f0f_0f0f).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % CACHED_EVENTS
 }
 
 /// Returns the bytes that the checksum covers.
@@ -351,27 +352,27 @@ mod tests {
     use super::*;
 
     fn event(size: usize, seq: u64) -> Vec<u8> {
-        let author = Author::new(0xfeed, 3, size, "tool.output", Some("notice"), "2026-01-01T00:00:00Z");
+        let generator = EventGenerator::new(0xfeed, 3, size, "tool.output", Some("notice"), "2026-01-01T00:00:00Z");
         let mut out = b"before".to_vec();
-        author.write(&mut out, 2, seq, 123_456_789);
+        generator.write(&mut out, 2, seq, 123_456_789);
         out.split_off("before".len())
     }
 
     fn read(event: &[u8]) -> Received {
-        Reader::new(0xfeed).read(event, None)
+        EventVerifier::new(0xfeed).read(event, None)
     }
 
     #[test]
-    fn an_event_is_as_long_as_asked_and_its_mark_tells_it_from_others() {
+    fn event_has_the_requested_size_and_mark() {
         for seq in [1, 9, 10, 123_456_789] {
             let event = event(400, seq);
             assert_eq!(event.len(), 400);
-            assert_eq!(read(&event), Received::Whole(Mark { run: 0xfeed, session: 2, seq, at: 123_456_789 }));
+            assert_eq!(read(&event), Received::Intact(Mark { run: 0xfeed, session: 2, seq, at: 123_456_789 }));
         }
     }
 
     #[test]
-    fn every_bit_counts() {
+    fn flipped_bits_and_truncation_are_detected() {
         let event = event(400, 42);
         for bit in 0..8 * event.len() {
             let mut flipped = event.clone();
@@ -379,19 +380,19 @@ mod tests {
             assert!(matches!(read(&flipped), Received::Damaged(_)), "{}", String::from_utf8_lossy(&flipped));
         }
         for cut in 1..event.len() {
-            assert!(!matches!(read(&event[cut..]), Received::Whole(_)));
-            assert!(!matches!(read(&event[..event.len() - cut]), Received::Whole(_)));
+            assert!(!matches!(read(&event[cut..]), Received::Intact(_)));
+            assert!(!matches!(read(&event[..event.len() - cut]), Received::Intact(_)));
         }
     }
 
     #[test]
-    fn a_known_event_is_compared_as_strictly() {
-        let mut reader = Reader::new(0xfeed);
+    fn cached_events_are_verified_as_strictly() {
+        let mut reader = EventVerifier::new(0xfeed);
         let event = event(400, 42);
         let labels = Labels { id: b"load-0000feed-2:0:42", name: b"tool.output" };
         for _ in 0..2 {
-            assert!(matches!(reader.read(&event, None), Received::Whole(_)));
-            assert!(matches!(reader.read(&event, Some(&labels)), Received::Whole(_)));
+            assert!(matches!(reader.read(&event, None), Received::Intact(_)));
+            assert!(matches!(reader.read(&event, Some(&labels)), Received::Intact(_)));
             for bit in 0..8 * event.len() {
                 let mut flipped = event.clone();
                 flipped[bit / 8] ^= 1 << (bit % 8);
@@ -403,11 +404,11 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_of_the_event_or_it_is_damaged() {
+    fn mismatched_labels_are_damage() {
         let event = event(400, 42);
         let labelled = |id: &str, name: &str| {
             let labels = Labels { id: id.as_bytes(), name: name.as_bytes() };
-            matches!(Reader::new(0xfeed).read(&event, Some(&labels)), Received::Whole(_))
+            matches!(EventVerifier::new(0xfeed).read(&event, Some(&labels)), Received::Intact(_))
         };
         assert!(labelled("load-0000feed-2:0:42", "tool.output"));
         for (id, name) in [
@@ -440,27 +441,27 @@ mod tests {
     }
 
     #[test]
-    fn a_size_below_the_least_gives_the_least() {
+    fn size_below_the_minimum_yields_an_unpadded_event() {
         let event = event(1, 7);
         assert!(memchr::memmem::find(&event, b"\"pad\":\"\",").is_some());
-        assert!(matches!(read(&event), Received::Whole(_)));
+        assert!(matches!(read(&event), Received::Intact(_)));
     }
 
     #[test]
-    fn the_least_size_holds_up_to_the_longest_number() {
+    fn minimum_size_fits_the_longest_seq() {
         let least = event_bytes_min(12, "tool.output", None);
-        let author = Author::new(u32::MAX, 12, least, "tool.output", None, SOME_TIME);
+        let generator = EventGenerator::new(u32::MAX, 12, least, "tool.output", None, SOME_TIME);
         for (session, seq) in [(0, 1), (11, 1), (11, LONGEST_SEQ)] {
             let mut event = Vec::new();
-            author.write(&mut event, session, seq, u64::MAX >> 8);
+            generator.write(&mut event, session, seq, u64::MAX >> 8);
             assert_eq!(event.len(), least, "session {session}, seq {seq}");
         }
     }
 
     #[test]
-    fn an_event_of_somebody_else_is_foreign() {
+    fn events_of_other_runs_are_foreign() {
         assert_eq!(read(b"{\"aep\":\"0.1\"}"), Received::Foreign);
         assert_eq!(read(b"{\"data\":{\"mark\":\"short\"}}"), Received::Foreign);
-        assert_eq!(Reader::new(0xbeef).read(&event(400, 1), None), Received::Foreign);
+        assert_eq!(EventVerifier::new(0xbeef).read(&event(400, 1), None), Received::Foreign);
     }
 }

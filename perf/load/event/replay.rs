@@ -124,7 +124,7 @@ impl Replay {
         if !labels.is_none_or(is_labelled) {
             return Received::Damaged("the SSE id: or event: line does not match the event");
         }
-        Received::Whole(Mark { run: self.run, session, seq, at })
+        Received::Intact(Mark { run: self.run, session, seq, at })
     }
 
     fn send_time(&self, session: u32, seq: u64) -> Option<u64> {
@@ -147,24 +147,24 @@ impl Replay {
     fn generate(&self, out: &mut Vec<u8>, session: u32, seq: u64) {
         let (Template { text, edits, .. }, lap) = self.template(session, seq);
         let is_repetition = lap > 0 || session >= self.trace.session_count();
-        let disguise = is_repetition.then(|| Disguise::new(lap << 24 | u64::from(session)));
+        let variation = is_repetition.then(|| Variation::new(lap << 24 | u64::from(session)));
         let mut copied = 0;
         for (range, edit) in edits {
             out.extend_from_slice(&text[copied..range.start]);
             copied = range.end;
             let recorded = &text[range.clone()];
             // Writing to a vector cannot fail.
-            match (edit, &disguise) {
+            match (edit, &variation) {
                 (Edit::Session, _) => out.extend_from_slice(self.name(session).as_bytes()),
                 (Edit::Seq, _) => drop(write!(out, "{seq}")),
                 (Edit::Epoch, _) => out.push(b'0'),
-                (Edit::DateTime(time), Some(disguise)) => {
-                    let shifted = UNIX_EPOCH + time.saturating_sub(disguise.time_shift);
+                (Edit::DateTime(time), Some(variation)) => {
+                    let shifted = UNIX_EPOCH + time.saturating_sub(variation.time_shift);
                     drop(write!(out, "{}", humantime::format_rfc3339_seconds(shifted)));
                     // The recorded fraction and time zone follow, instead of the `Z`.
                     out.pop();
                 }
-                (Edit::Scramble, Some(disguise)) => disguise.scramble(recorded, out),
+                (Edit::Scramble, Some(variation)) => variation.scramble(recorded, out),
                 (Edit::IdSuffix, Some(_)) => drop(write!(out, "-{session}-{lap}")),
                 (Edit::DateTime(_) | Edit::Scramble | Edit::IdSuffix, None) => out.extend_from_slice(recorded),
             }
@@ -197,12 +197,12 @@ fn random_name(recorded: &str, random: &mut SplitMix) -> String {
 
 /// What distinguishes one repetition of a recorded session from the others. The substitution is the same throughout
 /// the repetition, so an id that two recorded events share is shared by their copies too.
-struct Disguise {
+struct Variation {
     substitutes: [u8; 256],
     time_shift: Duration,
 }
 
-impl Disguise {
+impl Variation {
     fn new(seed: u64) -> Self {
         let mut random = SplitMix(seed);
         let mut substitutes = std::array::from_fn(|byte| byte as u8);
@@ -305,14 +305,17 @@ mod tests {
         let event = (1..=5).map(|seq| written(&replay, 0, seq)).nth(4).unwrap();
         let id = format!("{}:0:5", replay.name(0));
         let labels = Labels { id: id.as_bytes(), name: b"tool.completed" };
-        assert_eq!(replay.verify(&event, Some(&labels)), Received::Whole(Mark { run: 7, session: 0, seq: 5, at: 500 }));
+        assert_eq!(
+            replay.verify(&event, Some(&labels)),
+            Received::Intact(Mark { run: 7, session: 0, seq: 5, at: 500 })
+        );
         for wrong in [Labels { id: b"other:0:5", ..labels }, Labels { name: b"tool.failed", ..labels }] {
             assert!(matches!(replay.verify(&event, Some(&wrong)), Received::Damaged(_)));
         }
         for bit in 0..8 * event.len() {
             let mut flipped = event.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!matches!(replay.verify(&flipped, None), Received::Whole(_)), "bit {bit}");
+            assert!(!matches!(replay.verify(&flipped, None), Received::Intact(_)), "bit {bit}");
         }
     }
 

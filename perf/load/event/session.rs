@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use memchr::{memchr, memmem};
 
-use super::{Frame, SOME_TIME, least};
+use super::{FixedText, SOME_TIME, unpadded_bytes};
 use crate::load::decode::Labels;
 
 /// Strands per publisher.
@@ -25,7 +25,7 @@ const ACK_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The identity of an event within a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Name {
+pub(crate) struct EventKey {
     pub(crate) strand: u32,
     pub(crate) seq: u64,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Tracking {
 
 /// The parameters of a session transport run.
 #[derive(Debug)]
-pub(crate) struct Course {
+pub(crate) struct SessionWorkload {
     run: u32,
     publishers: u32,
     /// Tracked strands per publisher.
@@ -55,7 +55,7 @@ pub(crate) struct Course {
     retry: String,
 }
 
-impl Course {
+impl SessionWorkload {
     pub(crate) fn new(run: u32, publishers: u32, tracking: Tracking) -> Self {
         let Tracking { tracked, ack_delay, ack_loss } = tracking;
         let timeout = (ACK_TIMEOUT + ack_delay).as_millis();
@@ -78,11 +78,11 @@ impl Course {
     }
 
     /// Returns the fixed text of each strand's events.
-    pub(crate) fn frames(&self, time: &str) -> Vec<Frame> {
+    pub(crate) fn frames(&self, time: &str) -> Vec<FixedText> {
         (0..self.strands()).map(|strand| self.frame(strand, time)).collect()
     }
 
-    fn frame(&self, strand: u32, time: &str) -> Frame {
+    fn frame(&self, strand: u32, time: &str) -> FixedText {
         let (run, is_tracked) = (self.run, self.is_tracked(strand));
         let delivery = if is_tracked && !self.retry.is_empty() {
             format!(",\"delivery\":{{{}}}}}", self.retry.trim_start_matches(','))
@@ -123,7 +123,7 @@ impl Course {
     }
 
     /// Decides deterministically whether to skip the acknowledgement of an attempt.
-    pub(crate) fn is_lost(&self, name: Name, attempt: u32) -> bool {
+    pub(crate) fn is_lost(&self, name: EventKey, attempt: u32) -> bool {
         let number = (name.seq << 20 | u64::from(name.strand)).wrapping_add(u64::from(attempt) << 60);
         // The SplitMix64 mixer makes neighbouring inputs independent.
         let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -132,16 +132,16 @@ impl Course {
     }
 
     /// Builds the acknowledgement of an event.
-    pub(crate) fn ack(&self, name: Name) -> Vec<u8> {
+    pub(crate) fn ack(&self, name: EventKey) -> Vec<u8> {
         let id = format!("{:08x}-{}-{}", self.run, name.strand, name.seq);
         posted("event.acknowledged", &format!("{{\"acknowledged_event_id\":\"{id}\"}}"))
     }
 
     /// Parses an event id, if it belongs to this run.
-    pub(crate) fn name(&self, id: &[u8]) -> Option<Name> {
+    pub(crate) fn name(&self, id: &[u8]) -> Option<EventKey> {
         let mut parts = std::str::from_utf8(id).ok()?.split('-');
         let run = u32::from_str_radix(parts.next()?, 16).ok()?;
-        let name = Name { strand: parts.next()?.parse().ok()?, seq: parts.next()?.parse().ok()? };
+        let name = EventKey { strand: parts.next()?.parse().ok()?, seq: parts.next()?.parse().ok()? };
         (run == self.run && parts.next().is_none()).then_some(name)
     }
 
@@ -186,8 +186,12 @@ pub(crate) fn posted(kind: &str, payload: &str) -> Vec<u8> {
 
 /// Returns the smallest `--size` that all events of such a run fit in.
 pub(crate) fn event_bytes_min(tracking: Tracking, publishers: u32) -> usize {
-    let course = Course::new(0, publishers, tracking);
-    [0, course.strands() - 1].into_iter().map(|strand| least(course.frame(strand, SOME_TIME))).max().unwrap_or(0)
+    let workload = SessionWorkload::new(0, publishers, tracking);
+    [0, workload.strands() - 1]
+        .into_iter()
+        .map(|strand| unpadded_bytes(workload.frame(strand, SOME_TIME)))
+        .max()
+        .unwrap_or(0)
 }
 
 /// The parts of an event received from a session stream.
@@ -267,28 +271,28 @@ pub(crate) mod testing {
     }
 
     /// Returns a run with one publisher and half of its strands tracked.
-    pub(crate) fn course(ack_loss: f64) -> Course {
-        Course::new(0xfeed, 1, Tracking { tracked: 0.5, ack_delay: Duration::ZERO, ack_loss })
+    pub(crate) fn workload(ack_loss: f64) -> SessionWorkload {
+        SessionWorkload::new(0xfeed, 1, Tracking { tracked: 0.5, ack_delay: Duration::ZERO, ack_loss })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Author, Mark, Reader, Received};
-    use super::testing::{course, delivered};
+    use super::super::{EventGenerator, EventVerifier, Mark, Received};
+    use super::testing::{delivered, workload};
     use super::*;
 
     #[test]
-    fn what_is_posted_is_an_event_and_its_account_is_read_from_what_is_delivered() {
+    fn posted_events_verify_after_delivery() {
         for (ack_loss, strand, mode, kind) in [
             (0.0, 4, "at_least_once", "task.submitted"),
             (0.0, 5, "best_effort", "task.progress"),
             (0.5, 0, "at_least_once", "task.submitted"),
         ] {
-            let course = course(ack_loss);
-            let author = Author::of(0xfeed, 400, course.frames(SOME_TIME));
+            let workload = workload(ack_loss);
+            let generator = EventGenerator::of(0xfeed, 400, workload.frames(SOME_TIME));
             let mut event = Vec::new();
-            author.write(&mut event, strand, 42, 7);
+            generator.write(&mut event, strand, 42, 7);
             assert_eq!(event.len(), 400);
             let value: serde_json::Value = serde_json::from_slice(&event).unwrap();
             assert_eq!(
@@ -301,10 +305,10 @@ mod tests {
             let id = format!("0000feed-{strand}-42");
             let read = Delivered::read(&event, &Labels { id: id.as_bytes(), name: kind.as_bytes() }).unwrap();
             assert_eq!((read.id, read.sequence), (id.as_bytes(), Some(9)));
-            assert!(course.is_delivered(strand, &read) && !course.is_delivered(9 - strand, &read));
-            assert_eq!(course.name(read.id), Some(Name { strand, seq: 42 }));
+            assert!(workload.is_delivered(strand, &read) && !workload.is_delivered(9 - strand, &read));
+            assert_eq!(workload.name(read.id), Some(EventKey { strand, seq: 42 }));
             let mark = Mark { run: 0xfeed, session: strand, seq: 42, at: 7 };
-            assert_eq!(Reader::new(0xfeed).read(read.posted, None), Received::Whole(mark));
+            assert_eq!(EventVerifier::new(0xfeed).read(read.posted, None), Received::Intact(mark));
             for (id, name) in [("0000feed-1-43", kind), (&id, "task.other"), (&id, "")] {
                 assert_eq!(Delivered::read(&event, &Labels { id: id.as_bytes(), name: name.as_bytes() }), None);
             }
@@ -314,8 +318,9 @@ mod tests {
     #[test]
     fn acknowledgements_are_lost_as_often_as_asked() {
         for (loss, expected) in [(0.0, 0..1), (0.25, 2400..2600), (1.0, 10_000..10_001)] {
-            let course = course(loss);
-            let lost = (0..10_000).filter(|&seq| course.is_lost(Name { strand: 3, seq }, 1 + seq as u32 % 3)).count();
+            let workload = workload(loss);
+            let lost =
+                (0..10_000).filter(|&seq| workload.is_lost(EventKey { strand: 3, seq }, 1 + seq as u32 % 3)).count();
             assert!(expected.contains(&lost), "{lost} at {loss}");
         }
     }

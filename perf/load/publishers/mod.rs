@@ -22,11 +22,11 @@ use super::shared::Shared;
 use super::span::nanoseconds;
 use super::target::{Target, Written};
 
-use publisher::{Publisher, Turn};
+use publisher::{Publisher, PublisherStatus};
 
 const GATE: Token = Token(usize::MAX);
 /// The maximum poll timeout, after which a stopped run is noticed.
-const IDLE_TURN: Duration = Duration::from_millis(50);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// `epoll` has millisecond resolution, so waits shorter than this use `thread::sleep`.
 const POLL_RESOLUTION_NS: u64 = 2_000_000;
 
@@ -69,7 +69,7 @@ impl Pace {
 
 /// The state of a publishing phase.
 #[derive(Debug)]
-struct Stretch {
+struct PublishPhase {
     start: u64,
     end: u64,
     /// Nanoseconds between two batches of one publisher, at a fixed rate. Zero if a timetable sets the times.
@@ -84,16 +84,16 @@ struct Stretch {
 
 /// The condition that publishing waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum WaitFor {
     /// A time, in nanoseconds of the run.
     At(u64),
     /// Responses to batches in flight.
-    Answer,
+    Response,
     /// Consumers catching up with the window.
     Gate,
 }
 
-impl Next {
+impl WaitFor {
     fn or_at(self, due: u64) -> Self {
         match self {
             Self::At(earlier) => Self::At(earlier.min(due)),
@@ -102,7 +102,7 @@ impl Next {
     }
 }
 
-impl Stretch {
+impl PublishPhase {
     fn new(pace: &Pace, shared: &Shared, publishers: usize) -> Self {
         let start = shared.now();
         let batch = u64::from(pace.batch);
@@ -138,7 +138,7 @@ impl Stretch {
 
 /// The publishers of a run.
 #[derive(Debug)]
-pub(crate) struct Press {
+pub(crate) struct Publishers {
     target: Arc<Target>,
     shared: Arc<Shared>,
     source: EventSource,
@@ -149,15 +149,15 @@ pub(crate) struct Press {
     /// The current batch, kept to reuse its buffers.
     written: Vec<Written>,
     /// Nanoseconds from when a batch could be sent until it was.
-    pub(crate) own_lag: Histogram<u64>,
+    pub(crate) send_delay: Histogram<u64>,
     /// Response times in nanoseconds.
-    pub(crate) answering: Histogram<u64>,
+    pub(crate) response_times: Histogram<u64>,
     /// Bytes of events sent.
     pub(crate) bytes: u64,
     patience: Duration,
 }
 
-impl Press {
+impl Publishers {
     /// Connects the publishers and divides the sessions among them.
     pub(crate) fn new(
         target: &Arc<Target>,
@@ -186,8 +186,8 @@ impl Press {
             poll,
             publishers,
             written: Vec::new(),
-            own_lag: nanoseconds(),
-            answering: nanoseconds(),
+            send_delay: nanoseconds(),
+            response_times: nanoseconds(),
             bytes: 0,
             patience,
         })
@@ -195,47 +195,47 @@ impl Press {
 
     /// Clears the measurements.
     pub(crate) fn reset(&mut self) {
-        self.own_lag.reset();
-        self.answering.reset();
+        self.send_delay.reset();
+        self.response_times.reset();
         self.bytes = 0;
     }
 
     /// Publishes at `pace`, and returns when every batch has been answered.
     pub(crate) fn publish(&mut self, pace: &Pace) -> Result<(), Failure> {
-        let mut stretch = Stretch::new(pace, &self.shared, self.publishers.len());
+        let mut phase = PublishPhase::new(pace, &self.shared, self.publishers.len());
         for (index, publisher) in self.publishers.iter_mut().enumerate() {
             let share = if pace.evenly { publisher.share_of(pace.events, self.sessions) } else { u64::MAX };
-            publisher.begin(stretch.first_due(index), share);
+            publisher.begin(phase.first_due(index), share);
             if let (EventSource::Replayed(replay), Some(speed)) = (&self.source, pace.speed) {
                 publisher.follow_recording(Arc::clone(replay), speed);
             }
         }
         let mut events = Events::with_capacity(256);
-        let mut moved = (self.movement(), self.shared.now());
+        let mut moved = (self.progress_counters(), self.shared.now());
         while !self.shared.is_stopped() {
             let now = self.shared.now();
-            if self.shared.is_winding_up() {
-                stretch.left = 0;
+            if self.shared.is_publishing_stopped() {
+                phase.left = 0;
             }
-            if stretch.is_over(now) && self.publishers.iter().all(Publisher::is_ready) {
+            if phase.is_over(now) && self.publishers.iter().all(Publisher::is_ready) {
                 return Ok(());
             }
-            let next = self.send_due(&mut stretch, now)?;
-            self.shared.scheduled_waits.fetch_add(u64::from(matches!(next, Next::At(_))), Ordering::Relaxed);
-            if self.movement() != moved.0 || matches!(next, Next::At(_)) {
-                moved = (self.movement(), now);
+            let next = self.send_due(&mut phase, now)?;
+            self.shared.scheduled_waits.fetch_add(u64::from(matches!(next, WaitFor::At(_))), Ordering::Relaxed);
+            if self.progress_counters() != moved.0 || matches!(next, WaitFor::At(_)) {
+                moved = (self.progress_counters(), now);
             } else if Duration::from_nanos(now - moved.1) > self.patience {
-                if next == Next::Answer {
+                if next == WaitFor::Response {
                     return Err(Failure::Stuck("the server stopped answering publishers".into()));
                 }
-                self.shared.trouble("the server stopped delivering the published events");
+                self.shared.record_problem("the server stopped delivering the published events");
                 return Ok(());
             }
             let wake = match next {
-                Next::At(due) => due.min(stretch.end),
+                WaitFor::At(due) => due.min(phase.end),
                 // After the end, there is no deadline to wake for.
-                _ if now >= stretch.end => u64::MAX,
-                _ => stretch.end,
+                _ if now >= phase.end => u64::MAX,
+                _ => phase.end,
             };
             self.wait(&mut events, wake)?;
         }
@@ -243,33 +243,33 @@ impl Press {
     }
 
     /// Sends every batch that is due, and returns what to wait for next.
-    fn send_due(&mut self, stretch: &mut Stretch, now: u64) -> Result<Next, Failure> {
-        let mut next = Next::Answer;
-        if stretch.is_over(now) {
+    fn send_due(&mut self, phase: &mut PublishPhase, now: u64) -> Result<WaitFor, Failure> {
+        let mut next = WaitFor::Response;
+        if phase.is_over(now) {
             return Ok(next);
         }
         for index in 0..self.publishers.len() {
             let Some(publisher) = self.publishers.get(index).filter(|publisher| publisher.is_ready()) else { continue };
-            if stretch.interval.is_some() && publisher.due > now {
+            if phase.interval.is_some() && publisher.due > now {
                 next = next.or_at(publisher.due);
-            } else if stretch.left == 0 {
+            } else if phase.left == 0 {
                 break;
             } else if publisher.share == 0 {
                 continue;
-            } else if !self.shared.is_within(stretch.ahead) {
-                return Ok(Next::Gate);
+            } else if !self.shared.is_within_window(phase.ahead) {
+                return Ok(WaitFor::Gate);
             } else {
-                let batch = stretch.take_batch(publisher.share);
-                self.send(index, batch, stretch.interval)?;
-                next = Next::At(now);
+                let batch = phase.take_batch(publisher.share);
+                self.send(index, batch, phase.interval)?;
+                next = WaitFor::At(now);
             }
         }
         Ok(next)
     }
 
     /// Returns counters that change whenever the run makes progress.
-    fn movement(&self) -> (u64, u64) {
-        (self.shared.delivered.load(Ordering::Relaxed), self.answering.len())
+    fn progress_counters(&self) -> (u64, u64) {
+        (self.shared.delivered.load(Ordering::Relaxed), self.response_times.len())
     }
 
     /// Sends a batch of one publisher.
@@ -279,7 +279,7 @@ impl Press {
         let stamp = if interval.is_some() { publisher.due } else { now };
         if interval.is_some() {
             // The histogram resizes automatically, so this cannot fail.
-            let recorded = self.own_lag.record(now.saturating_sub(publisher.due.max(publisher.ready_since)));
+            let recorded = self.send_delay.record(now.saturating_sub(publisher.due.max(publisher.ready_since)));
             debug_assert!(recorded.is_ok());
         }
         self.written.resize_with(batch as usize, Written::default);
@@ -290,13 +290,13 @@ impl Press {
             self.source.write(&mut written.text, session, seq, stamp);
             self.bytes += written.text.len() as u64;
         }
-        let answers = self.target.server(publisher.server).push_batch(
+        let responses = self.target.server(publisher.server).push_batch(
             publisher.out(),
             self.publishing,
             self.shared.run,
             &self.written,
         );
-        publisher.on_sent(now, batch, answers, interval);
+        publisher.on_sent(now, batch, responses, interval);
         match publisher.flush() {
             Ok(()) => Ok(()),
             Err(error) => Err(Failure::Local("a publisher's connection", error)),
@@ -308,7 +308,7 @@ impl Press {
         let now = self.shared.now();
         let left = due.saturating_sub(now);
         let timeout = if left > POLL_RESOLUTION_NS {
-            Duration::from_nanos(left - POLL_RESOLUTION_NS / 2).min(IDLE_TURN)
+            Duration::from_nanos(left - POLL_RESOLUTION_NS / 2).min(POLL_TIMEOUT)
         } else {
             Duration::ZERO
         };
@@ -323,12 +323,12 @@ impl Press {
         let now = self.shared.now();
         for event in events.iter().filter(|event| event.token() != GATE) {
             let Some(publisher) = self.publishers.get_mut(event.token().0) else { continue };
-            match publisher.turn(now, event.is_read_closed(), &mut self.answering) {
-                Turn::On => {}
-                Turn::Refused(status, answer) => {
+            match publisher.on_ready(now, event.is_read_closed(), &mut self.response_times) {
+                PublisherStatus::Open => {}
+                PublisherStatus::Refused(status, answer) => {
                     return Err(self.target.refused("publishing", status, answer));
                 }
-                Turn::Ended(why) => {
+                PublisherStatus::Ended(why) => {
                     return Err(Failure::Stuck(format!("the server ended a publisher's connection: {why}")));
                 }
             }
@@ -342,20 +342,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stretch_gives_each_publisher_its_times_and_its_share() {
+    fn phase_staggers_publishers_and_limits_batches() {
         let shared = Shared::new(1, 1);
         shared.on_follower(0, false);
         shared.on_follower(0, false);
         let duration = Duration::from_secs(1);
         let pace =
             Pace { batch: 4, rate: Some(1000.0), speed: None, window: Some(10), duration, events: 6, evenly: false };
-        let mut stretch = Stretch::new(&pace, &shared, 2);
-        assert_eq!(stretch.interval, Some(8e6), "eight events in 8 ms");
-        assert_eq!(stretch.first_due(1) - stretch.first_due(0), 4_000_000);
-        assert_eq!(stretch.ahead, (10 - 4) * 2);
-        assert_eq!((stretch.take_batch(1), stretch.is_over(stretch.start)), (1, false));
-        assert_eq!((stretch.take_batch(u64::MAX), stretch.is_over(stretch.start)), (4, false));
-        assert_eq!((stretch.take_batch(u64::MAX), stretch.is_over(stretch.start)), (1, true));
-        assert!(stretch.is_over(stretch.end));
+        let mut phase = PublishPhase::new(&pace, &shared, 2);
+        assert_eq!(phase.interval, Some(8e6), "eight events in 8 ms");
+        assert_eq!(phase.first_due(1) - phase.first_due(0), 4_000_000);
+        assert_eq!(phase.ahead, (10 - 4) * 2);
+        assert_eq!((phase.take_batch(1), phase.is_over(phase.start)), (1, false));
+        assert_eq!((phase.take_batch(u64::MAX), phase.is_over(phase.start)), (4, false));
+        assert_eq!((phase.take_batch(u64::MAX), phase.is_over(phase.start)), (1, true));
+        assert!(phase.is_over(phase.end));
     }
 }

@@ -10,7 +10,7 @@ use mio::{Interest, Registry, Token};
 use super::timetable::Timetable;
 use crate::load::arguments::Publishing;
 use crate::load::decode::http::{Body, HeadReader};
-use crate::load::decode::{Decoder, Fault, Said};
+use crate::load::decode::{Decoder, ProtocolError, ServerMessage};
 use crate::load::event::replay::Replay;
 use crate::load::failure::Failure;
 use crate::load::target::Target;
@@ -23,13 +23,13 @@ pub(crate) struct Publisher {
     stream: Transport,
     /// Index of its server among the targets.
     pub(crate) server: usize,
-    answers: Answers,
+    responses: ResponseDecoder,
     /// Queued output, of which `sent` bytes have been written.
     out: Vec<u8>,
     sent: usize,
     /// Its sessions, used in rotation.
     sessions: Vec<u32>,
-    turn: usize,
+    rotation: usize,
     /// Replaces the rotation and the fixed rate while a trace is replayed with its recorded timing.
     timetable: Option<Timetable>,
     /// Responses still expected.
@@ -46,14 +46,14 @@ pub(crate) struct Publisher {
 
 /// The decoder for the server's responses.
 #[derive(Debug)]
-enum Answers {
-    Http(HttpAnswers),
+enum ResponseDecoder {
+    Http(HttpResponses),
     Stream(Decoder),
 }
 
 /// A decoder for pipelined HTTP responses.
 #[derive(Debug, Default)]
-struct HttpAnswers {
+struct HttpResponses {
     head: HeadReader,
     /// The current response: its status, its body's framing and the start of its text.
     response: Option<(u16, Body, Vec<u8>)>,
@@ -61,8 +61,8 @@ struct HttpAnswers {
 
 /// A publisher's state after a readiness event.
 #[derive(Debug)]
-pub(crate) enum Turn {
-    On,
+pub(crate) enum PublisherStatus {
+    Open,
     Refused(u16, String),
     Ended(String),
 }
@@ -77,10 +77,10 @@ impl Publisher {
         now: u64,
     ) -> Result<Self, Failure> {
         let target = target.server(token.0);
-        let (out, answers, awaited) = match target.emitter(publishing)? {
-            None => (Vec::new(), Answers::Http(HttpAnswers::default()), 0),
+        let (out, responses, awaited) = match target.emitter(publishing)? {
+            None => (Vec::new(), ResponseDecoder::Http(HttpResponses::default()), 0),
             // The handshake ends with a ping, whose reply is awaited.
-            Some((opening, decoder)) => (opening, Answers::Stream(decoder), 1),
+            Some((opening, decoder)) => (opening, ResponseDecoder::Stream(decoder), 1),
         };
         let stream = target.connect()?;
         let local = |error| Failure::Local("a publisher's connection", error);
@@ -90,11 +90,11 @@ impl Publisher {
         Ok(Self {
             stream: Transport::new(stream, target.tls.as_ref()).map_err(local)?,
             server: token.0,
-            answers,
+            responses,
             out,
             sent: 0,
             sessions,
-            turn: 0,
+            rotation: 0,
             timetable: None,
             awaited,
             sent_at: now,
@@ -141,8 +141,8 @@ impl Publisher {
             timetable.advance(seq);
             return (session, seq);
         }
-        self.turn = if self.turn + 1 < self.sessions.len() { self.turn + 1 } else { 0 };
-        let session = self.sessions.get(self.turn).copied().unwrap_or(0);
+        self.rotation = if self.rotation + 1 < self.sessions.len() { self.rotation + 1 } else { 0 };
+        let session = self.sessions.get(self.rotation).copied().unwrap_or(0);
         (session, next_seq(session))
     }
 
@@ -152,8 +152,8 @@ impl Publisher {
     }
 
     /// Records that a batch was appended to [`out`](Self::out), and schedules the next one.
-    pub(crate) fn on_sent(&mut self, now: u64, events: u64, answers: usize, interval: Option<f64>) {
-        self.awaited += answers;
+    pub(crate) fn on_sent(&mut self, now: u64, events: u64, responses: usize, interval: Option<f64>) {
+        self.awaited += responses;
         self.share = self.share.saturating_sub(events);
         self.sent_at = now;
         self.due_exact += interval.unwrap_or(0.0);
@@ -176,68 +176,68 @@ impl Publisher {
     }
 
     /// Sends queued bytes and reads responses. If the server has `closed`, reads to the end.
-    pub(crate) fn turn(&mut self, now: u64, closed: bool, answering: &mut Histogram<u64>) -> Turn {
+    pub(crate) fn on_ready(&mut self, now: u64, closed: bool, response_times: &mut Histogram<u64>) -> PublisherStatus {
         if let Err(error) = self.flush() {
-            return Turn::Ended(error.to_string());
+            return PublisherStatus::Ended(error.to_string());
         }
         let mut buffer = [0; BUFFER_BYTES];
         loop {
             let count = match self.stream.read(&mut buffer) {
-                Ok(0) => return Turn::Ended("end of stream".into()),
+                Ok(0) => return PublisherStatus::Ended("end of stream".into()),
                 Ok(count) => count,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Turn::On,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return PublisherStatus::Open,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Turn::Ended(error.to_string()),
+                Err(error) => return PublisherStatus::Ended(error.to_string()),
             };
             let input = buffer.get(..count).unwrap_or_default();
             let mut refused = None;
-            let taken = match &mut self.answers {
-                Answers::Http(answers) => answers.feed(input, &mut refused),
-                Answers::Stream(decoder) => {
+            let taken = match &mut self.responses {
+                ResponseDecoder::Http(responses) => responses.feed(input, &mut refused),
+                ResponseDecoder::Stream(decoder) => {
                     let mut taken = 0;
-                    let fed = decoder.feed(input, &mut self.out, &mut |said| match said {
-                        Said::Open => taken += 1,
-                        Said::Refused(status, answer) => refused = Some((status, answer)),
+                    let fed = decoder.feed(input, &mut self.out, &mut |message| match message {
+                        ServerMessage::Open => taken += 1,
+                        ServerMessage::Refused(status, answer) => refused = Some((status, answer)),
                         _ => {}
                     });
                     fed.map(|()| taken)
                 }
             };
             if let Some((status, answer)) = refused {
-                return Turn::Refused(status, answer);
+                return PublisherStatus::Refused(status, answer);
             }
             match taken {
-                Err(fault) => return Turn::Ended(fault.0),
+                Err(fault) => return PublisherStatus::Ended(fault.0),
                 Ok(0) => {}
                 Ok(taken) => {
                     self.awaited = self.awaited.saturating_sub(taken);
                     if self.awaited == 0 {
                         self.ready_since = now;
                         // The histogram resizes automatically, so this cannot fail.
-                        let recorded = answering.record(now.saturating_sub(self.sent_at));
+                        let recorded = response_times.record(now.saturating_sub(self.sent_at));
                         debug_assert!(recorded.is_ok());
                     }
                 }
             }
             if let Err(error) = self.flush() {
-                return Turn::Ended(error.to_string());
+                return PublisherStatus::Ended(error.to_string());
             }
             if count < buffer.len() && !closed {
-                return Turn::On;
+                return PublisherStatus::Open;
             }
         }
     }
 }
 
-impl HttpAnswers {
+impl HttpResponses {
     /// Returns the number of complete 2xx responses, and stores the first other response in `refused`.
-    fn feed(&mut self, input: &[u8], refused: &mut Option<(u16, String)>) -> Result<usize, Fault> {
+    fn feed(&mut self, input: &[u8], refused: &mut Option<(u16, String)>) -> Result<usize, ProtocolError> {
         let mut rest = input;
         let mut taken = 0;
         while !rest.is_empty() {
             if self.response.is_none() {
-                let Some((head, behind)) = self.head.feed(rest)? else { break };
-                rest = behind;
+                let Some((head, after)) = self.head.feed(rest)? else { break };
+                rest = after;
                 self.response = Some((head.status, head.body()?, Vec::new()));
             }
             let Some((status, body, text)) = &mut self.response else { break };
@@ -265,15 +265,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_counted_in_any_cut_and_the_first_refusal_is_told() {
+    fn responses_are_counted_at_any_split_and_the_first_refusal_is_kept() {
         let ok = "HTTP/1.1 202 Accepted\r\nContent-Length: 14\r\n\r\n{\"accepted\":1}";
         let no = "HTTP/1.1 400 Bad Request\r\nContent-Length: 5\r\n\r\nwrong";
         let empty = "HTTP/1.1 204 No Content\r\nContent-Length: 0\r\n\r\n";
         let input = [ok, empty, no, ok].concat().into_bytes();
         for piece in 1..=input.len() {
-            let (mut answers, mut refused, mut taken) = (HttpAnswers::default(), None, 0);
+            let (mut responses, mut refused, mut taken) = (HttpResponses::default(), None, 0);
             for cut in input.chunks(piece) {
-                taken += answers.feed(cut, &mut refused).unwrap();
+                taken += responses.feed(cut, &mut refused).unwrap();
             }
             assert_eq!((taken, refused), (3, Some((400, "wrong".to_owned()))), "pieces of {piece}");
         }

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_shown_to_be_read() {
+    fn numbers_are_rounded_and_grouped() {
         for (value, expected) in [
             (0.0, "0"),
             (1_234_567.0, "1 234 567"),

@@ -3,9 +3,9 @@
 //! A [`figure`]'s name includes its unit, at the end or before `per`. An incomplete run reports missing events as
 //! `undelivered` rather than `lost`, because they may still have been in flight.
 
+mod chart;
 mod figure;
 mod page;
-mod picture;
 mod verdict;
 
 use std::io::Write as _;
@@ -15,15 +15,15 @@ use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
 use super::check::Tally;
-use super::consumers::Seen;
+use super::consumers::ConsumerStats;
 use super::failure::Failure;
 use super::process;
 use super::span::{Slice, Span, Spread};
 
+use chart::Run;
 pub(crate) use figure::shown;
 use figure::{Figure, time};
 pub(crate) use page::Page;
-use picture::Run;
 pub(crate) use verdict::Verdict;
 
 /// The CPU utilization from which the generator may have been the bottleneck.
@@ -81,11 +81,11 @@ impl Report {
     }
 
     pub(crate) fn figure(&mut self, name: impl Into<String>, value: f64) {
-        self.spreading(name, value, None);
+        self.figure_with_spread(name, value, None);
     }
 
     /// Adds a figure with its minimum and maximum over parts of the run.
-    fn spreading(&mut self, name: impl Into<String>, value: f64, spread: Option<Spread>) {
+    fn figure_with_spread(&mut self, name: impl Into<String>, value: f64, spread: Option<Spread>) {
         // The parts omit the time after the last full slice, so the value may be outside their range.
         let spread =
             spread.map(|Spread { least, greatest }| Spread { least: least.min(value), greatest: greatest.max(value) });
@@ -101,7 +101,7 @@ impl Report {
                 "the runs were too short to estimate how much the result varies; use --duration 1s or more".into(),
             );
         }
-        self.spreading(name, ratio(with_without), spread);
+        self.figure_with_spread(name, ratio(with_without), spread);
     }
 
     /// Adds the delivery counts as figures, and updates the verdict.
@@ -121,11 +121,11 @@ impl Report {
         ] {
             self.figure(name, count as f64);
         }
-        self.judge(tally);
+        self.update_verdict(tally);
     }
 
     /// Updates the verdict from the delivery counts.
-    pub(crate) fn judge(&mut self, tally: &Tally) {
+    pub(crate) fn update_verdict(&mut self, tally: &Tally) {
         let lost = if self.incomplete.is_some() { 0 } else { tally.lost };
         let tally = Tally { lost, ..*tally };
         self.delivered += tally.delivered;
@@ -141,25 +141,25 @@ impl Report {
     }
 
     /// Compares the cost of publishing without and with non-matching subscriptions.
-    pub(crate) fn beside(&mut self, without: &Span, with: &Span) {
+    pub(crate) fn compare_spans(&mut self, without: &Span, with: &Span) {
         if without.server_cpu.is_some() {
             let cpu = Slice::cpu_us_per_event;
-            self.spreading("server_cpu_us_per_event_without", cpu(&without.whole()), without.spread(cpu));
+            self.figure_with_spread("server_cpu_us_per_event_without", cpu(&without.whole()), without.spread(cpu));
             let parts =
                 with.parts().into_iter().zip(without.parts()).map(|(with, without)| [cpu(&with), cpu(&without)]);
             self.ratio("cpu_with_to_without", [cpu(&with.whole()), cpu(&without.whole())], parts);
         }
         let rate = Slice::events_per_s;
-        self.spreading("events_per_s_without", rate(&without.whole()), without.spread(rate));
+        self.figure_with_spread("events_per_s_without", rate(&without.whole()), without.spread(rate));
     }
 
     /// Adds a span's rates, CPU and timeline.
     pub(crate) fn span(&mut self, span: Span) {
         let whole = span.whole();
         self.figure("measured_s", span.seconds);
-        self.spreading("events_per_s", whole.events_per_s(), span.spread(Slice::events_per_s));
+        self.figure_with_spread("events_per_s", whole.events_per_s(), span.spread(Slice::events_per_s));
         if span.delivered > 0 {
-            self.spreading("deliveries_per_s", whole.deliveries_per_s(), span.spread(Slice::deliveries_per_s));
+            self.figure_with_spread("deliveries_per_s", whole.deliveries_per_s(), span.spread(Slice::deliveries_per_s));
         }
         if span.event_bytes > 0 {
             let received = span.delivered.saturating_sub(span.excused).max(1);
@@ -176,7 +176,7 @@ impl Report {
                 ("server_cpu_us_per_delivery", span.delivered, Slice::cpu_us_per_delivery),
             ] {
                 if of > 0 {
-                    self.spreading(name, figure(&whole), span.spread(figure));
+                    self.figure_with_spread(name, figure(&whole), span.spread(figure));
                 }
             }
         }
@@ -205,9 +205,9 @@ impl Report {
     }
 
     /// Adds the latencies and the generator's send delay.
-    pub(crate) fn latency(&mut self, latency: &Histogram<u64>, own_lag: &Histogram<u64>) {
-        if !own_lag.is_empty() {
-            let lag = p99_us(own_lag);
+    pub(crate) fn latency(&mut self, latency: &Histogram<u64>, send_delay: &Histogram<u64>) {
+        if !send_delay.is_empty() {
+            let lag = p99_us(send_delay);
             self.figure("generator_lag_p99_us", lag);
             if !latency.is_empty() && lag > LAG_PART * p99_us(latency) {
                 self.notes.push(format!(
@@ -234,7 +234,7 @@ impl Report {
     }
 
     /// Adds the consumers' delivery counts, compression, reconnects and gaps.
-    pub(crate) fn seen(&mut self, seen: &Seen, expected: u64) {
+    pub(crate) fn seen(&mut self, seen: &ConsumerStats, expected: u64) {
         self.tally(&seen.tally, expected);
         self.compression(seen);
         for (name, count) in [
@@ -258,7 +258,7 @@ impl Report {
     }
 
     /// Adds how many connections were compressed, if consumers offered compression.
-    pub(crate) fn compression(&mut self, seen: &Seen) {
+    pub(crate) fn compression(&mut self, seen: &ConsumerStats) {
         if seen.compressed + seen.compression_declined > 0 {
             self.figure("compressed_connections", seen.compressed as f64);
         }
@@ -271,7 +271,7 @@ impl Report {
     }
 
     /// Adds the outcomes of tracked deliveries. `pending` is the number that the server unexpectedly still holds.
-    pub(crate) fn outcomes(&mut self, seen: &Seen, pending: u64) {
+    pub(crate) fn outcomes(&mut self, seen: &ConsumerStats, pending: u64) {
         let outcomes = &seen.outcomes;
         for (name, count) in [
             ("acknowledged", outcomes.acknowledged),
@@ -319,7 +319,7 @@ impl Report {
         for note in &self.notes {
             text.push_str(&format!("note: {note}\n"));
         }
-        let (word, why) = self.judgement();
+        let (word, why) = self.verdict_text();
         text.push_str(&format!("{word}: {why}\n"));
         text
     }
@@ -350,13 +350,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_tells_the_same_in_text_json_and_html() {
+    fn text_json_and_html_reports_agree() {
         let mut report = Report::new("fanout");
         report.tally(&Tally { delivered: 9, lost: 1, ..Tally::default() }, 10);
         let mut latency = crate::load::span::nanoseconds();
         latency.record_n(50_000, 90).unwrap();
-        let own_lag = crate::load::span::nanoseconds();
-        report.latency(&latency, &own_lag);
+        let send_delay = crate::load::span::nanoseconds();
+        report.latency(&latency, &send_delay);
         let slice = |at, sent| Slice { at, seconds: 0.5, sent, delivered: 45, ..Slice::default() };
         report.span(Span {
             seconds: 1.0,
@@ -401,11 +401,11 @@ mod tests {
     #[test]
     fn a_page_has_four_tiles_whatever_was_measured() {
         let mut report = Report::new("ingest");
-        for (figure, said) in [(None, "requires --pid"), (Some("server_cpu_share"), "nothing was delivered")] {
+        for (figure, text) in [(None, "requires --pid"), (Some("server_cpu_share"), "nothing was delivered")] {
             figure.into_iter().for_each(|figure| report.figure(figure, 0.5));
             let page = report.page();
             assert_eq!(page.matches("<dt>").count(), 4);
-            assert!(page.contains(said), "{page}");
+            assert!(page.contains(text), "{page}");
         }
         report.figure("memory_per_connection_bytes", 2048.0);
         assert!(report.page().contains("<dt>Memory per connection</dt><dd>2<small> KiB</small></dd>"));

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use plotters::prelude::RGBColor;
 
+use super::chart::{Chart, curve, throughput};
 use super::figure::Figure;
-use super::picture::{Picture, curve, throughput};
 use super::{Report, VERSION};
-use crate::ink;
+use crate::palette;
 use crate::load::failure::Failure;
 
 /// The headline figures and their titles.
@@ -42,7 +42,7 @@ impl<'a> Page<'a> {
 impl Report {
     /// Returns the report as HTML.
     pub(super) fn page(&self) -> String {
-        let (word, why) = self.judgement();
+        let (word, why) = self.verdict_text();
         let class = word.split(' ').next().unwrap_or_default().to_lowercase();
         let tiles: String = TILES.iter().map(|(name, title)| self.tile(name, title)).collect();
         // Ratios are the main result of scenarios that compare two runs.
@@ -59,15 +59,15 @@ impl Report {
              <p class=\"verdict {class}\"><strong>{word}</strong> <span>{why}</span></p>\n\
              <dl class=\"tiles\">\n{tiles}</dl>\n{ratios}\
              <p class=\"about\"><code>aep-load {arguments}</code><br>{date}, aep-load {VERSION}, {machine}</p>\n\
-             </header>\n{notes}<main>\n{pictures}</main>\n\
+             </header>\n{notes}<main>\n{charts}</main>\n\
              <h2>All results</h2>\n<table>\n{rows}</table>\n</body></html>\n",
             scenario = escaped(self.scenario),
-            dark = ink::dark(),
+            dark = palette::dark_mode_css(),
             why = escaped(&why),
             arguments = escaped(&self.parameters.join(" ")),
             date = escaped(&self.date.replace('T', " ").replace('Z', " UTC")),
             machine = escaped(&self.machine),
-            pictures = self.pictures(),
+            charts = self.charts(),
         )
     }
 
@@ -105,7 +105,7 @@ impl Report {
         }
     }
 
-    fn pictures(&self) -> String {
+    fn charts(&self) -> String {
         let times = self.curves.first().map(|(of, _)| format!("{of} by percentile"));
         let curves: Vec<_> = self.curves.iter().map(|(_, run)| run.clone()).collect();
         let times = times.and_then(|title| Some((curve(&title, &curves)?, title)));
@@ -115,12 +115,12 @@ impl Report {
     }
 }
 
-fn figure(picture: &Picture, title: &str) -> String {
-    let item = |(RGBColor(red, green, blue), said): &(RGBColor, String)| {
+fn figure(picture: &Chart, title: &str) -> String {
+    let item = |(RGBColor(red, green, blue), text): &(RGBColor, String)| {
         let dot = format!(
             "<svg viewBox=\"0 0 10 10\"><circle cx=\"5\" cy=\"5\" r=\"5\" fill=\"#{red:02X}{green:02X}{blue:02X}\"/></svg>"
         );
-        format!("<li>{dot} {}</li>", escaped(said))
+        format!("<li>{dot} {}</li>", escaped(text))
     };
     let items: String = picture.legend.iter().map(item).collect();
     let legend = if items.is_empty() { items } else { format!("<ul>{items}</ul>\n") };

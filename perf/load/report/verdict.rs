@@ -23,7 +23,7 @@ impl Report {
     }
 
     /// Returns the verdict's headline and explanation.
-    pub(super) fn judgement(&self) -> (&'static str, String) {
+    pub(super) fn verdict_text(&self) -> (&'static str, String) {
         let faults = self.faults.join(", ");
         match self.verdict() {
             Verdict::Sound if self.delivered == 0 => {
@@ -50,28 +50,28 @@ mod tests {
 
     #[test]
     fn each_verdict_has_its_word_and_its_reason() {
-        let told = |tally: Tally, incomplete: Option<&str>| {
+        let text = |tally: Tally, incomplete: Option<&str>| {
             let mut report = Report::new("fanout");
             report.incomplete = incomplete.map(str::to_owned);
             report.tally(&tally, tally.delivered + tally.lost);
-            let (word, why) = report.judgement();
+            let (word, why) = report.verdict_text();
             format!("{word}: {why}")
         };
         let seen = Tally { delivered: 9, ..Tally::default() };
-        assert_eq!(told(seen, None), "PASSED: nothing lost, duplicated, out of order or damaged");
-        assert_eq!(told(Tally { lost: 1, damaged: 2, ..seen }, None), "FAILED: 1 lost, 2 damaged");
+        assert_eq!(text(seen, None), "PASSED: nothing lost, duplicated, out of order or damaged");
+        assert_eq!(text(Tally { lost: 1, damaged: 2, ..seen }, None), "FAILED: 1 lost, 2 damaged");
         let early = "INCOMPLETE: interrupted; the results cover only part of the run";
-        assert_eq!(told(Tally { lost: 1, ..seen }, Some("interrupted")), early);
-        let both = told(Tally { duplicated: 1, ..seen }, Some("interrupted"));
+        assert_eq!(text(Tally { lost: 1, ..seen }, Some("interrupted")), early);
+        let both = text(Tally { duplicated: 1, ..seen }, Some("interrupted"));
         assert!(both.starts_with("INCOMPLETE and FAILED: interrupted;") && both.ends_with("1 duplicated"), "{both}");
     }
 
     #[test]
-    fn where_nothing_was_delivered_nothing_is_said_of_losses() {
+    fn report_without_deliveries_does_not_mention_losses() {
         let mut report = Report::new("idle-match");
         report.tally(&Tally::default(), 0);
-        for told in [report.text(), report.page(), report.json().to_string()] {
-            assert!(!told.contains("lost"), "{told}");
+        for text in [report.text(), report.page(), report.json().to_string()] {
+            assert!(!text.contains("lost"), "{text}");
         }
         assert!(report.text().ends_with("PASSED: all requests succeeded, and there were no deliveries to check\n"));
         report.tally(&Tally { lost: 3, ..Tally::default() }, 3);

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{expected, troubles, warm_up};
+use super::{expected, problems, warm_up};
 use crate::load::arguments::{Common, ConsumerArgs, ExtraConsumerArgs, LoadArgs};
 use crate::load::consumers::{Fleet, numbered_plans, plans, quiet_plans};
 use crate::load::failure::Failure;
@@ -21,13 +21,13 @@ pub(super) fn run(
     let memory = rig.server_memory();
     let fleet = rig.open([plans(consumers, &rig.shared), quiet_plans(consumers, &rig.shared, extra.quiet)].concat())?;
     report.memory(memory, rig.server_memory(), (consumers.consumers + extra.quiet).into());
-    let mut press = rig.press(load)?;
+    let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut press, pace, load.pace.warmup)?;
+    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
     let joining = consumers.consumers..consumers.consumers.saturating_add(extra.joining(&load.pace));
     let late = extra.joins.map(|rate| rig.join_gradually(numbered_plans(consumers, &rig.shared, joining), rate));
     let late = late.transpose()?;
-    let span = rig.publish(&mut press, &pace, "publishing")?;
+    let span = rig.publish(&mut publishers, &pace, "publishing")?;
     // A server may allocate a connection's compressor only when it first sends to it.
     if let (Some(before), Some(after)) = (memory, rig.server_memory()) {
         let connections = rig.shared.open.load(Ordering::SeqCst) as f64;
@@ -43,7 +43,7 @@ pub(super) fn run(
     report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
     report.seen(&seen, expected(&rig, &seen));
     report.span(span);
-    report.latency(&seen.latency.whole(), &press.own_lag);
-    troubles(&mut report, &rig);
+    report.latency(&seen.latency.whole(), &publishers.send_delay);
+    problems(&mut report, &rig);
     Ok(report)
 }

@@ -1,6 +1,6 @@
 //! The `idle-match` scenario: compares the cost of publishing without and with many non-matching subscriptions.
 
-use super::{troubles, warm_up};
+use super::{problems, warm_up};
 use crate::load::arguments::{Common, LoadArgs, Shape};
 use crate::load::check::Follows;
 use crate::load::consumers::Plan;
@@ -21,12 +21,12 @@ pub(super) fn run(
         return Err(Failure::Usage("the idle-match scenario uses filters, so it requires an AEP relay".into()));
     }
     let mut report = Report::new("idle-match");
-    let mut press = rig.press(load)?;
+    let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut press, pace, load.pace.warmup)?;
-    let without = rig.publish(&mut press, &pace, "without subscriptions")?;
+    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+    let without = rig.publish(&mut publishers, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
-    report.curve("Response time", &press.answering);
+    report.curve("Response time", &publishers.response_times);
     if rig.is_cut_short() {
         rig.finish(&mut report);
         report.figure("events_per_s_without", without.whole().events_per_s());
@@ -41,17 +41,17 @@ pub(super) fn run(
         let bytes = after.saturating_sub(before) as f64;
         report.figure("memory_per_subscription_bytes", bytes / f64::from(subscriptions));
     }
-    let with = rig.publish(&mut press, &pace, "with subscriptions")?;
+    let with = rig.publish(&mut publishers, &pace, "with subscriptions")?;
     let seen = fleet.finish();
     rig.finish(&mut report);
     report.seen(&seen, 0);
-    report.beside(&without, &with);
+    report.compare_spans(&without, &with);
     report.timeline(without.timeline);
     report.run = "with subscriptions";
     report.span(with);
-    report.percentiles("answer", &press.answering);
-    report.curve("Response time", &press.answering);
-    troubles(&mut report, &rig);
+    report.percentiles("answer", &publishers.response_times);
+    report.curve("Response time", &publishers.response_times);
+    problems(&mut report, &rig);
     Ok(report)
 }
 

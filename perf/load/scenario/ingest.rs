@@ -1,6 +1,6 @@
 //! The `ingest` scenario: measures publishing without consumers.
 
-use super::{troubles, warm_up};
+use super::{problems, warm_up};
 use crate::load::arguments::{Common, LoadArgs};
 use crate::load::failure::Failure;
 use crate::load::publishers::Pace;
@@ -10,19 +10,19 @@ use crate::load::rig::Rig;
 pub(super) fn run(common: &Common, load: &LoadArgs) -> Result<Report, Failure> {
     let rig = Rig::for_load(common, load, None)?;
     let mut report = Report::new("ingest");
-    let mut press = rig.press(load)?;
+    let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut press, pace, load.pace.warmup)?;
-    let span = rig.publish(&mut press, &pace, "publishing")?;
+    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+    let span = rig.publish(&mut publishers, &pace, "publishing")?;
     rig.finish(&mut report);
     report.figure("published", span.sent as f64);
-    report.figure("megabytes_per_s", press.bytes as f64 / 1e6 / span.seconds);
+    report.figure("megabytes_per_s", publishers.bytes as f64 / 1e6 / span.seconds);
     if let Some(cpu) = span.server_cpu.filter(|cpu| !cpu.is_zero()) {
-        report.figure("megabytes_per_server_cpu_s", press.bytes as f64 / 1e6 / cpu.as_secs_f64());
+        report.figure("megabytes_per_server_cpu_s", publishers.bytes as f64 / 1e6 / cpu.as_secs_f64());
     }
     report.span(span);
-    report.percentiles("answer", &press.answering);
-    report.curve("Response time", &press.answering);
-    troubles(&mut report, &rig);
+    report.percentiles("answer", &publishers.response_times);
+    report.curve("Response time", &publishers.response_times);
+    problems(&mut report, &rig);
     Ok(report)
 }

@@ -12,14 +12,14 @@ mod slow;
 use std::time::Duration;
 
 use super::arguments::{Command, Common, PaceArgs};
-use super::consumers::Seen;
+use super::consumers::ConsumerStats;
 use super::failure::Failure;
-use super::publishers::{Pace, Press};
+use super::publishers::{Pace, Publishers};
 use super::report::Report;
 use super::rig::Rig;
 
 /// Maximum threads for setup requests.
-const AT_ONCE_MAX: usize = 32;
+const SETUP_THREADS_MAX: usize = 32;
 /// File descriptors needed in addition to the connections.
 const SPARE_DESCRIPTORS: u64 = 32;
 
@@ -82,9 +82,9 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
 }
 
 /// Calls `act` on every item, in parallel because each request waits for the server's disk.
-fn at_once<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
+fn in_parallel<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
     std::thread::scope(|scope| {
-        let shares = all.chunks(all.len().div_ceil(AT_ONCE_MAX).max(1));
+        let shares = all.chunks(all.len().div_ceil(SETUP_THREADS_MAX).max(1));
         let threads: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().try_for_each(&act))).collect();
         let died = |_| Err(Failure::Local("a setup thread", std::io::Error::other("the thread panicked")));
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(died))
@@ -92,20 +92,20 @@ fn at_once<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -
 }
 
 /// Publishes the warm-up, if there is one.
-fn warm_up(rig: &Rig<'_>, press: &mut Press, pace: Pace, time: Duration) -> Result<(), Failure> {
+fn warm_up(rig: &Rig<'_>, publishers: &mut Publishers, pace: Pace, time: Duration) -> Result<(), Failure> {
     if !time.is_zero() {
-        rig.prepare(press, &Pace { duration: time, events: u64::MAX, ..pace }, "warming up")?;
+        rig.prepare(publishers, &Pace { duration: time, events: u64::MAX, ..pace }, "warming up")?;
     }
     Ok(())
 }
 
 /// Adds the run's non-fatal problems to the report.
-fn troubles(report: &mut Report, rig: &Rig<'_>) {
+fn problems(report: &mut Report, rig: &Rig<'_>) {
     let ended = rig.shared.ended.load(std::sync::atomic::Ordering::SeqCst);
     if ended > 0 {
         report.figure("connections_ended_by_server", ended as f64);
     }
-    report.notes.extend(rig.shared.troubles());
+    report.notes.extend(rig.shared.problems());
     if let Some(trace) = rig.shared.replay.as_ref().map(|replay| replay.trace()) {
         if trace.skipped > 0 {
             report
@@ -122,6 +122,6 @@ fn troubles(report: &mut Report, rig: &Rig<'_>) {
 }
 
 /// Returns the number of expected deliveries.
-fn expected(rig: &Rig<'_>, seen: &Seen) -> u64 {
+fn expected(rig: &Rig<'_>, seen: &ConsumerStats) -> u64 {
     rig.shared.due.load(std::sync::atomic::Ordering::SeqCst).max(seen.tally.delivered)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{expected, troubles, warm_up};
+use super::{expected, problems, warm_up};
 use crate::load::arguments::{Common, ConsumerArgs, Kind, LoadArgs};
 use crate::load::consumers::plans;
 use crate::load::failure::Failure;
@@ -48,7 +48,7 @@ pub(super) fn run(
         ));
     }
     let mut report = Report::new("resume");
-    let mut press = rig.press(load)?;
+    let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
     if preload > 0 {
         let all = Pace {
@@ -60,7 +60,7 @@ pub(super) fn run(
             events: preload,
             evenly: true,
         };
-        rig.prepare(&mut press, &all, "preloading")?;
+        rig.prepare(&mut publishers, &all, "preloading")?;
     }
     let mut plans = plans(consumers, &rig.shared);
     for plan in &mut plans {
@@ -81,8 +81,8 @@ pub(super) fn run(
     let live = cut_every > 0 && !rig.is_cut_short();
     let mut span = replay;
     if live {
-        warm_up(&rig, &mut press, pace, load.pace.warmup)?;
-        span = rig.publish(&mut press, &pace, "publishing")?;
+        warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+        span = rig.publish(&mut publishers, &pace, "publishing")?;
     }
     let seen = fleet.finish();
     rig.finish(&mut report);
@@ -92,8 +92,8 @@ pub(super) fn run(
     report.percentiles("opening", &seen.opening);
     if live {
         // These latencies include the time that a consumer was disconnected.
-        report.latency(&seen.latency.whole(), &press.own_lag);
+        report.latency(&seen.latency.whole(), &publishers.send_delay);
     }
-    troubles(&mut report, &rig);
+    problems(&mut report, &rig);
     Ok(report)
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{at_once, expected, troubles, warm_up};
+use super::{expected, in_parallel, problems, warm_up};
 use crate::load::arguments::{Common, Kind, PaceArgs, Publishing, SessionArgs};
 use crate::load::check::Follows;
-use crate::load::consumers::{Plan, Watched};
-use crate::load::event::session::{Course, posted, publishing_session};
-use crate::load::event::{Author, EventSource, session_name};
+use crate::load::consumers::{Plan, SessionStream};
+use crate::load::event::session::{SessionWorkload, posted, publishing_session};
+use crate::load::event::{EventGenerator, EventSource, session_name};
 use crate::load::failure::Failure;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
@@ -20,23 +20,23 @@ const UNMATCHED_EACH: u32 = 200;
 pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> Result<Report, Failure> {
     arguments.check(load)?;
     let common = Common { kind: Kind::Sessions, ..common.clone() };
-    let course = |run| Arc::new(Course::new(run, load.publishers, arguments.tracking()));
-    let rig = Rig::new(&common, course(0).strands())?;
-    let course = course(rig.shared.run);
+    let workload = |run| Arc::new(SessionWorkload::new(run, load.publishers, arguments.tracking()));
+    let rig = Rig::new(&common, workload(0).strands())?;
+    let workload = workload(rig.shared.run);
     let mut report = Report::new("sessions");
     let (pending, memory) = (rig.target.pending()?, rig.server_memory());
-    open_sessions(&rig, &course, arguments.subscribers)?;
-    let fleet = rig.open(plans(&rig, &course, arguments))?;
-    let author = Author::of(rig.shared.run, load.size, course.frames(&now()));
-    let mut press = rig.press_of(EventSource::Generated(author), load.publishers, Publishing::Http)?;
+    open_sessions(&rig, &workload, arguments.subscribers)?;
+    let fleet = rig.open(plans(&rig, &workload, arguments))?;
+    let generator = EventGenerator::of(rig.shared.run, load.size, workload.frames(&now()));
+    let mut publishers = rig.publishers_for(EventSource::Generated(generator), load.publishers, Publishing::Http)?;
     let pace = Pace::new(load);
-    warm_up(&rig, &mut press, pace, load.warmup)?;
+    warm_up(&rig, &mut publishers, pace, load.warmup)?;
     let mut without = None;
     if arguments.unmatched > 0 {
-        without = Some(rig.publish(&mut press, &pace, "without non-matching subscriptions")?);
+        without = Some(rig.publish(&mut publishers, &pace, "without non-matching subscriptions")?);
         open_unmatched(&rig, arguments.unmatched)?;
     }
-    let span = rig.publish(&mut press, &pace, "publishing")?;
+    let span = rig.publish(&mut publishers, &pace, "publishing")?;
     if let (Some(before), Some(after)) = (memory, rig.server_memory()) {
         let sessions = f64::from(arguments.subscribers.max(1));
         report.figure("memory_per_session_bytes", after.saturating_sub(before) as f64 / sessions);
@@ -46,30 +46,30 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     let published = rig.shared.published();
     report.figure("published", published.iter().sum::<u64>() as f64);
     report.seen(&seen, expected(&rig, &seen));
-    if course.tracks() {
+    if workload.tracks() {
         // Without streams, nothing is acknowledged and all tracked events stay pending.
-        let tracked = (0..).zip(&published).filter(|(strand, _)| course.is_tracked(*strand)).map(|(_, count)| count);
+        let tracked = (0..).zip(&published).filter(|(strand, _)| workload.is_tracked(*strand)).map(|(_, count)| count);
         let kept = if arguments.streams == 0 { tracked.sum() } else { 0 } * u64::from(arguments.subscribers.max(1));
         report.outcomes(&seen, rig.target.pending()?.abs_diff(pending + kept));
     }
     if let Some(without) = without {
-        report.beside(&without, &span);
+        report.compare_spans(&without, &span);
         report.run = "without non-matching subscriptions";
         report.timeline(without.timeline);
         report.run = "with non-matching subscriptions";
     }
     report.span(span);
-    report.percentiles("answer", &press.answering);
-    report.latency(&seen.latency.whole(), &press.own_lag);
-    troubles(&mut report, &rig);
+    report.percentiles("answer", &publishers.response_times);
+    report.latency(&seen.latency.whole(), &publishers.send_delay);
+    problems(&mut report, &rig);
     Ok(report)
 }
 
 /// Opens the publishing session and its subscribers.
-fn open_sessions(rig: &Rig<'_>, course: &Course, subscribers: u32) -> Result<(), Failure> {
+fn open_sessions(rig: &Rig<'_>, workload: &SessionWorkload, subscribers: u32) -> Result<(), Failure> {
     let run = rig.shared.run;
-    let own = if subscribers == 0 && course.tracks() { course.filters() } else { Vec::new() };
-    let subscribing = (0..subscribers).map(|number| (session_name(run, number), course.filters()));
+    let own = if subscribers == 0 && workload.tracks() { workload.filters() } else { Vec::new() };
+    let subscribing = (0..subscribers).map(|number| (session_name(run, number), workload.filters()));
     open(&rig.target, &std::iter::once((publishing_session(run), own)).chain(subscribing).collect::<Vec<_>>())
 }
 
@@ -85,7 +85,7 @@ fn open_unmatched(rig: &Rig<'_>, subscriptions: u32) -> Result<(), Failure> {
 
 /// Opens each session with its subscriptions.
 fn open(target: &Target, sessions: &[(String, Vec<String>)]) -> Result<(), Failure> {
-    at_once(sessions, |(session, filters)| {
+    in_parallel(sessions, |(session, filters)| {
         let requested = filters.iter().map(|filter| posted("subscription.requested", filter));
         let events: Vec<Vec<u8>> = std::iter::once(posted("session.opened", "{}")).chain(requested).collect();
         target.post(session, &events)
@@ -93,17 +93,17 @@ fn open(target: &Target, sessions: &[(String, Vec<String>)]) -> Result<(), Failu
 }
 
 /// Plans the streams. The first stream of each session acknowledges.
-fn plans(rig: &Rig<'_>, course: &Arc<Course>, arguments: &SessionArgs) -> Vec<Plan> {
+fn plans(rig: &Rig<'_>, workload: &Arc<SessionWorkload>, arguments: &SessionArgs) -> Vec<Plan> {
     let run = rig.shared.run;
     let watched: Vec<Arc<str>> = match arguments.subscribers {
         0 => vec![publishing_session(run).into()],
         subscribers => (0..subscribers).map(|number| session_name(run, number).into()).collect(),
     };
     let plan = |stream: u32, session: &Arc<str>| Plan {
-        watches: Some(Watched {
-            course: Arc::clone(course),
+        session_stream: Some(SessionStream {
+            workload: Arc::clone(workload),
             session: Arc::clone(session),
-            acknowledges: stream == 0 && course.tracks(),
+            acknowledges: stream == 0 && workload.tracks(),
         }),
         ..Plan::new(Follows::all(rig.sessions), Arc::new([]))
     };

@@ -2,9 +2,9 @@
 
 use hdrhistogram::Histogram;
 
-use super::{expected, troubles, warm_up};
+use super::{expected, problems, warm_up};
 use crate::load::arguments::{Common, ConsumerArgs, LoadArgs};
-use crate::load::consumers::{Seen, plans};
+use crate::load::consumers::{ConsumerStats, plans};
 use crate::load::failure::Failure;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
@@ -49,7 +49,7 @@ fn load_once(
     load: &LoadArgs,
     stalled: u32,
     report: &mut Report,
-) -> Result<Seen, Failure> {
+) -> Result<ConsumerStats, Failure> {
     let rig = Rig::for_load(common, load, Some(consumers))?;
     let mut plans = plans(consumers, &rig.shared);
     if let Some(slow) = plans.get_mut(..stalled as usize) {
@@ -60,22 +60,22 @@ fn load_once(
     if stalled == 0 {
         report.memory(memory, rig.server_memory(), consumers.consumers.into());
     }
-    let mut press = rig.press(load)?;
+    let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut press, pace, load.pace.warmup)?;
+    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
     report.run = if stalled > 0 { "some stalled" } else { "none stalled" };
-    let span = rig.publish(&mut press, &pace, report.run)?;
+    let span = rig.publish(&mut publishers, &pace, report.run)?;
     let seen = fleet.finish();
     rig.finish(report);
     if stalled == 0 {
-        report.judge(&seen.tally);
+        report.update_verdict(&seen.tally);
         report.timeline(span.timeline);
         report.curve("Latency", &seen.latency.whole());
     } else {
         report.seen(&seen, expected(&rig, &seen));
         report.span(span);
-        report.latency(&seen.latency.whole(), &press.own_lag);
+        report.latency(&seen.latency.whole(), &publishers.send_delay);
     }
-    troubles(report, &rig);
+    problems(report, &rig);
     Ok(seen)
 }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::super::at_once;
+use super::super::in_parallel;
 use crate::load::arguments::{Common, DeviceArgs, Kind};
 use crate::load::failure::Failure;
 use crate::load::target::Target;
 
 /// The interval for polling a device list.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(super) struct Account {
@@ -33,7 +33,7 @@ pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<
         if is_relay {
             let name = format!("load-{run:08x}-{number}");
             command(arguments, &["account", "add", &name])?;
-            target = target.signed_in(command(arguments, &["token", "issue", &name])?);
+            target = target.with_token(command(arguments, &["token", "issue", &name])?);
         }
         let first = u64::from(number) * each;
         let devices = (first..first + each).map(|device| format!("{run:08x}-0000-4000-8000-{device:012x}")).collect();
@@ -41,10 +41,10 @@ pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<
     };
     let accounts: Vec<Account> = (0..arguments.accounts).map(account).collect::<Result<_, Failure>>()?;
     if is_relay {
-        at_once(&accounts, |account| {
-            account.devices.iter().zip(0..).try_for_each(|(id, place)| {
-                let kind = if place < arguments.desktops { "desktop" } else { "mobile" };
-                account.target.enter_device(id, kind)
+        in_parallel(&accounts, |account| {
+            account.devices.iter().zip(0..).try_for_each(|(id, index)| {
+                let kind = if index < arguments.desktops { "desktop" } else { "mobile" };
+                account.target.add_device(id, kind)
             })
         })?;
     }
@@ -62,8 +62,8 @@ fn command(arguments: &DeviceArgs, words: &[&str]) -> Result<String, Failure> {
     let output =
         command.args(words).output().map_err(|error| Failure::Local("running aep-relay (see --relay)", error))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(Failure::Usage(format!("{} {}: {said}", relay.display(), words.join(" "))));
+        let text = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(Failure::Usage(format!("{} {}: {text}", relay.display(), words.join(" "))));
     }
     let printed = String::from_utf8_lossy(&output.stdout);
     Ok(printed.lines().last().unwrap_or_default().to_owned())
@@ -80,7 +80,7 @@ pub(super) fn wrong(accounts: &[Account], patience: Duration) -> Result<u64, Fai
                 wrong += 1;
                 break;
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(wrong)

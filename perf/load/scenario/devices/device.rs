@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use super::text::Number;
+use super::template::MessageId;
 use crate::load::check::Tally;
 use crate::load::consumers::Link;
 use crate::load::span::nanoseconds;
@@ -22,34 +22,34 @@ pub(super) struct Device {
     /// When its connection was started.
     pub(super) began: Instant,
     /// When it registered, if it is registered.
-    pub(super) since: Option<Instant>,
+    pub(super) registered_at: Option<Instant>,
     pub(super) resume_token: Option<String>,
     /// The number of its latest message.
     pub(super) count: u64,
-    pub(super) calling: Calling,
+    pub(super) calling: CallState,
     /// The call that was in flight when its connection was dropped. The reply may or may not arrive.
-    pub(super) dropped_call: Option<Number>,
+    pub(super) dropped_call: Option<MessageId>,
     /// For a phone, the latest call that its desktop received.
-    pub(super) heard: u64,
+    pub(super) last_call: u64,
     /// The latest account event received.
-    pub(super) told: u64,
+    pub(super) last_broadcast: u64,
     /// For a desktop, the member that its updates must carry while a phone is subscribed.
     pub(super) authorization: Option<Vec<u8>>,
     /// For a desktop, its latest updates and their send times.
     pub(super) updates: VecDeque<(u64, Instant)>,
     /// For a phone, the latest update and its arrival time.
-    pub(super) shown: Option<(u64, Instant)>,
+    pub(super) last_update: Option<(u64, Instant)>,
     pub(super) updates_seen: u64,
 }
 
 /// The state of a phone's call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Calling {
-    Not,
+pub(super) enum CallState {
+    Idle,
     /// The next call is scheduled for this time.
     Due(Instant),
     Open {
-        number: Number,
+        number: MessageId,
         /// The scheduled send time.
         due: Instant,
         sent: Instant,
@@ -63,16 +63,16 @@ impl Device {
             desktop,
             link: None,
             began: Instant::now(),
-            since: None,
+            registered_at: None,
             resume_token: None,
             count: 0,
-            calling: Calling::Not,
+            calling: CallState::Idle,
             dropped_call: None,
-            heard: 0,
-            told: 0,
+            last_call: 0,
+            last_broadcast: 0,
             authorization: None,
             updates: VecDeque::new(),
-            shown: None,
+            last_update: None,
             updates_seen: 0,
         }
     }
@@ -82,16 +82,16 @@ impl Device {
     }
 
     pub(super) fn is_calling(&self) -> bool {
-        matches!(self.calling, Calling::Open { .. })
+        matches!(self.calling, CallState::Open { .. })
     }
 
     /// Returns the id for the device's next message.
-    pub(super) fn next_number(&mut self, device: usize) -> Number {
+    pub(super) fn next_number(&mut self, device: usize) -> MessageId {
         self.count += 1;
-        Number { device, count: self.count }
+        MessageId { device, count: self.count }
     }
 
-    pub(super) fn remember_update(&mut self, number: Number, at: Instant) {
+    pub(super) fn remember_update(&mut self, number: MessageId, at: Instant) {
         self.updates.push_back((number.count, at));
         if self.updates.len() > UPDATES_REMEMBERED {
             self.updates.pop_front();
@@ -107,7 +107,7 @@ impl Device {
 
 /// The statistics of all devices. Histograms are in nanoseconds.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct DeviceStats {
     /// Calls, updates, events and flood frames sent.
     pub(super) sent: u64,
     /// Replies, updates and events received.
@@ -118,7 +118,7 @@ pub(super) struct Seen {
     /// From a call's or event's scheduled time to the reply or the event's receipt.
     pub(super) latency: Histogram<u64>,
     /// From a message's scheduled time to its sending.
-    pub(super) own_lag: Histogram<u64>,
+    pub(super) send_delay: Histogram<u64>,
     /// From connecting to being registered.
     pub(super) registering: Histogram<u64>,
     /// The time between two updates to a phone, minus the relay's pause.
@@ -127,7 +127,7 @@ pub(super) struct Seen {
     pub(super) outdated: Histogram<u64>,
 }
 
-impl Seen {
+impl DeviceStats {
     pub(super) fn new() -> Self {
         Self {
             sent: 0,
@@ -135,7 +135,7 @@ impl Seen {
             refused: 0,
             drops: 0,
             latency: nanoseconds(),
-            own_lag: nanoseconds(),
+            send_delay: nanoseconds(),
             registering: nanoseconds(),
             lateness: nanoseconds(),
             outdated: nanoseconds(),

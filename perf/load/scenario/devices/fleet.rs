@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use mio::{Events, Poll, Token};
 
 use super::accounts::Account;
-use super::device::{Calling, Device, Seen, record};
-use super::text::{Number, Text};
+use super::device::{CallState, Device, DeviceStats, record};
+use super::template::{MessageId, MessageTemplate};
 use crate::load::arguments::{Common, DeviceArgs, Frequency, Kind};
-use crate::load::consumers::{Link, Turn};
+use crate::load::consumers::{Link, LinkStatus};
 use crate::load::failure::Failure;
 
 /// Maximum connections that are not yet registered, to stay below any server's accept backlog.
@@ -35,9 +35,9 @@ pub(super) enum Task {
     /// A desktop sends a timeline update.
     Update(usize),
     /// An account's first desktop broadcasts an event.
-    Tell(usize),
+    Broadcast(usize),
     /// A phone renews its timeline subscription, unless it has reconnected since this registration time.
-    Show(usize, Instant),
+    Subscribe(usize, Instant),
     /// One device drops its connection.
     Drop,
     /// A phone continues flooding.
@@ -46,37 +46,43 @@ pub(super) enum Task {
 
 /// The templates of all messages.
 #[derive(Debug)]
-pub(super) struct Texts {
-    pub(super) call: Text,
-    pub(super) reply: Text,
-    pub(super) update: Text,
-    pub(super) event: Text,
-    flood: Text,
+pub(super) struct MessageTemplates {
+    pub(super) call: MessageTemplate,
+    pub(super) reply: MessageTemplate,
+    pub(super) update: MessageTemplate,
+    pub(super) event: MessageTemplate,
+    flood: MessageTemplate,
 }
 
-impl Texts {
+impl MessageTemplates {
     fn new(arguments: &DeviceArgs) -> Self {
         let size = arguments.size;
         Self {
-            call: Text::new(
+            call: MessageTemplate::new(
                 r##"{"type":"rpc.request","id":"#","traceparent":"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01","method":"load","params":"*"@}"##,
                 size,
             ),
-            reply: Text::new(r##"{"type":"rpc.response","id":"#",@"final":true,"result":"*"}"##, arguments.reply_size),
-            update: Text::new(
+            reply: MessageTemplate::new(
+                r##"{"type":"rpc.response","id":"#",@"final":true,"result":"*"}"##,
+                arguments.reply_size,
+            ),
+            update: MessageTemplate::new(
                 r##"{"type":"event","eventType":"chat:timeline-updated","payload":{"appSessionId":"load","threadId":null,@"settlementEpoch":0,"revision":#,"snapshot":"*"}}"##,
                 arguments.update_size,
             ),
-            event: Text::new(r##"{"type":"event","eventType":"load","payload":{"number":#,"text":"*"}}"##, size),
-            flood: Text::new(r##"{"type":"load","number":#,"text":"*"}"##, size),
+            event: MessageTemplate::new(
+                r##"{"type":"event","eventType":"load","payload":{"number":#,"text":"*"}}"##,
+                size,
+            ),
+            flood: MessageTemplate::new(r##"{"type":"load","number":#,"text":"*"}"##, size),
         }
     }
 }
 
 /// An account's latest broadcast event.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Told {
-    pub(super) number: Number,
+pub(super) struct Broadcast {
+    pub(super) number: MessageId,
     pub(super) at: Instant,
     /// The number of devices that have not received it yet.
     pub(super) awaited: usize,
@@ -91,16 +97,16 @@ pub(super) struct Fleet<'a> {
     poll: Poll,
     pub(super) devices: Vec<Device>,
     /// Indexed by account.
-    pub(super) told: Vec<Option<Told>>,
-    agenda: BinaryHeap<Reverse<(Instant, Task)>>,
+    pub(super) broadcasts: Vec<Option<Broadcast>>,
+    scheduled: BinaryHeap<Reverse<(Instant, Task)>>,
     /// Devices waiting to connect.
     waiting: VecDeque<usize>,
     pub(super) registered: usize,
     pub(super) is_working: bool,
-    pub(super) texts: Texts,
+    pub(super) templates: MessageTemplates,
     buffer: Vec<u8>,
-    pub(super) seen: Seen,
-    pub(super) troubles: Vec<String>,
+    pub(super) seen: DeviceStats,
+    pub(super) problems: Vec<String>,
     pub(super) failure: Option<Failure>,
 }
 
@@ -108,11 +114,11 @@ impl<'a> Fleet<'a> {
     /// Creates the devices without connecting them.
     pub(super) fn new(common: &'a Common, arguments: &'a DeviceArgs, accounts: &'a [Account]) -> Result<Self, Failure> {
         let (desktops, each) = (arguments.desktops as usize, (arguments.desktops + arguments.phones) as usize);
-        let device = |place: usize| {
-            let (account, within) = (place / each, place % each);
+        let device = |index: usize| {
+            let (account, within) = (index / each, index % each);
             let phone = within.checked_sub(desktops);
             // An account may have no desktops, as with `--flood`.
-            let desktop = phone.map(|phone| place - within + phone.checked_rem(desktops).unwrap_or_default());
+            let desktop = phone.map(|phone| index - within + phone.checked_rem(desktops).unwrap_or_default());
             Device::new(account, desktop)
         };
         let devices: Vec<Device> = (0..accounts.len() * each).map(device).collect();
@@ -121,16 +127,16 @@ impl<'a> Fleet<'a> {
             arguments,
             accounts,
             poll: Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?,
-            told: vec![None; accounts.len()],
-            agenda: BinaryHeap::new(),
+            broadcasts: vec![None; accounts.len()],
+            scheduled: BinaryHeap::new(),
             waiting: (0..devices.len()).collect(),
             devices,
             registered: 0,
             is_working: false,
-            texts: Texts::new(arguments),
+            templates: MessageTemplates::new(arguments),
             buffer: vec![0; BUFFER_BYTES],
-            seen: Seen::new(),
-            troubles: Vec::new(),
+            seen: DeviceStats::new(),
+            problems: Vec::new(),
             failure: None,
         })
     }
@@ -146,7 +152,7 @@ impl<'a> Fleet<'a> {
         let all = self.devices.len();
         let mut last = (0, Instant::now());
         while self.registered < all && !self.is_interrupted() {
-            self.work(Instant::now() + self.common.patience / 4, |fleet| fleet.registered == all)?;
+            self.run_until(Instant::now() + self.common.patience / 4, |fleet| fleet.registered == all)?;
             if self.registered > last.0 {
                 last = (self.registered, Instant::now());
             } else if last.1.elapsed() > self.common.patience {
@@ -164,31 +170,31 @@ impl<'a> Fleet<'a> {
         self.is_working = true;
         let now = Instant::now();
         let (arguments, all) = (self.arguments, self.devices.len() as f64);
-        for place in 0..self.devices.len() {
-            let share = place as f64 / all;
+        for index in 0..self.devices.len() {
+            let share = index as f64 / all;
             let after = |period: f64| now + Duration::from_secs_f64(period * share);
-            if !self.devices[place].is_phone() {
+            if !self.devices[index].is_phone() {
                 if arguments.updates > 0.0 {
-                    self.plan(after(1.0 / arguments.updates), Task::Update(place));
+                    self.schedule(after(1.0 / arguments.updates), Task::Update(index));
                 }
             } else if arguments.flood {
-                self.plan(now, Task::Flood(place));
+                self.schedule(now, Task::Flood(index));
             } else if arguments.calls != Frequency::Never {
-                self.plan_call(place, after(self.call_period().as_secs_f64()));
+                self.schedule_call(index, after(self.call_period().as_secs_f64()));
             }
         }
         if arguments.events != Frequency::Never {
-            (0..self.accounts.len()).for_each(|account| self.plan(now, Task::Tell(account)));
+            (0..self.accounts.len()).for_each(|account| self.schedule(now, Task::Broadcast(account)));
         }
         if arguments.drops > 0.0 {
-            self.plan(now, Task::Drop);
+            self.schedule(now, Task::Drop);
         }
     }
 
     /// Runs the event loop for `time`.
-    pub(super) fn go_on(&mut self, time: Duration) -> Result<(), Failure> {
+    pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Failure> {
         self.common.progress.next(time);
-        self.work(Instant::now() + time, |_| false)
+        self.run_until(Instant::now() + time, |_| false)
     }
 
     /// Stops sending and waits for messages in flight. Those that time out count as lost.
@@ -196,22 +202,22 @@ impl<'a> Fleet<'a> {
         self.is_working = false;
         let all = self.devices.len();
         let until = Instant::now() + self.common.patience;
-        self.work(until, |fleet| fleet.registered == all && fleet.unheard() == 0)?;
+        self.run_until(until, |fleet| fleet.registered == all && fleet.outstanding() == 0)?;
         if self.arguments.updates > 0.0 {
             // Send a final update, which every phone must receive even if it missed earlier ones.
-            self.go_on(2 * super::PAUSE)?;
-            (0..all).for_each(|place| self.update(place, Instant::now()));
-            self.work(until, |fleet| fleet.behind() == 0)?;
-            self.seen.tally.lost += self.behind();
+            self.run_for(2 * super::PAUSE)?;
+            (0..all).for_each(|index| self.update(index, Instant::now()));
+            self.run_until(until, |fleet| fleet.phones_behind() == 0)?;
+            self.seen.tally.lost += self.phones_behind();
         }
-        self.seen.tally.lost += self.unheard();
+        self.seen.tally.lost += self.outstanding();
         Ok(())
     }
 
     /// Returns the number of unanswered calls plus outstanding deliveries of broadcasts.
-    fn unheard(&self) -> u64 {
+    fn outstanding(&self) -> u64 {
         let calls = self.devices.iter().filter(|device| device.is_calling()).count();
-        (calls + self.told.iter().flatten().map(|told| told.awaited).sum::<usize>()) as u64
+        (calls + self.broadcasts.iter().flatten().map(|broadcast| broadcast.awaited).sum::<usize>()) as u64
     }
 
     /// Returns the fewest updates that any phone received.
@@ -221,16 +227,16 @@ impl<'a> Fleet<'a> {
     }
 
     /// Returns the number of phones without the newest update.
-    fn behind(&self) -> u64 {
+    fn phones_behind(&self) -> u64 {
         let is_behind = |phone: &&Device| {
             let newest = phone.desktop.and_then(|desktop| self.devices[desktop].updates.back());
-            newest.is_some_and(|(newest, _)| phone.shown.is_none_or(|(shown, _)| shown < *newest))
+            newest.is_some_and(|(newest, _)| phone.last_update.is_none_or(|(last_update, _)| last_update < *newest))
         };
         self.devices.iter().filter(is_behind).count() as u64
     }
 
     /// Runs the event loop until the time `until`, or until `done`.
-    fn work(&mut self, until: Instant, done: impl Fn(&Self) -> bool) -> Result<(), Failure> {
+    fn run_until(&mut self, until: Instant, done: impl Fn(&Self) -> bool) -> Result<(), Failure> {
         let mut events = Events::with_capacity(1024);
         let began = Instant::now();
         while !done(self) && !self.is_interrupted() {
@@ -238,13 +244,13 @@ impl<'a> Fleet<'a> {
             if now >= until {
                 break;
             }
-            self.show((now - began).as_secs_f64() / (until - began).as_secs_f64());
+            self.show_progress((now - began).as_secs_f64() / (until - began).as_secs_f64());
             self.open_more()?;
-            while let Some(Reverse((at, task))) = self.agenda.peek().copied().filter(|Reverse((at, _))| *at <= now) {
-                self.agenda.pop();
-                self.carry_out(at, task);
+            while let Some(Reverse((at, task))) = self.scheduled.peek().copied().filter(|Reverse((at, _))| *at <= now) {
+                self.scheduled.pop();
+                self.run_task(at, task);
             }
-            let next = self.agenda.peek().map_or(until, |Reverse((at, _))| until.min(*at));
+            let next = self.scheduled.peek().map_or(until, |Reverse((at, _))| until.min(*at));
             let sleep = next.saturating_duration_since(Instant::now()).saturating_sub(SLEEP_LEAST);
             match self.poll.poll(&mut events, Some(sleep)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
@@ -252,7 +258,7 @@ impl<'a> Fleet<'a> {
                 }
                 _ => {}
             }
-            events.iter().for_each(|event| self.turn(event.token().0, event.is_read_closed()));
+            events.iter().for_each(|event| self.on_ready(event.token().0, event.is_read_closed()));
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
             }
@@ -261,25 +267,25 @@ impl<'a> Fleet<'a> {
     }
 
     /// Updates the progress bar with `share` or, outside the working phase, the fraction of registered devices.
-    fn show(&self, share: f64) {
+    fn show_progress(&self, share: f64) {
         let (registered, all) = (self.registered, self.devices.len());
         let share = if self.is_working { share } else { registered as f64 / all as f64 };
         let delivered = self.seen.tally.delivered;
-        self.common.progress.tell(share, || format!("devices {registered} of {all}, deliveries {delivered}"));
+        self.common.progress.update(share, || format!("devices {registered} of {all}, deliveries {delivered}"));
     }
 
     pub(super) fn is_interrupted(&self) -> bool {
         self.common.interrupted.load(Ordering::SeqCst)
     }
 
-    pub(super) fn plan(&mut self, at: Instant, task: Task) {
-        self.agenda.push(Reverse((at, task)));
+    pub(super) fn schedule(&mut self, at: Instant, task: Task) {
+        self.scheduled.push(Reverse((at, task)));
     }
 
-    pub(super) fn plan_call(&mut self, phone: usize, at: Instant) {
+    pub(super) fn schedule_call(&mut self, phone: usize, at: Instant) {
         if self.is_working && self.arguments.calls != Frequency::Never {
-            self.devices[phone].calling = Calling::Due(at);
-            self.plan(at, Task::Call(phone));
+            self.devices[phone].calling = CallState::Due(at);
+            self.schedule(at, Task::Call(phone));
         }
     }
 
@@ -292,21 +298,21 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    fn carry_out(&mut self, at: Instant, task: Task) {
+    fn run_task(&mut self, at: Instant, task: Task) {
         match task {
             Task::Call(phone) => self.call(phone, at),
-            Task::Show(phone, since) if self.devices[phone].since == Some(since) => {
-                self.say(phone, |_, out| crate::load::decode::websocket::push_text(out, INTEREST));
-                self.plan(at + RENEWAL, task);
+            Task::Subscribe(phone, registered_at) if self.devices[phone].registered_at == Some(registered_at) => {
+                self.send(phone, |_, out| crate::load::decode::websocket::push_text(out, INTEREST));
+                self.schedule(at + RENEWAL, task);
             }
             Task::Update(desktop) if self.is_working => {
                 self.update(desktop, at);
-                self.plan(at + Duration::from_secs_f64(1.0 / self.arguments.updates), task);
+                self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.updates), task);
             }
-            Task::Tell(account) if self.is_working => self.tell(account, at),
+            Task::Broadcast(account) if self.is_working => self.broadcast(account, at),
             Task::Drop if self.is_working => {
                 self.drop_one();
-                self.plan(at + Duration::from_secs_f64(1.0 / self.arguments.drops), task);
+                self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.drops), task);
             }
             Task::Flood(phone) if self.is_working => self.flood(phone),
             _ => {}
@@ -315,49 +321,51 @@ impl<'a> Fleet<'a> {
 
     // Sending
 
-    fn say(&mut self, place: usize, write: impl FnOnce(&mut Texts, &mut Vec<u8>)) {
-        if let Some(link) = &mut self.devices[place].link {
-            write(&mut self.texts, &mut link.out);
+    fn send(&mut self, index: usize, write: impl FnOnce(&mut MessageTemplates, &mut Vec<u8>)) {
+        if let Some(link) = &mut self.devices[index].link {
+            write(&mut self.templates, &mut link.out);
             // An error recurs on the socket's next readiness event.
-            let _told_later = link.flush();
+            let _reported_later = link.flush();
         }
     }
 
     fn call(&mut self, phone: usize, at: Instant) {
         let device = &mut self.devices[phone];
-        if device.calling != Calling::Due(at) || device.since.is_none() || !self.is_working {
+        if device.calling != CallState::Due(at) || device.registered_at.is_none() || !self.is_working {
             return;
         }
         let (number, sent) = (device.next_number(phone), Instant::now());
-        device.calling = Calling::Open { number, due: at, sent };
+        device.calling = CallState::Open { number, due: at, sent };
         self.seen.sent += 1;
         if self.arguments.calls != Frequency::Always {
-            record(&mut self.seen.own_lag, sent - at);
+            record(&mut self.seen.send_delay, sent - at);
         }
-        self.say(phone, |texts, out| texts.call.push(out, number, b""));
+        self.send(phone, |templates, out| templates.call.push(out, number, b""));
     }
 
     fn update(&mut self, desktop: usize, due: Instant) {
         let (device, now) = (&mut self.devices[desktop], Instant::now());
-        let Some(authorization) = device.authorization.clone().filter(|_| device.since.is_some()) else { return };
+        let Some(authorization) = device.authorization.clone().filter(|_| device.registered_at.is_some()) else {
+            return;
+        };
         let number = device.next_number(desktop);
         device.remember_update(number, now);
         self.seen.sent += 1;
-        record(&mut self.seen.own_lag, now - due);
-        self.say(desktop, |texts, out| texts.update.push(out, number, &authorization));
+        record(&mut self.seen.send_delay, now - due);
+        self.send(desktop, |templates, out| templates.update.push(out, number, &authorization));
     }
 
-    fn tell(&mut self, account: usize, at: Instant) {
+    fn broadcast(&mut self, account: usize, at: Instant) {
         let each = self.devices.len() / self.accounts.len();
         let desktop = account * each;
-        if self.told[account].is_some_and(|told| told.awaited > 0) {
+        if self.broadcasts[account].is_some_and(|broadcast| broadcast.awaited > 0) {
             // `on_event` schedules the next broadcast once all devices have this one.
             return;
         }
         let number = self.devices[desktop].next_number(desktop);
-        self.told[account] = Some(Told { number, at, awaited: each - 1 });
+        self.broadcasts[account] = Some(Broadcast { number, at, awaited: each - 1 });
         self.seen.sent += 1;
-        self.say(desktop, |texts, out| texts.event.push(out, number, b""));
+        self.send(desktop, |templates, out| templates.event.push(out, number, b""));
     }
 
     /// Sends flood frames until the socket is full or the `FLOOD` budget is spent.
@@ -368,11 +376,11 @@ impl<'a> Fleet<'a> {
                 return;
             }
             self.seen.sent += frames;
-            self.say(phone, |texts, out| {
-                (0..frames).for_each(|count| texts.flood.push(out, Number { device: phone, count }, b""));
+            self.send(phone, |templates, out| {
+                (0..frames).for_each(|count| templates.flood.push(out, MessageId { device: phone, count }, b""));
             });
         }
-        self.plan(Instant::now(), Task::Flood(phone));
+        self.schedule(Instant::now(), Task::Flood(phone));
     }
 
     // Connections
@@ -380,20 +388,20 @@ impl<'a> Fleet<'a> {
     fn open_more(&mut self) -> Result<(), Failure> {
         let connected = self.devices.len() - self.waiting.len();
         for _ in (connected - self.registered)..OPENING_MAX {
-            let Some(place) = self.waiting.pop_front() else { break };
-            self.connect(place)?;
+            let Some(index) = self.waiting.pop_front() else { break };
+            self.connect(index)?;
         }
         Ok(())
     }
 
-    fn connect(&mut self, place: usize) -> Result<(), Failure> {
-        let id = |place: usize| {
-            let device = &self.devices[place];
+    fn connect(&mut self, index: usize) -> Result<(), Failure> {
+        let id = |index: usize| {
+            let device = &self.devices[index];
             let each = self.devices.len() / self.accounts.len();
-            &self.accounts[device.account].devices[place % each]
+            &self.accounts[device.account].devices[index % each]
         };
-        let device = &self.devices[place];
-        let mut first = format!(r#"{{"type":"register","deviceId":"{}","relayProtocolVersion":"1.0""#, id(place));
+        let device = &self.devices[index];
+        let mut first = format!(r#"{{"type":"register","deviceId":"{}","relayProtocolVersion":"1.0""#, id(index));
         if let Some(desktop) = device.desktop.filter(|_| self.arguments.desktops > 0) {
             first.push_str(&format!(r#","targetDesktopDeviceId":"{}""#, id(desktop)));
         }
@@ -403,54 +411,54 @@ impl<'a> Fleet<'a> {
         first.push('}');
         let target = &self.accounts[device.account].target;
         let begun = target.device(if device.is_phone() { "mobile" } else { "desktop" }, first);
-        let link = Link::begin(target, begun, false, self.poll.registry(), Token(place));
-        let device = &mut self.devices[place];
+        let link = Link::begin(target, begun, false, self.poll.registry(), Token(index));
+        let device = &mut self.devices[index];
         device.began = Instant::now();
-        device.link = Some(link.map_err(|error| target.absent(error))?);
+        device.link = Some(link.map_err(|error| target.connection_failure(error))?);
         Ok(())
     }
 
     fn drop_one(&mut self) {
         self.seen.drops += 1;
         // A prime stride spreads the drops over all devices.
-        let place = (self.seen.drops as usize).wrapping_mul(7919) % self.devices.len();
-        let device = &mut self.devices[place];
-        if device.since.take().is_none() {
+        let index = (self.seen.drops as usize).wrapping_mul(7919) % self.devices.len();
+        let device = &mut self.devices[index];
+        if device.registered_at.take().is_none() {
             return;
         }
-        if let Calling::Open { number, .. } = std::mem::replace(&mut device.calling, Calling::Not) {
+        if let CallState::Open { number, .. } = std::mem::replace(&mut device.calling, CallState::Idle) {
             device.dropped_call = Some(number);
         }
-        (device.link, device.authorization, device.shown) = (None, None, None);
+        (device.link, device.authorization, device.last_update) = (None, None, None);
         self.registered -= 1;
-        self.waiting.push_back(place);
+        self.waiting.push_back(index);
     }
 
-    fn turn(&mut self, place: usize, closed: bool) {
-        let Some(mut link) = self.devices[place].link.take() else { return };
+    fn on_ready(&mut self, index: usize, closed: bool) {
+        let Some(mut link) = self.devices[index].link.take() else { return };
         let (mut buffer, mut replies) = (std::mem::take(&mut self.buffer), Vec::new());
-        let turn = link.turn(closed, &mut buffer, &mut |said| self.hear(place, said, &mut replies));
+        let status = link.on_ready(closed, &mut buffer, &mut |message| self.on_message(index, message, &mut replies));
         self.buffer = buffer;
         link.out.append(&mut replies);
-        let why = match (turn, link.flush()) {
-            (Ok(Turn::On), Ok(())) => {
-                let device = &mut self.devices[place];
-                if device.since.is_some() {
+        let why = match (status, link.flush()) {
+            (Ok(LinkStatus::Open), Ok(())) => {
+                let device = &mut self.devices[index];
+                if device.registered_at.is_some() {
                     link.mark_open();
                 }
                 device.link = Some(link);
                 if self.arguments.flood {
-                    self.carry_out(Instant::now(), Task::Flood(place));
+                    self.run_task(Instant::now(), Task::Flood(index));
                 }
                 return;
             }
-            (Ok(Turn::Ended(why) | Turn::Broken(why)), _) => why,
-            (Ok(Turn::Failed(failure)), _) => failure.to_string(),
+            (Ok(LinkStatus::Ended(why) | LinkStatus::Broken(why)), _) => why,
+            (Ok(LinkStatus::Failed(failure)), _) => failure.to_string(),
             (Err(error), _) | (_, Err(error)) => error.to_string(),
         };
-        self.trouble(format!("the server ended a device's connection: {why}"));
-        if self.devices[place].since.take().is_none() {
-            self.failure.get_or_insert(Failure::Stuck(format!("a device was not registered: {}", self.troubles[0])));
+        self.record_problem(format!("the server ended a device's connection: {why}"));
+        if self.devices[index].registered_at.take().is_none() {
+            self.failure.get_or_insert(Failure::Stuck(format!("a device was not registered: {}", self.problems[0])));
         }
         self.registered -= 1;
         self.seen.tally.damaged += 1;

@@ -4,8 +4,8 @@
 mod accounts;
 mod device;
 mod fleet;
-mod hearing;
-mod text;
+mod receive;
+mod template;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -37,11 +37,11 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
     report.figure("registered_per_s", fleet.registered as f64 / registering.seconds);
     report.percentiles("registering", &fleet.seen.registering);
     fleet.begin();
-    fleet.go_on(arguments.warmup)?;
+    fleet.run_for(arguments.warmup)?;
     // Errors during the warm-up still count.
-    let early = std::mem::replace(&mut fleet.seen, device::Seen::new()).tally;
+    let early = std::mem::replace(&mut fleet.seen, device::DeviceStats::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
-    let span = measured(common, &mut fleet, |fleet| fleet.go_on(arguments.duration))?;
+    let span = measured(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
     report.memory(before, memory(), arguments.connections());
     let slowest = fleet.slowest() as f64 / span.seconds;
     fleet.finish()?;
@@ -52,7 +52,7 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
         wrong = accounts::wrong(&accounts, common.patience)?;
         report.figure("accounts_wrong", wrong as f64);
     }
-    report.notes.append(&mut fleet.troubles);
+    report.notes.append(&mut fleet.problems);
     let mut seen = fleet.seen;
     seen.tally.damaged += early.damaged + wrong;
     seen.tally.duplicated += early.duplicated;
@@ -68,7 +68,7 @@ pub(super) fn run(common: &Common, arguments: &DeviceArgs) -> Result<Report, Fai
         report.percentiles("lateness", &seen.lateness);
         report.percentiles("outdated", &seen.outdated);
     }
-    report.latency(&seen.latency, &seen.own_lag);
+    report.latency(&seen.latency, &seen.send_delay);
     Ok(report)
 }
 

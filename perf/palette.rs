@@ -1,12 +1,12 @@
 //! The chart colours for light and dark mode.
 //!
 //! Charts are drawn in the light colours, and the style sheet from [`dark`] replaces them in dark mode. Every colour
-//! used must therefore be listed in [`INKS`] and be unique.
+//! used must therefore be listed in [`DARK_COLOURS`] and be unique.
 
 use plotters::prelude::RGBColor;
 
 /// The background.
-pub(crate) const PAPER: RGBColor = RGBColor(0xff, 0xff, 0xff);
+pub(crate) const BACKGROUND: RGBColor = RGBColor(0xff, 0xff, 0xff);
 /// Text and whiskers.
 pub(crate) const TEXT: RGBColor = RGBColor(0x33, 0x33, 0x33);
 /// Secondary text.
@@ -19,23 +19,23 @@ pub(crate) const MAIN: RGBColor = RGBColor(0x1f, 0x6f, 0xb4);
 /// Other servers.
 pub(crate) const OTHER: RGBColor = RGBColor(0xb0, 0xb8, 0xc0);
 /// The baseline run of a comparison.
-pub(crate) const BESIDE: RGBColor = RGBColor(0xc7, 0x75, 0x1d);
+pub(crate) const BASELINE: RGBColor = RGBColor(0xc7, 0x75, 0x1d);
 
 /// Each colour and its dark mode replacement.
-const INKS: [(RGBColor, &str); 8] = [
-    (PAPER, "#16191d"),
+const DARK_COLOURS: [(RGBColor, &str); 8] = [
+    (BACKGROUND, "#16191d"),
     (TEXT, "#d8dce0"),
     (FAINT, "#9aa3ac"),
     (GRID, "#444b53"),
     (MINOR, "#272c32"),
     (MAIN, "#58a6e8"),
     (OTHER, "#66707b"),
-    (BESIDE, "#e9a04e"),
+    (BASELINE, "#e9a04e"),
 ];
 
 /// Returns the style sheet for dark mode.
-pub(crate) fn dark() -> String {
-    let rules = INKS.iter().map(|(RGBColor(red, green, blue), dark)| {
+pub(crate) fn dark_mode_css() -> String {
+    let rules = DARK_COLOURS.iter().map(|(RGBColor(red, green, blue), dark)| {
         let light = format!("#{red:02X}{green:02X}{blue:02X}");
         format!("[fill=\"{light}\"]{{fill:{dark}}}[stroke=\"{light}\"]{{stroke:{dark}}}")
     });

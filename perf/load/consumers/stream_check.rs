@@ -8,11 +8,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::load::decode::Labels;
-use crate::load::event::session::{ATTEMPTS, Course, Delivered, Name};
-use crate::load::event::{Reader, Received};
+use crate::load::event::session::{ATTEMPTS, Delivered, EventKey, SessionWorkload};
+use crate::load::event::{EventVerifier, Received};
 
 /// Nanoseconds after an acknowledgement's response during which an attempt already in flight may still arrive.
-const CROSSING: u64 = 50_000_000;
+const IN_FLIGHT_GRACE_NS: u64 = 50_000_000;
 
 /// Counts of the outcomes of tracked deliveries.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -43,27 +43,27 @@ struct Tracked {
 
 /// The checker of one session stream.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    course: Arc<Course>,
+pub(crate) struct StreamCheck {
+    workload: Arc<SessionWorkload>,
     /// Whether this stream acknowledges.
-    is_lead: bool,
+    acknowledges: bool,
     /// The latest sequence number in the log.
     last: Option<u64>,
     /// The event named by the last redelivery notice.
-    announced: Option<Name>,
-    tracked: HashMap<Name, Tracked>,
-    /// Acknowledged deliveries and their times. They stay in `tracked` for `CROSSING`.
-    settled: VecDeque<(u64, Name)>,
+    announced: Option<EventKey>,
+    tracked: HashMap<EventKey, Tracked>,
+    /// Acknowledged deliveries and their times. They stay in `tracked` for `IN_FLIGHT_GRACE_NS`.
+    settled: VecDeque<(u64, EventKey)>,
     /// Deliveries whose acknowledgement the caller has yet to schedule.
-    pub(crate) to_ack: Vec<Name>,
+    pub(crate) to_ack: Vec<EventKey>,
     pub(crate) outcomes: Outcomes,
 }
 
-impl Watch {
-    pub(crate) fn new(course: Arc<Course>, is_lead: bool) -> Self {
+impl StreamCheck {
+    pub(crate) fn new(workload: Arc<SessionWorkload>, acknowledges: bool) -> Self {
         Self {
-            course,
-            is_lead,
+            workload,
+            acknowledges,
             last: None,
             announced: None,
             tracked: HashMap::new(),
@@ -79,11 +79,16 @@ impl Watch {
     }
 
     /// Checks an event. The relay's own events and valid redeliveries are `Received::Foreign`.
-    pub(crate) fn read(&mut self, reader: &mut Reader, event: &[u8], labels: &Labels<'_>) -> Received {
+    pub(crate) fn read(&mut self, reader: &mut EventVerifier, event: &[u8], labels: &Labels<'_>) -> Received {
         self.try_read(reader, event, labels).unwrap_or_else(Received::Damaged)
     }
 
-    fn try_read(&mut self, reader: &mut Reader, event: &[u8], labels: &Labels<'_>) -> Result<Received, &'static str> {
+    fn try_read(
+        &mut self,
+        reader: &mut EventVerifier,
+        event: &[u8],
+        labels: &Labels<'_>,
+    ) -> Result<Received, &'static str> {
         let delivered =
             Delivered::read(event, labels).ok_or("a received event is not in the session transport's format")?;
         let is_logged = !labels.id.is_empty();
@@ -100,9 +105,9 @@ impl Watch {
             b"event.dead_lettered" => self.on_dead_lettered(&delivered)?,
             name if name.starts_with(b"task.") => {
                 let received = reader.read(delivered.posted, None);
-                let Received::Whole(mark) = received else { return Ok(received) };
-                let name = Name { strand: mark.session, seq: mark.seq };
-                if !self.course.is_delivered(name.strand, &delivered) {
+                let Received::Intact(mark) = received else { return Ok(received) };
+                let name = EventKey { strand: mark.session, seq: mark.seq };
+                if !self.workload.is_delivered(name.strand, &delivered) {
                     return Err("a received event has different delivery options than aep-load requested");
                 }
                 if is_logged {
@@ -119,15 +124,15 @@ impl Watch {
     }
 
     /// Records an event's first delivery.
-    fn begin(&mut self, name: Name) {
-        if self.is_lead && self.course.is_tracked(name.strand) {
+    fn begin(&mut self, name: EventKey) {
+        if self.acknowledges && self.workload.is_tracked(name.strand) {
             self.tracked.insert(name, Tracked { attempts: 1, is_settled: false });
             self.attempted(name, 1);
         }
     }
 
-    fn attempted(&mut self, name: Name, attempt: u32) {
-        if self.course.is_lost(name, attempt) {
+    fn attempted(&mut self, name: EventKey, attempt: u32) {
+        if self.workload.is_lost(name, attempt) {
             self.outcomes.acks_lost += 1;
         } else {
             self.to_ack.push(name);
@@ -137,11 +142,11 @@ impl Watch {
     fn on_redelivered(&mut self, delivered: &Delivered<'_>) -> Result<(), &'static str> {
         let id = delivered.text("original_event_id").ok_or("redelivery notice without original_event_id")?;
         let name = self
-            .course
+            .workload
             .name(id)
             .ok_or("the relay sent a redelivery notice for an event that aep-load did not publish")?;
         self.announced = Some(name);
-        if !self.is_lead {
+        if !self.acknowledges {
             return Ok(());
         }
         let attempt =
@@ -162,11 +167,11 @@ impl Watch {
     }
 
     fn on_dead_lettered(&mut self, delivered: &Delivered<'_>) -> Result<(), &'static str> {
-        if !self.is_lead {
+        if !self.acknowledges {
             return Ok(());
         }
         let id = delivered.text("original_event_id").ok_or("dead letter without original_event_id")?;
-        let name = self.course.name(id).ok_or("the relay dead-lettered an event that aep-load did not publish")?;
+        let name = self.workload.name(id).ok_or("the relay dead-lettered an event that aep-load did not publish")?;
         let tracked = self.tracked.get(&name).ok_or("the relay dead-lettered an acknowledged event")?;
         if tracked.attempts != ATTEMPTS || delivered.number("attempts") != Some(ATTEMPTS) {
             return Err("the relay dead-lettered an event before its last delivery attempt");
@@ -179,7 +184,7 @@ impl Watch {
     }
 
     /// Records the response to an acknowledgement.
-    pub(crate) fn on_acknowledged(&mut self, name: Name, now: u64) {
+    pub(crate) fn on_acknowledged(&mut self, name: EventKey, now: u64) {
         if let Some(tracked) = self.tracked.get_mut(&name).filter(|tracked| !tracked.is_settled) {
             tracked.is_settled = true;
             self.settled.push_back((now, name));
@@ -187,9 +192,9 @@ impl Watch {
         }
     }
 
-    /// Removes deliveries settled more than `CROSSING` ago. Call it after reading all input received by `now`.
-    pub(crate) fn forget(&mut self, now: u64) {
-        while let Some((_, name)) = self.settled.pop_front_if(|(at, _)| *at + CROSSING < now) {
+    /// Removes deliveries settled more than `IN_FLIGHT_GRACE_NS` ago. Call it after reading all input received by `now`.
+    pub(crate) fn expire_settled(&mut self, now: u64) {
+        while let Some((_, name)) = self.settled.pop_front_if(|(at, _)| *at + IN_FLIGHT_GRACE_NS < now) {
             self.tracked.remove(&name);
         }
     }
@@ -199,32 +204,32 @@ impl Watch {
 mod tests {
     use super::*;
     use crate::load::event::session::posted;
-    use crate::load::event::session::testing::{course, delivered};
-    use crate::load::event::{Author, Mark};
+    use crate::load::event::session::testing::{delivered, workload};
+    use crate::load::event::{EventGenerator, Mark};
 
     /// A simulated stream that acknowledges.
     struct Stream {
-        watch: Watch,
-        reader: Reader,
-        author: Author,
+        check: StreamCheck,
+        reader: EventVerifier,
+        generator: EventGenerator,
         sequence: u64,
     }
 
     impl Stream {
         fn new(ack_loss: f64) -> Self {
-            let course = Arc::new(course(ack_loss));
-            let author = Author::of(0xfeed, 0, course.frames("2026-01-01T00:00:00Z"));
-            Self { watch: Watch::new(course, true), reader: Reader::new(0xfeed), author, sequence: 0 }
+            let workload = Arc::new(workload(ack_loss));
+            let generator = EventGenerator::of(0xfeed, 0, workload.frames("2026-01-01T00:00:00Z"));
+            Self { check: StreamCheck::new(workload, true), reader: EventVerifier::new(0xfeed), generator, sequence: 0 }
         }
 
         fn read(&mut self, event: &[u8], id: &str, name: &str) -> Received {
-            self.watch.read(&mut self.reader, event, &Labels { id: id.as_bytes(), name: name.as_bytes() })
+            self.check.read(&mut self.reader, event, &Labels { id: id.as_bytes(), name: name.as_bytes() })
         }
 
         /// Delivers tracked event `seq`, as a redelivery if `again` is set.
         fn event(&mut self, seq: u64, again: bool) -> Received {
             let mut event = Vec::new();
-            self.author.write(&mut event, 0, seq, 0);
+            self.generator.write(&mut event, 0, seq, 0);
             self.sequence += u64::from(!again);
             let event = delivered(&event, "at_least_once", Some(self.sequence));
             let id = format!("0000feed-0-{seq}");
@@ -246,29 +251,29 @@ mod tests {
     }
 
     fn whole(seq: u64) -> Received {
-        Received::Whole(Mark { run: 0xfeed, session: 0, seq, at: 0 })
+        Received::Intact(Mark { run: 0xfeed, session: 0, seq, at: 0 })
     }
 
     #[test]
-    fn what_is_acknowledged_is_settled_and_does_not_come_again() {
+    fn redelivery_long_after_an_acknowledgement_is_an_error() {
         let mut stream = Stream::new(0.0);
         assert_eq!((stream.event(1, false), stream.event(2, false)), (whole(1), whole(2)));
-        let names = std::mem::take(&mut stream.watch.to_ack);
-        assert_eq!((names.len(), stream.watch.unsettled()), (2, 2));
-        stream.watch.on_acknowledged(names[0], 1000);
-        assert_eq!(stream.watch.unsettled(), 1);
+        let names = std::mem::take(&mut stream.check.to_ack);
+        assert_eq!((names.len(), stream.check.unsettled()), (2, 2));
+        stream.check.on_acknowledged(names[0], 1000);
+        assert_eq!(stream.check.unsettled(), 1);
         // This attempt was already in flight.
         assert_eq!((stream.redelivered(1, 2), stream.event(1, true)), (Received::Foreign, Received::Foreign));
-        stream.watch.forget(1001 + CROSSING);
+        stream.check.expire_settled(1001 + IN_FLIGHT_GRACE_NS);
         assert_eq!(
             stream.redelivered(1, 3),
             Received::Damaged("the relay sent a redelivery notice for an event that was already acknowledged")
         );
-        assert_eq!(stream.watch.unsettled(), 1);
+        assert_eq!(stream.check.unsettled(), 1);
     }
 
     #[test]
-    fn attempts_come_in_their_order_and_a_dead_letter_behind_the_last() {
+    fn dead_letter_is_valid_only_after_the_last_attempt() {
         let mut stream = Stream::new(1.0);
         assert_eq!(stream.event(1, false), whole(1));
         assert_eq!(stream.event(1, true), Received::Damaged("the event was repeated without a redelivery notice"));
@@ -278,14 +283,14 @@ mod tests {
             Received::Damaged("the relay dead-lettered an event before its last delivery attempt")
         );
         assert_eq!((stream.redelivered(1, 3), stream.event(1, true)), (Received::Foreign, Received::Foreign));
-        assert_eq!((stream.watch.unsettled(), stream.dead_lettered(1, 3)), (1, Received::Foreign));
-        assert_eq!((stream.watch.unsettled(), stream.watch.to_ack.len()), (0, 0));
+        assert_eq!((stream.check.unsettled(), stream.dead_lettered(1, 3)), (1, Received::Foreign));
+        assert_eq!((stream.check.unsettled(), stream.check.to_ack.len()), (0, 0));
         let outcomes = Outcomes { acks_lost: 3, redelivered: 2, dead_lettered: 1, ..Outcomes::default() };
-        assert_eq!(stream.watch.outcomes, outcomes);
+        assert_eq!(stream.check.outcomes, outcomes);
     }
 
     #[test]
-    fn a_gap_in_the_log_and_another_attempt_than_the_next_are_damage() {
+    fn log_gaps_and_skipped_attempts_are_errors() {
         let mut stream = Stream::new(1.0);
         assert_eq!(stream.event(1, false), whole(1));
         assert_eq!(

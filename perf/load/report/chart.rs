@@ -9,11 +9,11 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::figure::time;
-use crate::ink::{BESIDE, FAINT, GRID, MAIN, MINOR, TEXT, titled};
 use crate::load::span::Slice;
+use crate::palette::{BASELINE, FAINT, GRID, MAIN, MINOR, TEXT, titled};
 
 /// Samples required above a percentile to plot it. With fewer, the curve would show individual events.
-const BEYOND: f64 = 5.0;
+const TAIL_SAMPLES_MIN: f64 = 5.0;
 /// The end of the percentile axis: 99.999 %.
 const NINES_MAX: f64 = 5.0;
 /// Percentiles that are marked on every curve.
@@ -21,16 +21,16 @@ const MARKED: [f64; 3] = [50.0, 99.0, 99.9];
 /// Small, so that the text is not scaled down on a phone.
 const SIZE: (u32, u32) = (480, 300);
 /// `plotters` draws text a fifth smaller.
-const LETTERS: (&str, u32) = ("sans-serif", 16);
+const FONT: (&str, u32) = ("sans-serif", 16);
 
-type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// A run's name (empty if there is only one run) and its data.
 pub(super) type Run<T> = (&'static str, T);
 
 /// A chart and its legend.
 #[derive(Debug)]
-pub(super) struct Picture {
+pub(super) struct Chart {
     pub(super) svg: String,
     /// Each run's colour and caption.
     pub(super) legend: Vec<(RGBColor, String)>,
@@ -38,7 +38,7 @@ pub(super) struct Picture {
 
 /// Returns a run's colour. The last run is the subject, and the others are baselines.
 fn colour(place: usize, runs: usize) -> RGBColor {
-    if place + 1 == runs { MAIN } else { BESIDE }
+    if place + 1 == runs { MAIN } else { BASELINE }
 }
 
 /// Returns a percentile's number of nines: 2 for 99 %.
@@ -48,12 +48,12 @@ fn nines(percentile: f64) -> f64 {
 
 /// Returns how many nines `samples` support, or `None` if they do not support the median.
 fn reach(samples: u64) -> Option<f64> {
-    let reach = (samples as f64 / BEYOND).log10().min(NINES_MAX);
+    let reach = (samples as f64 / TAIL_SAMPLES_MIN).log10().min(NINES_MAX);
     (reach >= nines(50.0)).then_some(reach)
 }
 
 /// Plots histograms of nanoseconds by percentile.
-pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture> {
+pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Chart> {
     let value =
         |times: &Histogram<u64>, nines: f64| (times.value_at_quantile(1.0 - 10_f64.powf(-nines)) as f64 / 1e3).max(0.1);
     let lines: Vec<(RGBColor, f64, &Run<Histogram<u64>>)> = (runs.iter().enumerate())
@@ -62,7 +62,7 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture
     let end = lines.iter().map(|(_, reach, _)| *reach).reduce(f64::max)?;
     let least = lines.iter().map(|(_, _, (_, times))| value(times, 0.0)).fold(f64::MAX, f64::min);
     let greatest = lines.iter().map(|(_, reach, (_, times))| value(times, *reach)).fold(0.0, f64::max);
-    let (low, high) = roomy(least, greatest);
+    let (low, high) = padded_range(least, greatest);
     let marked = |reach: f64| MARKED.into_iter().filter(move |percentile| nines(*percentile) <= reach + 1e-9);
     let svg = draw(title, |area| {
         let (bold, light) = percentiles(end);
@@ -92,11 +92,11 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture
                 let at = mark(times, percentile);
                 // The curve rises, so there is free space above it to the left and below it to the right.
                 let (to, place) = if percentile > 50.0 { (HPos::Right, (-2, -14)) } else { (HPos::Left, (6, 14)) };
-                let style = LETTERS.into_font().color(&TEXT).pos(Pos::new(to, VPos::Center));
+                let style = FONT.into_font().color(&TEXT).pos(Pos::new(to, VPos::Center));
                 // With several runs, the values are in the legend.
-                let said = if lines.len() == 1 { format!("p{percentile} {}", time(at.1)) } else { String::new() };
+                let text = if lines.len() == 1 { format!("p{percentile} {}", time(at.1)) } else { String::new() };
                 let dot =
-                    EmptyElement::at(at) + Circle::new((0, 0), 4, colour.filled()) + Text::new(said, place, style);
+                    EmptyElement::at(at) + Circle::new((0, 0), 4, colour.filled()) + Text::new(text, place, style);
                 chart.draw_series([dot])?;
             }
         }
@@ -107,11 +107,11 @@ pub(super) fn curve(title: &str, runs: &[Run<Histogram<u64>>]) -> Option<Picture
         (*colour, format!("{name}: {}", marks.collect::<Vec<_>>().join(", ")))
     };
     let legend = if lines.len() > 1 { lines.iter().map(legend).collect() } else { Vec::new() };
-    Some(Picture { svg, legend })
+    Some(Chart { svg, legend })
 }
 
 /// Plots deliveries per second over time, or events per second if nothing was delivered.
-pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Picture> {
+pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Chart> {
     let all = || runs.iter().flat_map(|(_, timeline)| timeline);
     let end = all().map(|slice| slice.at).reduce(f64::max)?;
     let deliveries = all().any(|slice| slice.delivered > 0);
@@ -136,11 +136,11 @@ pub(super) fn throughput(title: &str, runs: &[Run<Vec<Slice>>]) -> Option<Pictur
     })?;
     let legend = runs.iter().enumerate().map(|(place, (name, _))| (colour(place, runs.len()), (*name).into()));
     let legend = if runs.len() > 1 { legend.collect() } else { Vec::new() };
-    Some(Picture { svg, legend })
+    Some(Chart { svg, legend })
 }
 
 /// Adds a margin to a range and widens it to at least a decade, so that it contains a label.
-fn roomy(least: f64, greatest: f64) -> (f64, f64) {
+fn padded_range(least: f64, greatest: f64) -> (f64, f64) {
     let (low, high) = (least / 1.4, greatest * 1.6);
     let widened = (10.0 * low / high).sqrt().max(1.0);
     (low / widened, high * widened)
@@ -184,7 +184,7 @@ fn mesh<'a, X, Y>(
     up: &str,
     across_label: &dyn Fn(&f64) -> String,
     up_label: &dyn Fn(&f64) -> String,
-) -> Drawn
+) -> DrawResult
 where
     X: Ranged<ValueType = f64> + ValueFormatter<f64>,
     Y: Ranged<ValueType = f64> + ValueFormatter<f64>,
@@ -199,12 +199,12 @@ where
         .light_line_style(MINOR)
         .max_light_lines(4)
         .axis_style(FAINT)
-        .label_style(LETTERS.into_font().color(&TEXT))
+        .label_style(FONT.into_font().color(&TEXT))
         .draw()
 }
 
 /// Renders an SVG. A failure only omits the chart, since the table has the figures.
-fn draw(title: &str, picture: impl FnOnce(DrawingArea<SVGBackend<'_>, Shift>) -> Drawn) -> Option<String> {
+fn draw(title: &str, picture: impl FnOnce(DrawingArea<SVGBackend<'_>, Shift>) -> DrawResult) -> Option<String> {
     let mut svg = String::new();
     let drawn = {
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
@@ -248,8 +248,8 @@ mod tests {
     #[test]
     fn two_runs_are_two_lines_with_names() {
         let picture = curve("Latency", &[("without", times(600)), ("with", times(60))]).unwrap();
-        let said: Vec<&str> = picture.legend.iter().map(|(_, said)| said.as_str()).collect();
-        assert_eq!(said, ["without: p50 300 µs, p99 594 µs", "with: p50 30.0 µs"]);
+        let text: Vec<&str> = picture.legend.iter().map(|(_, text)| text.as_str()).collect();
+        assert_eq!(text, ["without: p50 300 µs, p99 594 µs", "with: p50 30.0 µs"]);
         let slice = |at| Slice { at, seconds: 1.0, sent: 5000, ..Slice::default() };
         let runs = [("without", vec![slice(1.0), slice(2.0)]), ("with", vec![slice(1.0), slice(2.0)])];
         let picture = throughput("Throughput", &runs).unwrap();
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn an_axis_of_times_has_labels_however_short_it_is() {
         for (least, greatest) in [(55.0, 56.0), (0.1, 0.1), (90.0, 120_000.0), (999.0, 1001.0)] {
-            let (low, high) = roomy(least, greatest);
+            let (low, high) = padded_range(least, greatest);
             let (labelled, between) = decades(low, high);
             assert!(low < least && high > greatest && (2..=8).contains(&labelled.len()), "{least}: {labelled:?}");
             assert!(between.len() > labelled.len());

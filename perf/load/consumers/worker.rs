@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use mio::{Events, Poll, Token};
 
+use super::acks::Acknowledger;
 use super::consumer::Consumer;
-use super::desk::Desk;
-use super::{Plan, Seen, Turn};
-use crate::load::decode::Said;
-use crate::load::event::{Reader, Received};
+use super::{ConsumerStats, LinkStatus, Plan};
+use crate::load::decode::ServerMessage;
+use crate::load::event::{EventVerifier, Received};
 use crate::load::failure::Failure;
 use crate::load::shared::Shared;
 use crate::load::target::Target;
@@ -23,16 +23,16 @@ use crate::load::target::Target;
 const OPENING_MAX: usize = 64;
 const BUFFER_BYTES: usize = 256 << 10;
 /// The poll timeout, after which the thread checks whether the run has ended.
-const IDLE_TURN: Duration = Duration::from_millis(50);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum polls for extra data after the run has ended.
-const LAST_LOOKS_MAX: u32 = 20;
-/// Consecutive empty reads, [`IDLE_TURN`] apart, after which stalled consumers count as drained.
-const QUIET_LOOKS: u32 = 6;
+const FINAL_POLLS_MAX: u32 = 20;
+/// Consecutive empty reads, [`POLL_TIMEOUT`] apart, after which stalled consumers count as drained.
+const QUIET_READS: u32 = 6;
 /// Maximum bytes that a thread's stalled consumers read at the end.
 const STALLED_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Debug)]
-pub(crate) struct Crew {
+pub(crate) struct ConsumerWorker {
     target: Arc<Target>,
     shared: Arc<Shared>,
     stop: Arc<AtomicBool>,
@@ -46,23 +46,23 @@ pub(crate) struct Crew {
     begun: u64,
     /// Connections per second.
     ramp: Option<f64>,
-    reader: Reader,
-    desk: Desk,
-    seen: Seen,
+    reader: EventVerifier,
+    acknowledger: Acknowledger,
+    seen: ConsumerStats,
 }
 
 /// A summary of the messages from one readiness event.
 #[derive(Debug, Default)]
-struct Heard {
+struct ReadSummary {
     opened: bool,
     delivered: u64,
     events: u64,
     event_bytes: u64,
-    goodbye: Option<String>,
+    close_reason: Option<String>,
     refused: Option<(u16, String)>,
 }
 
-impl Crew {
+impl ConsumerWorker {
     pub(crate) fn new(
         target: Arc<Target>,
         shared: Arc<Shared>,
@@ -70,10 +70,10 @@ impl Crew {
         plans: Vec<Plan>,
         ramp: Option<f64>,
     ) -> Result<Self, Failure> {
-        let reader = Reader::new(shared.run).replaying(shared.replay.clone());
+        let reader = EventVerifier::new(shared.run).replaying(shared.replay.clone());
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         Ok(Self {
-            desk: Desk::open(&target, &shared, &plans, poll.registry())?,
+            acknowledger: Acknowledger::open(&target, &shared, &plans, poll.registry())?,
             target,
             shared,
             stop,
@@ -84,16 +84,16 @@ impl Crew {
             begun: 0,
             ramp,
             reader,
-            seen: Seen::new(),
+            seen: ConsumerStats::new(),
         })
     }
 
-    pub(crate) fn run(mut self) -> Seen {
+    pub(crate) fn run(mut self) -> ConsumerStats {
         let mut events = Events::with_capacity(1024);
         let mut buffer = vec![0; BUFFER_BYTES];
         let start = self.shared.now();
         while !self.stop.load(Ordering::Relaxed) && !self.shared.is_stopped() {
-            let timeout = self.open_more(start).min(self.desk.next_due());
+            let timeout = self.open_more(start).min(self.acknowledger.next_due());
             match self.poll.poll(&mut events, Some(timeout)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     self.shared.fail(Failure::Local("polling", error));
@@ -101,24 +101,24 @@ impl Crew {
                 _ => {}
             }
             for event in &events {
-                self.turn(event.token().0, event.is_read_closed(), &mut buffer);
+                self.on_ready(event.token().0, event.is_read_closed(), &mut buffer);
             }
-            if let Err(failure) = self.desk.acknowledge() {
+            if let Err(failure) = self.acknowledger.acknowledge() {
                 self.shared.fail(failure);
             }
         }
-        self.read_on(&mut events, &mut buffer);
+        self.read_until_quiet(&mut events, &mut buffer);
         self.close(&mut buffer)
     }
 
     /// Reads until the connections are quiet, to catch duplicates that arrive after all expected events.
-    fn read_on(&mut self, events: &mut Events, buffer: &mut [u8]) {
-        for _ in 0..LAST_LOOKS_MAX {
-            if self.poll.poll(events, Some(IDLE_TURN)).is_err() || events.is_empty() {
+    fn read_until_quiet(&mut self, events: &mut Events, buffer: &mut [u8]) {
+        for _ in 0..FINAL_POLLS_MAX {
+            if self.poll.poll(events, Some(POLL_TIMEOUT)).is_err() || events.is_empty() {
                 return;
             }
             for event in &*events {
-                self.turn(event.token().0, event.is_read_closed(), buffer);
+                self.on_ready(event.token().0, event.is_read_closed(), buffer);
             }
         }
     }
@@ -138,82 +138,82 @@ impl Crew {
             if consumer.was_open && !consumer.plan.uses_cursor {
                 self.shared.on_undelivered(consumer.check.on_resume());
             }
-            let turn = consumer.connect(&self.target, &self.shared, now, self.poll.registry(), Token(index));
-            self.after(index, turn);
+            let status = consumer.connect(&self.target, &self.shared, now, self.poll.registry(), Token(index));
+            self.on_status(index, status);
         }
-        IDLE_TURN
+        POLL_TIMEOUT
     }
 
-    fn turn(&mut self, index: usize, closed: bool, buffer: &mut [u8]) {
-        let Self { consumers, shared, reader, desk, seen, target, .. } = self;
+    fn on_ready(&mut self, index: usize, closed: bool, buffer: &mut [u8]) {
+        let Self { consumers, shared, reader, acknowledger, seen, target, .. } = self;
         let Some(consumer) = consumers.get_mut(index) else {
-            if let Err(failure) = desk.turn(index, closed, &mut seen.acknowledging) {
+            if let Err(failure) = acknowledger.on_ready(index, closed, &mut seen.acknowledging) {
                 shared.fail(failure);
             }
             return;
         };
         let (now, measured_from) = (shared.now(), shared.measured_from.load(Ordering::Relaxed));
-        let (mut heard, uses_cursor) = (Heard::default(), consumer.plan.uses_cursor);
+        let (mut summary, uses_cursor) = (ReadSummary::default(), consumer.plan.uses_cursor);
         let (from_beginning, mut is_joining) =
             (consumer.plan.from_beginning, !consumer.was_open && !consumer.plan.stalls);
-        let turn = consumer.turn(target, closed, buffer, &mut |check, said| match said {
-            Said::Event(event, labels) => {
-                let received = desk.read(index, reader, event, labels.as_ref());
-                heard.events += u64::from(received != Received::Foreign);
+        let status = consumer.on_ready(target, closed, buffer, &mut |check, message| match message {
+            ServerMessage::Event(event, labels) => {
+                let received = acknowledger.read(index, reader, event, labels.as_ref());
+                summary.events += u64::from(received != Received::Foreign);
                 match check.on_event(received) {
                     Ok(Some(mark)) => {
-                        heard.delivered += 1;
-                        heard.event_bytes += event.len() as u64;
+                        summary.delivered += 1;
+                        summary.event_bytes += event.len() as u64;
                         if let Some(since) = mark.at.checked_sub(measured_from) {
                             seen.latency.record(since, now.saturating_sub(mark.at));
                         }
                     }
                     Ok(None) => {}
-                    Err(why) => shared.trouble(format!("received an invalid event: {why}")),
+                    Err(why) => shared.record_problem(format!("received an invalid event: {why}")),
                 }
             }
-            Said::Open => {
-                heard.opened = true;
+            ServerMessage::Open => {
+                summary.opened = true;
                 // This cannot be deferred, because the first event may be in the same read.
                 if std::mem::take(&mut is_joining) {
                     check.skip_to(|session| shared.on_follower(session, from_beginning));
                 }
             }
-            Said::Shed(count) => {
-                check.on_shed(count);
+            ServerMessage::Dropped(count) => {
+                check.on_dropped(count);
                 shared.excused.fetch_add(count, Ordering::Relaxed);
-                heard.delivered += count;
+                summary.delivered += count;
             }
-            Said::Cursor(cursor) => check.on_cursor(cursor),
-            Said::Gap => {
+            ServerMessage::Cursor(cursor) => check.on_cursor(cursor),
+            ServerMessage::Gap => {
                 seen.gaps += 1;
                 let covered = check.on_gap(&shared.published());
                 shared.excused.fetch_add(covered, Ordering::Relaxed);
-                heard.delivered += covered;
+                summary.delivered += covered;
             }
-            Said::Exhausted => seen.exhausted += 1,
-            Said::Goodbye(reason) => heard.goodbye = Some(reason.to_owned()),
-            Said::Refused(status, answer) => heard.refused = Some((status, answer)),
+            ServerMessage::Exhausted => seen.exhausted += 1,
+            ServerMessage::Closing(reason) => summary.close_reason = Some(reason.to_owned()),
+            ServerMessage::Refused(status, answer) => summary.refused = Some((status, answer)),
         });
         shared.wire_bytes.fetch_add(consumer.take_received(), Ordering::Relaxed);
-        shared.event_bytes.fetch_add(heard.event_bytes, Ordering::Relaxed);
-        if heard.opened && !consumer.is_open() {
+        shared.event_bytes.fetch_add(summary.event_bytes, Ordering::Relaxed);
+        if summary.opened && !consumer.is_open() {
             self.on_open(index, now);
         }
-        if let Some((status, answer)) = heard.refused {
+        if let Some((status, answer)) = summary.refused {
             self.shared.fail(self.target.refused("a subscription", status, answer));
             return;
         }
-        if heard.delivered > 0 {
-            self.shared.on_delivered(heard.delivered);
+        if summary.delivered > 0 {
+            self.shared.on_delivered(summary.delivered);
         }
-        let turn = match (turn, heard.goodbye) {
-            (Turn::Ended(_), Some(reason)) => Turn::Ended(reason),
-            (turn, _) => turn,
+        let status = match (status, summary.close_reason) {
+            (LinkStatus::Ended(_), Some(reason)) => LinkStatus::Ended(reason),
+            (status, _) => status,
         };
-        self.after(index, turn);
+        self.on_status(index, status);
         // A disconnect restarts a replay by cursor, so counting repeated events would prevent all progress.
-        self.cut_if_due(index, if uses_cursor { heard.delivered } else { heard.events });
+        self.disconnect_if_due(index, if uses_cursor { summary.delivered } else { summary.events });
     }
 
     fn on_open(&mut self, index: usize, now: u64) {
@@ -229,22 +229,22 @@ impl Crew {
         self.shared.open.fetch_add(u64::from(first), Ordering::SeqCst);
     }
 
-    fn after(&mut self, index: usize, turn: Turn) {
+    fn on_status(&mut self, index: usize, status: LinkStatus) {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
-        if matches!(turn, Turn::Broken(_)) {
+        if matches!(status, LinkStatus::Broken(_)) {
             consumer.check.on_damage();
         }
-        match turn {
-            Turn::On => {}
-            Turn::Failed(failure) => self.shared.fail(failure),
-            Turn::Ended(why) | Turn::Broken(why) => {
+        match status {
+            LinkStatus::Open => {}
+            LinkStatus::Failed(failure) => self.shared.fail(failure),
+            LinkStatus::Ended(why) | LinkStatus::Broken(why) => {
                 let (is_open, was_open) = (consumer.is_open(), consumer.was_open);
-                consumer.cut();
+                consumer.disconnect();
                 if !is_open {
                     self.shared.fail(if was_open {
                         Failure::Stuck(format!("a consumer could not resume: {why}"))
                     } else {
-                        Failure::Stranger(format!(
+                        Failure::WrongProtocol(format!(
                             "the connection closed before the server confirmed a subscription ({why})"
                         ))
                     });
@@ -252,7 +252,7 @@ impl Crew {
                 }
                 if !consumer.plan.stalls {
                     self.shared.ended.fetch_add(1, Ordering::SeqCst);
-                    self.shared.trouble(format!("the server ended a consumer's connection: {why}"));
+                    self.shared.record_problem(format!("the server ended a consumer's connection: {why}"));
                 }
                 if consumer.plan.cut_every.is_some() {
                     self.waiting.push_back(index);
@@ -261,46 +261,46 @@ impl Crew {
         }
     }
 
-    fn cut_if_due(&mut self, index: usize, events: u64) {
+    fn disconnect_if_due(&mut self, index: usize, events: u64) {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
         let Some(every) = consumer.plan.cut_every else { return };
-        consumer.until_cut = consumer.until_cut.saturating_sub(events);
-        if consumer.until_cut == 0 && consumer.is_open() {
-            consumer.until_cut = every;
-            consumer.cut();
+        consumer.until_disconnect = consumer.until_disconnect.saturating_sub(events);
+        if consumer.until_disconnect == 0 && consumer.is_open() {
+            consumer.until_disconnect = every;
+            consumer.disconnect();
             self.seen.cuts += 1;
             self.waiting.push_back(index);
         }
     }
 
     /// Finishes every consumer's checks and returns the results.
-    fn close(mut self, buffer: &mut [u8]) -> Seen {
-        self.read_what_stalled(buffer);
-        self.desk.close(&mut self.seen);
+    fn close(mut self, buffer: &mut [u8]) -> ConsumerStats {
+        self.drain_stalled(buffer);
+        self.acknowledger.close(&mut self.seen);
         let published = self.shared.published();
         for consumer in &mut self.consumers {
             if consumer.plan.stalls {
                 self.seen.stalled_cut += u64::from(consumer.was_open && !consumer.is_open());
             } else if consumer.was_open {
-                self.seen.tally.add(&consumer.check.close(&published, consumer.is_within()));
+                self.seen.tally.add(&consumer.check.close(&published, consumer.is_mid_message()));
             }
         }
         self.seen
     }
 
     /// Drains the stalled consumers to learn whether the server dropped their events or disconnected them.
-    fn read_what_stalled(&mut self, buffer: &mut [u8]) {
+    fn drain_stalled(&mut self, buffer: &mut [u8]) {
         let mut stalled: Vec<&mut Consumer> = self.consumers.iter_mut().filter(|one| one.plan.stalls).collect();
         let mut quiet = 0;
         let mut left = STALLED_BYTES_MAX;
-        while !stalled.is_empty() && quiet < QUIET_LOOKS && left > 0 {
+        while !stalled.is_empty() && quiet < QUIET_READS && left > 0 {
             let before = left;
             for consumer in &mut stalled {
                 self.seen.stalled_shed += consumer.catch_up(buffer, &mut left);
             }
             quiet = if left == before { quiet + 1 } else { 0 };
             if quiet > 0 {
-                std::thread::sleep(IDLE_TURN);
+                std::thread::sleep(POLL_TIMEOUT);
             }
         }
     }

@@ -12,23 +12,23 @@ const EACH: u64 = 1_000_000_000;
 
 /// A message's id: its sender and the sender's message count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Number {
+pub(super) struct MessageId {
     pub(super) device: usize,
     pub(super) count: u64,
 }
 
 /// A message template.
 #[derive(Debug)]
-pub(super) struct Text {
+pub(super) struct MessageTemplate {
     bytes: Vec<u8>,
     /// The offset of the id.
     number_at: usize,
     /// The offset of the optional member.
     member_at: usize,
-    said: Vec<u8>,
+    message: Vec<u8>,
 }
 
-impl Text {
+impl MessageTemplate {
     /// Creates a template. In `pattern`, `#` is the id, `@` the optional member and `*` the padding up to `size` bytes.
     pub(super) fn new(pattern: &str, size: usize) -> Self {
         let bare = pattern.replace(['#', '@', '*'], "");
@@ -37,39 +37,39 @@ impl Text {
         let number_at = text.replace('@', "").find('#').unwrap_or_default();
         let text = text.replace('#', &"0".repeat(DIGITS));
         let member_at = text.find('@').unwrap_or_default();
-        Self { bytes: text.replace('@', "").into_bytes(), number_at, member_at, said: Vec::new() }
+        Self { bytes: text.replace('@', "").into_bytes(), number_at, member_at, message: Vec::new() }
     }
 
     /// Appends a WebSocket frame with this id and optional member.
-    pub(super) fn push(&mut self, out: &mut Vec<u8>, number: Number, member: &[u8]) {
+    pub(super) fn push(&mut self, out: &mut Vec<u8>, number: MessageId, member: &[u8]) {
         let digits = (BASE + number.device as u64 * EACH + number.count).to_string();
-        let (before, behind) = self.bytes.split_at(self.member_at);
-        self.said.clear();
-        self.said.extend([before, member, behind].concat());
+        let (before, after) = self.bytes.split_at(self.member_at);
+        self.message.clear();
+        self.message.extend([before, member, after].concat());
         let shift = if self.number_at < self.member_at { 0 } else { member.len() };
-        if let Some(place) = self.said.get_mut(self.number_at + shift..self.number_at + shift + DIGITS) {
-            place.copy_from_slice(digits.as_bytes());
+        if let Some(index) = self.message.get_mut(self.number_at + shift..self.number_at + shift + DIGITS) {
+            index.copy_from_slice(digits.as_bytes());
         }
-        push_text(out, &self.said);
+        push_text(out, &self.message);
     }
 
     /// Returns a message's id and optional member, or `None` if it does not match the template.
-    pub(super) fn read<'a>(&self, heard: &'a [u8]) -> Option<(Number, &'a [u8])> {
-        let more = heard.len().checked_sub(self.bytes.len())?;
-        let (before, rest) = heard.split_at_checked(self.member_at)?;
-        let (member, behind) = rest.split_at_checked(more)?;
+    pub(super) fn read<'a>(&self, received: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
+        let more = received.len().checked_sub(self.bytes.len())?;
+        let (before, rest) = received.split_at_checked(self.member_at)?;
+        let (member, after) = rest.split_at_checked(more)?;
         let (own_before, own_behind) = self.bytes.split_at(self.member_at);
         let (with_number, own, at, other, own_other) = if self.number_at < self.member_at {
-            (before, own_before, self.number_at, behind, own_behind)
+            (before, own_before, self.number_at, after, own_behind)
         } else {
-            (behind, own_behind, self.number_at - self.member_at, before, own_before)
+            (after, own_behind, self.number_at - self.member_at, before, own_before)
         };
         let digits = with_number.get(at..at + DIGITS)?;
         let is_same = other == own_other
             && with_number.get(..at) == own.get(..at)
             && with_number.get(at + DIGITS..) == own.get(at + DIGITS..);
         let number = std::str::from_utf8(digits).ok()?.parse::<u64>().ok()?.checked_sub(BASE)?;
-        is_same.then_some((Number { device: (number / EACH) as usize, count: number % EACH }, member))
+        is_same.then_some((MessageId { device: (number / EACH) as usize, count: number % EACH }, member))
     }
 }
 
@@ -78,23 +78,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_known_by_every_byte_but_its_number_and_one_member() {
+    fn template_verifies_every_byte_except_the_id_and_optional_member() {
         for pattern in [r##"{"id":"#",@"pad":"*"}"##, r##"{"pad":"*",@"id":"#"}"##] {
-            let mut text = Text::new(pattern, 60);
-            let number = Number { device: 41, count: 7 };
-            let mut said = |member: &[u8]| {
+            let mut text = MessageTemplate::new(pattern, 60);
+            let number = MessageId { device: 41, count: 7 };
+            let mut message = |member: &[u8]| {
                 let mut out = Vec::new();
                 text.push(&mut out, number, member);
-                text.said.clone()
+                text.message.clone()
             };
-            let (plain, with_more) = (said(b""), said(b"\"a\":1,"));
+            let (plain, with_more) = (message(b""), message(b"\"a\":1,"));
             assert_eq!((plain.len(), with_more.len()), (60, 66), "{pattern}");
             assert_eq!(text.read(&plain), Some((number, &b""[..])), "{pattern}");
             assert_eq!(text.read(&with_more), Some((number, &b"\"a\":1,"[..])), "{pattern}");
-            for place in 0..plain.len() {
+            for index in 0..plain.len() {
                 let mut damaged = plain.clone();
-                damaged[place] ^= 1;
-                assert_ne!(text.read(&damaged), Some((number, &b""[..])), "{place}");
+                damaged[index] ^= 1;
+                assert_ne!(text.read(&damaged), Some((number, &b""[..])), "{index}");
             }
             assert_eq!(text.read(&plain[1..]), None);
         }
