@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::arguments::{Binding, Common, ConsumerArgs, Kind, LoadArgs, Publishing};
-use super::consumers::{Fleet, Plan};
+use super::consumers::{ConsumerStats, Fleet, Plan};
 use super::event::replay::Replay;
 use super::event::trace::Trace;
 use super::event::{EventGenerator, EventSource};
@@ -290,6 +290,42 @@ impl<'a> Rig<'a> {
         if let Some(failure) = ended {
             report.incomplete.get_or_insert(failure.to_string());
         }
+    }
+
+    /// Publishes the warm-up, if there is one.
+    pub(crate) fn warm_up(&self, publishers: &mut Publishers, pace: Pace, time: Duration) -> Result<(), Failure> {
+        if !time.is_zero() {
+            self.prepare(publishers, &Pace { duration: time, events: u64::MAX, ..pace }, "warming up")?;
+        }
+        Ok(())
+    }
+
+    /// Adds the run's non-fatal problems to the report.
+    pub(crate) fn report_problems(&self, report: &mut Report) {
+        let ended = self.shared.ended.load(Ordering::SeqCst);
+        if ended > 0 {
+            report.figure("connections_ended_by_server", ended as f64);
+        }
+        report.notes.extend(self.shared.problems());
+        if let Some(trace) = self.shared.replay.as_ref().map(|replay| replay.trace()) {
+            if trace.skipped > 0 {
+                report.notes.push(format!(
+                    "{} events of the trace have no session or no seq, and were left out",
+                    trace.skipped
+                ));
+            }
+            if trace.untimed > 0 {
+                report.notes.push(format!(
+                    "{} events of the trace have no RFC 3339 time, so their timing is unknown",
+                    trace.untimed
+                ));
+            }
+        }
+    }
+
+    /// Returns the number of expected deliveries.
+    pub(crate) fn expected(&self, seen: &ConsumerStats) -> u64 {
+        self.shared.due.load(Ordering::SeqCst).max(seen.tally.delivered)
     }
 
     /// Returns a failure if the server has ended every consumer's connection.

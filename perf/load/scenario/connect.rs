@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::problems;
 use crate::load::arguments::{Common, ConsumerArgs, Filter};
 use crate::load::consumers::plans;
 use crate::load::failure::Failure;
@@ -47,6 +46,6 @@ pub(super) fn run(
     if ended > 0 && ended != connections {
         report.fault(format!("{ended} connections ended by the server"));
     }
-    problems(&mut report, &rig);
+    rig.report_problems(&mut report);
     Ok(report)
 }

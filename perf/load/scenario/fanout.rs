@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{expected, problems, warm_up};
 use crate::load::arguments::{Common, ConsumerArgs, ExtraConsumerArgs, LoadArgs};
 use crate::load::consumers::{Fleet, numbered_plans, plans, quiet_plans};
 use crate::load::failure::Failure;
@@ -23,7 +22,7 @@ pub(super) fn run(
     report.memory(memory, rig.server_memory(), (consumers.consumers + extra.quiet).into());
     let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+    rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
     let joining = consumers.consumers..consumers.consumers.saturating_add(extra.joining(&load.pace));
     let late = extra.joins.map(|rate| rig.join_gradually(numbered_plans(consumers, &rig.shared, joining), rate));
     let late = late.transpose()?;
@@ -41,9 +40,9 @@ pub(super) fn run(
     }
     rig.finish(&mut report);
     report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
-    report.seen(&seen, expected(&rig, &seen));
+    report.seen(&seen, rig.expected(&seen));
     report.span(span);
     report.latency(&seen.latency.whole(), &publishers.send_delay);
-    problems(&mut report, &rig);
+    rig.report_problems(&mut report);
     Ok(report)
 }

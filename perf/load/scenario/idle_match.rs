@@ -1,6 +1,5 @@
 //! The `idle-match` scenario: compares the cost of publishing without and with many non-matching subscriptions.
 
-use super::{problems, warm_up};
 use crate::load::arguments::{Common, LoadArgs, Shape};
 use crate::load::check::Follows;
 use crate::load::consumers::Plan;
@@ -23,7 +22,7 @@ pub(super) fn run(
     let mut report = Report::new("idle-match");
     let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+    rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
     let without = rig.publish(&mut publishers, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
     report.curve("Response time", &publishers.response_times);
@@ -51,7 +50,7 @@ pub(super) fn run(
     report.span(with);
     report.percentiles("answer", &publishers.response_times);
     report.curve("Response time", &publishers.response_times);
-    problems(&mut report, &rig);
+    rig.report_problems(&mut report);
     Ok(report)
 }
 

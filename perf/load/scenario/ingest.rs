@@ -1,6 +1,5 @@
 //! The `ingest` scenario: measures publishing without consumers.
 
-use super::{problems, warm_up};
 use crate::load::arguments::{Common, LoadArgs};
 use crate::load::failure::Failure;
 use crate::load::publishers::Pace;
@@ -12,7 +11,7 @@ pub(super) fn run(common: &Common, load: &LoadArgs) -> Result<Report, Failure> {
     let mut report = Report::new("ingest");
     let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+    rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
     let span = rig.publish(&mut publishers, &pace, "publishing")?;
     rig.finish(&mut report);
     report.figure("published", span.sent as f64);
@@ -23,6 +22,6 @@ pub(super) fn run(common: &Common, load: &LoadArgs) -> Result<Report, Failure> {
     report.span(span);
     report.percentiles("answer", &publishers.response_times);
     report.curve("Response time", &publishers.response_times);
-    problems(&mut report, &rig);
+    rig.report_problems(&mut report);
     Ok(report)
 }

@@ -12,11 +12,8 @@ mod slow;
 use std::time::Duration;
 
 use super::arguments::{Command, Common, PaceArgs};
-use super::consumers::ConsumerStats;
 use super::failure::Failure;
-use super::publishers::{Pace, Publishers};
 use super::report::Report;
-use super::rig::Rig;
 
 /// Maximum threads for setup requests.
 const SETUP_THREADS_MAX: usize = 32;
@@ -89,39 +86,4 @@ fn in_parallel<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Syn
         let died = |_| Err(Failure::Local("a setup thread", std::io::Error::other("the thread panicked")));
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(died))
     })
-}
-
-/// Publishes the warm-up, if there is one.
-fn warm_up(rig: &Rig<'_>, publishers: &mut Publishers, pace: Pace, time: Duration) -> Result<(), Failure> {
-    if !time.is_zero() {
-        rig.prepare(publishers, &Pace { duration: time, events: u64::MAX, ..pace }, "warming up")?;
-    }
-    Ok(())
-}
-
-/// Adds the run's non-fatal problems to the report.
-fn problems(report: &mut Report, rig: &Rig<'_>) {
-    let ended = rig.shared.ended.load(std::sync::atomic::Ordering::SeqCst);
-    if ended > 0 {
-        report.figure("connections_ended_by_server", ended as f64);
-    }
-    report.notes.extend(rig.shared.problems());
-    if let Some(trace) = rig.shared.replay.as_ref().map(|replay| replay.trace()) {
-        if trace.skipped > 0 {
-            report
-                .notes
-                .push(format!("{} events of the trace have no session or no seq, and were left out", trace.skipped));
-        }
-        if trace.untimed > 0 {
-            report.notes.push(format!(
-                "{} events of the trace have no RFC 3339 time, so their timing is unknown",
-                trace.untimed
-            ));
-        }
-    }
-}
-
-/// Returns the number of expected deliveries.
-fn expected(rig: &Rig<'_>, seen: &ConsumerStats) -> u64 {
-    rig.shared.due.load(std::sync::atomic::Ordering::SeqCst).max(seen.tally.delivered)
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::{expected, problems, warm_up};
 use crate::load::arguments::{Common, ConsumerArgs, Kind, LoadArgs};
 use crate::load::consumers::plans;
 use crate::load::failure::Failure;
@@ -81,19 +80,19 @@ pub(super) fn run(
     let live = cut_every > 0 && !rig.is_cut_short();
     let mut span = replay;
     if live {
-        warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+        rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
         span = rig.publish(&mut publishers, &pace, "publishing")?;
     }
     let seen = fleet.finish();
     rig.finish(&mut report);
     report.figure("published", rig.shared.published().iter().sum::<u64>() as f64);
-    report.seen(&seen, expected(&rig, &seen));
+    report.seen(&seen, rig.expected(&seen));
     report.span(span);
     report.percentiles("opening", &seen.opening);
     if live {
         // These latencies include the time that a consumer was disconnected.
         report.latency(&seen.latency.whole(), &publishers.send_delay);
     }
-    problems(&mut report, &rig);
+    rig.report_problems(&mut report);
     Ok(report)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{expected, in_parallel, problems, warm_up};
+use super::in_parallel;
 use crate::load::arguments::{Common, Kind, PaceArgs, Publishing, SessionArgs};
 use crate::load::check::Follows;
 use crate::load::consumers::{Plan, SessionStream};
@@ -30,7 +30,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     let generator = EventGenerator::of(rig.shared.run, load.size, workload.frames(&now()));
     let mut publishers = rig.publishers_for(EventSource::Generated(generator), load.publishers, Publishing::Http)?;
     let pace = Pace::new(load);
-    warm_up(&rig, &mut publishers, pace, load.warmup)?;
+    rig.warm_up(&mut publishers, pace, load.warmup)?;
     let mut without = None;
     if arguments.unmatched > 0 {
         without = Some(rig.publish(&mut publishers, &pace, "without non-matching subscriptions")?);
@@ -45,7 +45,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     rig.finish(&mut report);
     let published = rig.shared.published();
     report.figure("published", published.iter().sum::<u64>() as f64);
-    report.seen(&seen, expected(&rig, &seen));
+    report.seen(&seen, rig.expected(&seen));
     if workload.tracks() {
         // Without streams, nothing is acknowledged and all tracked events stay pending.
         let tracked = (0..).zip(&published).filter(|(strand, _)| workload.is_tracked(*strand)).map(|(_, count)| count);
@@ -61,7 +61,7 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     report.span(span);
     report.percentiles("answer", &publishers.response_times);
     report.latency(&seen.latency.whole(), &publishers.send_delay);
-    problems(&mut report, &rig);
+    rig.report_problems(&mut report);
     Ok(report)
 }
 

@@ -2,7 +2,6 @@
 
 use hdrhistogram::Histogram;
 
-use super::{expected, problems, warm_up};
 use crate::load::arguments::{Common, ConsumerArgs, LoadArgs};
 use crate::load::consumers::{ConsumerStats, plans};
 use crate::load::failure::Failure;
@@ -62,7 +61,7 @@ fn load_once(
     }
     let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
-    warm_up(&rig, &mut publishers, pace, load.pace.warmup)?;
+    rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
     report.run = if stalled > 0 { "some stalled" } else { "none stalled" };
     let span = rig.publish(&mut publishers, &pace, report.run)?;
     let seen = fleet.finish();
@@ -72,10 +71,10 @@ fn load_once(
         report.timeline(span.timeline);
         report.curve("Latency", &seen.latency.whole());
     } else {
-        report.seen(&seen, expected(&rig, &seen));
+        report.seen(&seen, rig.expected(&seen));
         report.span(span);
         report.latency(&seen.latency.whole(), &publishers.send_delay);
     }
-    problems(report, &rig);
+    rig.report_problems(report);
     Ok(seen)
 }

@@ -159,7 +159,7 @@ impl EventValidator {
             meta: &mut self.meta,
         };
         if let Err(fault) = reader.read(&self.members) {
-            let second_pass = if self.strict { Err(fault) } else { lenient::read(&mut reader, &self.members) };
+            let second_pass = if self.strict { Err(fault) } else { reader.read_leniently(&self.members) };
             second_pass.map_err(|fault| reader.event_fault(&self.members, fault))?;
         }
         let Self { fingerprinter, text, extensions, meta, .. } = self;

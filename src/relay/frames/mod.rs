@@ -13,7 +13,7 @@ use crate::protocol::shares::ACTIVITY;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::sse::EventId;
 
-use super::capture::{self, Lowered, Lowering};
+use super::capture::{self, Lowering};
 use super::event::{Capture, Event, Position, Scope, Severity};
 
 pub(crate) const CEILINGS: usize = 4;
@@ -40,8 +40,6 @@ fn write_event(out: &mut dyn Outbox, lane: Lane, event: &Event<'_>, frame: &[u8]
 #[derive(Debug, Default)]
 struct LoweredForm {
     is_complete: bool,
-    /// Whether `bytes` differs from the event as received.
-    rewritten: bool,
     bytes: Vec<u8>,
     /// The incremental rewrite in progress.
     in_progress: Option<Box<Lowering>>,
@@ -95,7 +93,6 @@ impl Frames {
                 Box::new(Lowering::begin(event, target, &mut form.bytes))
             });
             form.is_complete = lowering.walk(event, budget, &mut form.bytes);
-            form.rewritten = true;
             form.in_progress = (!form.is_complete).then_some(lowering);
         }
         form.is_complete
@@ -167,10 +164,10 @@ impl Frames {
             Some((form, target)) => {
                 if !form.is_complete {
                     form.bytes.clear();
-                    form.rewritten = capture::lower(event, target, &mut form.bytes) != Lowered::Unchanged;
+                    capture::lower(event, target, &mut form.bytes);
                     form.is_complete = true;
                 }
-                if form.rewritten { &form.bytes } else { event.raw() }
+                &form.bytes
             }
         }
     }

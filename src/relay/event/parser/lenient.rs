@@ -11,6 +11,9 @@ use crate::wire::json::{Kind, MemberSpan, Value};
 const TYPE_RULE: EventRule = "must be two or more words of a-z, 0-9 and _, joined by dots";
 const SEQ_RULE: EventRule = "must be a whole number from 0 to 2^63-1";
 
+/// Placeholder for an attribute that no filter can match. It is kept only until duplicate names have been checked.
+const UNMATCHABLE: ExtensionValue = ExtensionValue::Text(Span::ABSENT);
+
 /// Returns whether the event's attribute `name` may stay when a capture ceiling lowers the event.
 pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool {
     event.meta.conforms
@@ -23,112 +26,108 @@ pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool
         }
 }
 
-/// Reads the event again from its first member.
-#[cold]
-pub(super) fn read(reader: &mut AttributeReader<'_>, members: &[MemberSpan]) -> Result<(), RuleFault> {
-    *reader.meta = EMPTY;
-    reader.meta.conforms = false;
-    reader.text.clear();
-    reader.extensions.clear();
-    let mut seen = 0_u32;
-    for member in members {
-        let name = reader.name_span(member).unwrap_or_else(|_| reader.raw_span(member.name_start, member.name_end));
-        let Some(core) = CoreAttribute::named(reader.resolve(name)) else {
-            let value = extension_value(reader, name, member);
-            reader.extensions.push(Extension { name, value });
-            continue;
-        };
-        if seen & core.bit() != 0 {
-            return Err((core.name().into(), REPEATED));
-        }
-        seen |= core.bit();
-        let read = reader.core(core, member).or_else(|rule| tolerate(reader, core, member, rule));
-        read.map_err(|rule| (core.name().into(), rule))?;
-    }
-    if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit() == 0) {
-        return Err((missing.name().into(), "required"));
-    }
-    reader.sort_extensions()?;
-    reader.extensions.retain(|extension| extension.value != UNMATCHABLE);
-    match reader.meta.scope {
-        Scope::Routed if reader.meta.seq.is_some() => reader.meta.scope = Scope::Session,
-        Scope::Agent => {
-            let of_a_run = CoreAttribute::Text(Attribute::Run).bit() | CoreAttribute::Text(Attribute::Step).bit();
-            reader.meta.disallowed |= of_a_run;
-            seen &= !of_a_run;
-        }
-        _ => {}
-    }
-    reader.scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
-}
-
-/// Accepts a value that broke `rule` of the schema, if the reference relay accepts it.
-fn tolerate(
-    reader: &mut AttributeReader<'_>,
-    core: CoreAttribute,
-    member: &MemberSpan,
-    rule: EventRule,
-) -> Result<(), EventRule> {
-    let value = value_of(reader, member);
-    let is_text = value.raw_string().is_some_and(|text| !text.is_empty());
-    let ordinal = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
-    match core {
-        CoreAttribute::Aep | CoreAttribute::Severity | CoreAttribute::Capture => return Err(rule),
-        // The schema check has stored the type, and an unknown category has the default scope.
-        CoreAttribute::Text(Attribute::Type) if value.string().is_some_and(|kind| is_dotted_name(&kind)) => {}
-        CoreAttribute::Text(Attribute::Type) => return Err(TYPE_RULE),
-        CoreAttribute::Time | CoreAttribute::Text(Attribute::Id | Attribute::Source | Attribute::Agent) if !is_text => {
-            return Err(TEXT);
-        }
-        CoreAttribute::Time => {}
-        CoreAttribute::Text(Attribute::Session) if value.kind != Kind::String => return Err("must be a string"),
-        CoreAttribute::Text(attribute) => {
-            reader.meta.attributes[attribute as usize] = match_text(reader, member);
-            if !is_text && attribute != Attribute::Session {
-                reader.meta.disallowed |= core.bit();
+impl<'a> AttributeReader<'a> {
+    /// Reads the event again from its first member.
+    #[cold]
+    pub(super) fn read_leniently(&mut self, members: &[MemberSpan]) -> Result<(), RuleFault> {
+        *self.meta = EMPTY;
+        self.meta.conforms = false;
+        self.text.clear();
+        self.extensions.clear();
+        let mut seen = 0_u32;
+        for member in members {
+            let name = self.name_span(member).unwrap_or_else(|_| self.raw_span(member.name_start, member.name_end));
+            let Some(core) = CoreAttribute::named(self.resolve(name)) else {
+                let value = self.extension_value(name, member);
+                self.extensions.push(Extension { name, value });
+                continue;
+            };
+            if seen & core.bit() != 0 {
+                return Err((core.name().into(), REPEATED));
             }
+            seen |= core.bit();
+            let read = self.core(core, member).or_else(|rule| self.tolerate(core, member, rule));
+            read.map_err(|rule| (core.name().into(), rule))?;
         }
-        CoreAttribute::Seq => reader.meta.seq = Some(ordinal(loose::whole_number(value.text)).ok_or(SEQ_RULE)?),
-        CoreAttribute::Epoch => match ordinal(value.floor()) {
-            Some(epoch) => reader.meta.epoch = epoch,
-            None => reader.meta.disallowed |= core.bit(),
-        },
-        CoreAttribute::Traceparent | CoreAttribute::Data => reader.meta.disallowed |= core.bit(),
-    }
-    Ok(())
-}
-
-/// Placeholder for an attribute that no filter can match. It is kept only until duplicate names have been checked.
-const UNMATCHABLE: ExtensionValue = ExtensionValue::Text(Span::ABSENT);
-
-fn extension_value(reader: &mut AttributeReader<'_>, name: Span, member: &MemberSpan) -> ExtensionValue {
-    if !is_extension_name(reader.resolve(name)) {
-        return UNMATCHABLE;
-    }
-    match (member.kind, loose::whole_number(value_of(reader, member).text)) {
-        (Kind::True | Kind::False, _) => ExtensionValue::Boolean(member.kind == Kind::True),
-        (_, Some(integer)) => ExtensionValue::Integer(integer),
-        (_, None) => ExtensionValue::Text(match_text(reader, member)),
-    }
-}
-
-/// Returns the text by which filters match the member's value. Null, objects and arrays count as absent.
-fn match_text(reader: &mut AttributeReader<'_>, member: &MemberSpan) -> Span {
-    match member.kind {
-        Kind::String => {
-            let spelling = reader.raw_span(member.value_start + 1, member.value_end - 1);
-            reader.string(member, TEXT).unwrap_or(spelling)
+        if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit() == 0) {
+            return Err((missing.name().into(), "required"));
         }
-        Kind::Number | Kind::True | Kind::False => {
-            let (start, key) = (reader.text.len(), loose::match_key(value_of(reader, member).text));
-            reader.text.push_str(&key);
-            Span { start: start as u32, len: key.len() as u32, unescaped: true }
+        self.sort_extensions()?;
+        self.extensions.retain(|extension| extension.value != UNMATCHABLE);
+        match self.meta.scope {
+            Scope::Routed if self.meta.seq.is_some() => self.meta.scope = Scope::Session,
+            Scope::Agent => {
+                let of_a_run = CoreAttribute::Text(Attribute::Run).bit() | CoreAttribute::Text(Attribute::Step).bit();
+                self.meta.disallowed |= of_a_run;
+                seen &= !of_a_run;
+            }
+            _ => {}
         }
-        Kind::Null | Kind::Object | Kind::Array => Span::ABSENT,
+        self.scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
     }
-}
 
-fn value_of<'a>(reader: &AttributeReader<'a>, member: &MemberSpan) -> Value<'a> {
-    let span = reader.raw_span(member.value_start, member.value_end);
-    Value { kind: member.kind, text: span.of(reader.raw, ""), start: span.start as usize }
+    /// Accepts a value that broke `rule` of the schema, if the reference relay accepts it.
+    fn tolerate(&mut self, core: CoreAttribute, member: &MemberSpan, rule: EventRule) -> Result<(), EventRule> {
+        let value = self.value_of(member);
+        let is_text = value.raw_string().is_some_and(|text| !text.is_empty());
+        let ordinal = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
+        match core {
+            CoreAttribute::Aep | CoreAttribute::Severity | CoreAttribute::Capture => return Err(rule),
+            // The schema check has stored the type, and an unknown category has the default scope.
+            CoreAttribute::Text(Attribute::Type) if value.string().is_some_and(|kind| is_dotted_name(&kind)) => {}
+            CoreAttribute::Text(Attribute::Type) => return Err(TYPE_RULE),
+            CoreAttribute::Time | CoreAttribute::Text(Attribute::Id | Attribute::Source | Attribute::Agent)
+                if !is_text =>
+            {
+                return Err(TEXT);
+            }
+            CoreAttribute::Time => {}
+            CoreAttribute::Text(Attribute::Session) if value.kind != Kind::String => return Err("must be a string"),
+            CoreAttribute::Text(attribute) => {
+                self.meta.attributes[attribute as usize] = self.match_text(member);
+                if !is_text && attribute != Attribute::Session {
+                    self.meta.disallowed |= core.bit();
+                }
+            }
+            CoreAttribute::Seq => self.meta.seq = Some(ordinal(loose::whole_number(value.text)).ok_or(SEQ_RULE)?),
+            CoreAttribute::Epoch => match ordinal(value.floor()) {
+                Some(epoch) => self.meta.epoch = epoch,
+                None => self.meta.disallowed |= core.bit(),
+            },
+            CoreAttribute::Traceparent | CoreAttribute::Data => self.meta.disallowed |= core.bit(),
+        }
+        Ok(())
+    }
+
+    fn extension_value(&mut self, name: Span, member: &MemberSpan) -> ExtensionValue {
+        if !is_extension_name(self.resolve(name)) {
+            return UNMATCHABLE;
+        }
+        match (member.kind, loose::whole_number(self.value_of(member).text)) {
+            (Kind::True | Kind::False, _) => ExtensionValue::Boolean(member.kind == Kind::True),
+            (_, Some(integer)) => ExtensionValue::Integer(integer),
+            (_, None) => ExtensionValue::Text(self.match_text(member)),
+        }
+    }
+
+    /// Returns the text by which filters match the member's value. Null, objects and arrays count as absent.
+    fn match_text(&mut self, member: &MemberSpan) -> Span {
+        match member.kind {
+            Kind::String => {
+                let spelling = self.raw_span(member.value_start + 1, member.value_end - 1);
+                self.string(member, TEXT).unwrap_or(spelling)
+            }
+            Kind::Number | Kind::True | Kind::False => {
+                let (start, key) = (self.text.len(), loose::match_key(self.value_of(member).text));
+                self.text.push_str(&key);
+                Span { start: start as u32, len: key.len() as u32, unescaped: true }
+            }
+            Kind::Null | Kind::Object | Kind::Array => Span::ABSENT,
+        }
+    }
+
+    fn value_of(&self, member: &MemberSpan) -> Value<'a> {
+        let span = self.raw_span(member.value_start, member.value_end);
+        Value { kind: member.kind, text: span.of(self.raw, ""), start: span.start as usize }
+    }
 }
