@@ -1,7 +1,7 @@
 //! The chart colours for light and dark mode.
 //!
-//! Charts are drawn in the light colours, and the style sheet from [`dark`] replaces them in dark mode. Every colour
-//! used must therefore be listed in [`DARK_COLOURS`] and be unique.
+//! Charts are drawn in the light colours, and the style sheet from [`dark_mode_css`] replaces them in dark mode. Every
+//! colour used must therefore be listed in [`DARK_COLOURS`] and be unique.
 
 use plotters::prelude::RGBColor;
 

@@ -192,7 +192,8 @@ impl StreamCheck {
         }
     }
 
-    /// Removes deliveries settled more than `IN_FLIGHT_GRACE_NS` ago. Call it after reading all input received by `now`.
+    /// Removes deliveries settled more than `IN_FLIGHT_GRACE_NS` ago. Call it after reading all input received by
+    /// `now`.
     pub(crate) fn expire_settled(&mut self, now: u64) {
         while let Some((_, name)) = self.settled.pop_front_if(|(at, _)| *at + IN_FLIGHT_GRACE_NS < now) {
             self.tracked.remove(&name);

@@ -50,7 +50,7 @@ pub(crate) struct Report {
     delivered: u64,
     /// The label for the next curves and timelines, if a scenario compares several runs.
     pub(crate) run: &'static str,
-    /// Why the run ended early, if it did. Set it before calling `tally` or `judge`.
+    /// Why the run ended early, if it did. Set it before calling `tally` or `update_verdict`.
     pub(crate) incomplete: Option<String>,
     /// When the run began, UTC.
     date: String,

@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - `order` lists exactly the live entries, ascending by [`Key`].
-//! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `duplicate_arrival`, and *stale*
-//!   otherwise. Both numbers of a live entry have an item, unless 0.
+//! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `duplicate_arrival`, and
+//!   *stale* otherwise. Both numbers of a live entry have an item, unless 0.
 //! - The first item of `arrivals` is current.
 //! - `order.len() ≤ capacity`, `arrivals.len() ≤ arrivals_capacity`.
 

@@ -92,8 +92,8 @@ impl Marks {
         below_all || self.evicted_after(from, None)
     }
 
-    /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the last key
-    /// served.
+    /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the
+    /// last key served.
     pub(super) fn evicted_after(&self, from: Position, last_served: Option<Key>) -> bool {
         let ahead = |key: Key| last_served.is_none_or(|last_served| key > last_served);
         let sequenced = |key: Key| key.placement > Some(from) && ahead(key);

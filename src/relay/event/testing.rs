@@ -2,7 +2,8 @@
 
 use crate::relay::event::{Event, Fingerprinter, Parser};
 
-/// Calls `inspect` with an event that has these JSON members, plus defaults for `aep`, `id`, `time`, `source` and `agent`.
+/// Calls `inspect` with an event that has these JSON members, plus defaults for `aep`, `id`, `time`, `source` and
+/// `agent`.
 pub(in crate::relay) fn with_event<R>(members: &str, inspect: impl FnOnce(Event<'_>) -> R) -> R {
     let mut text = format!("{{{members}");
     for (name, member) in [

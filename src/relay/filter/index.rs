@@ -1,9 +1,10 @@
 //! An index that finds the filters an event may match. The caller must still evaluate these candidates.
 //!
-//! Each filter is indexed by the most selective attribute it restricts: one of `INDEXED_ATTRIBUTES`, then an extension attribute,
-//! then `type`. Any other filter is a candidate for every event. A filter is indexed under each listed value, but found
-//! at most once per event: an event has one value per attribute, and a canonical [`Kinds`](super::Kinds) covers a type
-//! at most once. An event costs one lookup per attribute in use, plus its candidates.
+//! Each filter is indexed by the most selective attribute it restricts: one of `INDEXED_ATTRIBUTES`, then an extension
+//! attribute, then `type`. Any other filter is a candidate for every event. A filter is indexed under each listed
+//! value, but found at most once per event: an event has one value per attribute, and a canonical
+//! [`Kinds`](super::Kinds) covers a type at most once. An event costs one lookup per attribute in use, plus its
+//! candidates.
 //!
 //! Entries are reference-counted, so a (filter, target) pair stays until it is removed as often as it was inserted.
 //! Targets are delivery classes on consumer cores, and cores on owners. A target with filters under different keys may
