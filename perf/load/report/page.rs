@@ -8,8 +8,8 @@ use plotters::prelude::RGBColor;
 use super::chart::{Chart, curve, throughput};
 use super::figure::Figure;
 use super::{Report, VERSION};
-use crate::palette;
 use crate::load::failure::Failure;
+use crate::palette;
 
 /// The headline figures and their titles.
 const TILES: [(&str, &str); 4] = [
