@@ -22,9 +22,9 @@ use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::json_response;
 
 use super::stream;
-use crate::relay::reader::consumers::Wanted;
+use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
-use crate::relay::stream::AskBounds;
+use crate::relay::stream::SubscriptionLimits;
 
 /// An HTTP endpoint of the activity relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,20 +115,20 @@ pub(super) fn subscription(
     now: Now,
     request: &Request<'_>,
     principal: Option<&Principal>,
-) -> Result<Wanted, Response> {
+) -> Result<SubscriptionSpec, Response> {
     let last_event_id = request.head.field("last-event-id");
-    let mut wanted = stream::wanted(request.target, last_event_id, AskBounds::of(&shared.limits))
+    let mut spec = stream::parse_subscription(request.target, last_event_id, SubscriptionLimits::of(&shared.limits))
         .map_err(|refusal| refusal.response(Vec::new()))?;
     if let Some(principal) = principal {
-        ActivityGrants::of(principal).read.restrict(&mut wanted.filter, &mut wanted.ceiling);
+        ActivityGrants::of(principal).read.restrict(&mut spec.filter, &mut spec.ceiling);
     }
-    if shared.refuses_to_remember(wanted.footprint(shared.owners.cores()).whole, now) {
-        if wanted.uses_cursors() {
+    if shared.refuses_to_remember(spec.footprint(shared.owners.cores()).whole, now) {
+        if spec.uses_cursors() {
             return Err(stream::retry_later(false));
         }
         return Err(Refusal::new(HttpCode::Busy, REMEMBERS_TOO_MUCH).response(refusal::come_back_later()));
     }
-    Ok(wanted)
+    Ok(spec)
 }
 
 /// Returns the limits and timeouts for `/socket` connections.

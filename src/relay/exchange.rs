@@ -14,23 +14,23 @@ use crate::protocol::shares::ACTIVITY;
 
 use crate::relay::Relay;
 use crate::relay::frames::message;
-use crate::relay::ingest::session_cap::{Answer, CapStep, Settlement};
+use crate::relay::ingest::session_cap::{CapStep, DeferredReply, OwedEvictions};
 use crate::relay::mail::{OwnerInput, RelayMail};
-use crate::relay::reader::fanout::Delivery;
+use crate::relay::reader::fanout::FanoutProgress;
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
-const SETTLEMENTS_PER_TURN: usize = 512;
+const EVICTION_STEPS_PER_TURN: usize = 512;
 
 impl Relay {
     /// Sends all queued outgoing messages in order. A message to this core is received at once.
-    pub(super) fn carry(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(super) fn send_outgoing(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((to, mut mail)) = self.sent.pop_front() {
             if self.cluster.is_some() {
                 let Some(local) = cluster::intercept(self, to, mail) else { continue };
                 mail = local;
             }
             match &mail {
-                _ if to == self.core => self.take(out, to, mail),
+                _ if to == self.core => self.receive(out, to, mail),
                 RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
                 // A reply, or a request of which a connection has at most one in flight, needs no capacity check.
                 RelayMail::Owner(_) => out.mail_ingest_reserved(to, mail),
@@ -41,9 +41,9 @@ impl Relay {
     }
 
     /// Sends the events that WebSocket clients have published to their owners.
-    pub(super) fn flush_live(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(super) fn flush_websocket_events(&mut self, out: &mut dyn Post<RelayMail>) {
         let (sent, mut bytes) = (&mut self.sent, 0);
-        self.ingest.flush_live(&self.shared, &mut |to, input| {
+        self.ingest.flush_websocket_events(&self.shared, &mut |to, input| {
             bytes += input.weight();
             sent.push_back((to, RelayMail::Owner(input)));
         });
@@ -51,21 +51,21 @@ impl Relay {
         if bytes > 0 && self.cluster.is_none() {
             out.outbox().admitted(ACTIVITY.group, bytes);
         }
-        self.carry(out);
+        self.send_outgoing(out);
     }
 
     /// Receives a message from any core. A message for the reader is queued after earlier ones.
-    pub(super) fn take(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
+    pub(super) fn receive(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
         if mail.is_for_reader() {
             self.inflow.push(from, mail);
-            self.take_in(out);
+            self.process_reader_queue(out);
         } else {
-            self.act_on(out, from, mail);
+            self.dispatch(out, from, mail);
         }
     }
 
     /// Handles queued messages for the reader until this iteration's budget is spent.
-    pub(super) fn take_in(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(super) fn process_reader_queue(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((from, mail, slice)) = self.inflow.take() {
             let bytes = mail.weight();
             match mail {
@@ -76,7 +76,7 @@ impl Relay {
                     return;
                 }
                 RelayMail::Fanout(fanout) => {
-                    if self.reader.fan_out(out.outbox(), &fanout, slice) == Delivery::Begun {
+                    if self.reader.fan_out(out.outbox(), &fanout, slice) == FanoutProgress::Partial {
                         self.inflow.put_back(from, RelayMail::Fanout(fanout));
                         return;
                     }
@@ -86,26 +86,26 @@ impl Relay {
                     if let RelayMail::Page(page) = &mail {
                         slice.spend(page.items.len());
                     }
-                    self.act_on(out, from, mail);
+                    self.dispatch(out, from, mail);
                 }
             }
             self.inflow.deal(bytes);
         }
     }
 
-    fn act_on(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
+    fn dispatch(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
         match mail {
             RelayMail::Owner(input) => self.owner.push(from, input),
             RelayMail::Fanout(_) => debug_assert!(false, "taken in slice by slice"),
             RelayMail::Admitted { receipt, owed } => match self.ingest.admitted(from, receipt, owed) {
                 // A POST that requires no eviction does not wait for the evictions of others.
-                Some(Settlement { owed: 0, answer: Some(answer) }) => self.answer(out.outbox(), answer),
+                Some(OwedEvictions { owed: 0, answer: Some(answer) }) => self.send_reply(out.outbox(), answer),
                 Some(settlement) => self.session_cap.push(settlement),
                 None => {}
             },
             RelayMail::Registered { sub, arrival } => {
                 self.reader.on_registered(out.out().now(), from, sub, arrival);
-                self.answer_registered(out.outbox());
+                self.confirm_subscriptions(out.outbox());
             }
             RelayMail::Page(page) if page.sub.is_history() => {
                 if let Some(cursor) = page.next {
@@ -124,7 +124,7 @@ impl Relay {
                 if let Some((id, code, detail)) = refused {
                     self.reader.push_frame(out.outbox(), conn, &message::event_error(Some(&id), code, detail));
                 }
-                self.answered(out.outbox(), conn);
+                self.resume_after_reply(out.outbox(), conn);
             }
             RelayMail::Evict { tick, cause } => {
                 let done = self.owner.evict_oldest_if(tick, cause);
@@ -135,21 +135,21 @@ impl Relay {
                 self.session_cap.evicted(&self.shared, done);
             }
             RelayMail::Cluster(mail) => cluster::on_mail(self, out.outbox(), *mail),
-            RelayMail::Gather(ask) => self.lists.on_asked(from, ask),
+            RelayMail::Gather(ask) => self.lists.on_request(from, ask),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {
-                    self.answer(out.outbox(), answer);
+                    self.send_reply(out.outbox(), answer);
                 }
             }
         }
     }
 
     /// Evicts sessions to enforce `AEP_MAX_SESSIONS`, and sends the responses that waited for those evictions.
-    pub(super) fn settle_sessions(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some(settlement) = self.ingest.take_live_settlement() {
+    pub(super) fn enforce_session_limit(&mut self, out: &mut dyn Post<RelayMail>) {
+        while let Some(settlement) = self.ingest.take_websocket_evictions() {
             self.session_cap.push(settlement);
         }
-        for _ in 0..SETTLEMENTS_PER_TURN {
+        for _ in 0..EVICTION_STEPS_PER_TURN {
             match self.session_cap.step(&self.shared) {
                 Some(CapStep::Evict(core, tick)) if core == self.core => {
                     let done = self.owner.evict_oldest_if(tick, EvictionCause::Sessions);
@@ -158,38 +158,38 @@ impl Relay {
                 Some(CapStep::Evict(core, tick)) => {
                     self.sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Sessions }));
                 }
-                Some(CapStep::Answer(answer)) => self.answer(out.outbox(), answer),
+                Some(CapStep::Answer(answer)) => self.send_reply(out.outbox(), answer),
                 None => return,
             }
         }
     }
 
-    fn answer(&mut self, out: &mut dyn Outbox, answer: Answer) {
+    fn send_reply(&mut self, out: &mut dyn Outbox, answer: DeferredReply) {
         match answer {
-            Answer::Response(conn, response) => out.respond(conn, response),
-            Answer::Frame(conn, frame) => {
+            DeferredReply::Response(conn, response) => out.respond(conn, response),
+            DeferredReply::Frame(conn, frame) => {
                 self.reader.push_frame(out, conn, &frame);
-                self.answered(out, conn);
+                self.resume_after_reply(out, conn);
             }
         }
     }
 
     /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued.
-    fn answered(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        if self.parties.answered(conn) {
+    fn resume_after_reply(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        if self.parties.take_awaiting(conn) {
             out.resume(conn);
         }
     }
 
     /// Confirms the subscriptions that all owners have registered, and starts delivery.
-    fn answer_registered(&mut self, out: &mut dyn Outbox) {
+    fn confirm_subscriptions(&mut self, out: &mut dyn Outbox) {
         while let Some(sub) = self.reader.take_registered() {
             let Some(subscription) = self.reader.subscriptions().get(sub) else { continue };
             let conn = subscription.conn();
             match subscription.id() {
                 Some(id) => {
                     let subscribed = message::subscribed(id);
-                    self.answer(out, Answer::Frame(conn, subscribed));
+                    self.send_reply(out, DeferredReply::Frame(conn, subscribed));
                 }
                 None => {
                     let interval = self.shared.limits.heartbeat_interval;

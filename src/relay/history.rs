@@ -17,8 +17,8 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing};
 use crate::relay::mail::page::{Cursor, HistorySource, PageMemory, PageRequest, ReplayPhase};
-use crate::relay::mail::{OwnerInput, RelayMail, Sent, SubRef};
-use crate::relay::stream::{self, AskBounds};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::stream::{self, SubscriptionLimits};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{self, ObjectWriter};
 use crate::wire::url::Target;
@@ -56,7 +56,7 @@ impl HistoryRequest {
     /// Parses the query string and applies the token's grants.
     pub(super) fn parse(
         target: Target<'_>,
-        bounds: AskBounds,
+        bounds: SubscriptionLimits,
         principal: Option<&Principal>,
     ) -> Result<Self, Response> {
         let parameter = |name| target.first_lossy(name).filter(|value| !value.is_empty());
@@ -182,7 +182,7 @@ impl HistoryRequests {
     pub(super) fn start(
         &mut self,
         out: &mut dyn Outbox,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         owners: &Owners,
         timeline: &Arc<CursorTimeline>,
     ) {
@@ -210,7 +210,7 @@ impl HistoryRequests {
     pub(super) fn on_page(
         &mut self,
         out: &mut dyn Outbox,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         owner: CoreId,
         sub: SubRef,
         cursor: Cursor,
@@ -228,7 +228,7 @@ impl HistoryRequests {
     }
 }
 
-fn send(sent: &mut Sent, owner: CoreId, sub: SubRef, request: &HistoryRequest, cursor: Cursor) {
+fn send(sent: &mut RelayMailQueue, owner: CoreId, sub: SubRef, request: &HistoryRequest, cursor: Cursor) {
     let request = PageRequest { sub, filter: Arc::clone(&request.filter), cursor, memory: PageMemory::default() };
     sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(Box::new(request)))));
 }

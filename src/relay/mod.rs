@@ -6,7 +6,7 @@
 //! - [`owner`] orders and buffers the events of this core's sessions.
 //! - [`reader`] delivers events to this core's consumers.
 //!
-//! The components communicate only through a FIFO message queue ([`Sent`]), so the same code works whether they are on
+//! The components communicate only through a FIFO message queue ([`RelayMailQueue`]), so the same code works whether they are on
 //! one core or on different cores. The [`party`] module keeps the state of WebSocket clients.
 //!
 //! This file implements [`Protocol`]. To publish an event, `on_turn` parses it, sends it to the core that owns its
@@ -68,22 +68,22 @@ use crate::relay::exchange::cluster::{self, CoreCluster};
 use crate::relay::frames::discovery;
 use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::Allowances;
-use crate::relay::ingest::session_cap::{SessionCap, Settlement};
-use crate::relay::ingest::{Ingest, Parsed};
+use crate::relay::ingest::session_cap::{OwedEvictions, SessionCap};
+use crate::relay::ingest::{Ingest, PostParseOutcome};
 pub use crate::relay::mail::RelayMail;
 // Exported for `benches/buffer.rs`.
-use crate::relay::mail::Sent;
+use crate::relay::mail::RelayMailQueue;
 use crate::relay::owner::Owner;
 #[doc(hidden)]
 pub use crate::relay::owner::directory::Directory;
 use crate::relay::party::parties::Parties;
-use crate::relay::party::roster::{Asker, ConnectionLists};
-use crate::relay::party::socket::{self, LargeMessage};
+use crate::relay::party::roster::{ConnectionLists, ListRequest};
+use crate::relay::party::socket::{self, DeferredMessage};
 use crate::relay::reader::Reader;
 use crate::relay::reader::consumers::REASON_SHUTDOWN;
-use crate::relay::reader::told;
+use crate::relay::reader::describe;
 pub use crate::relay::shared::Shared;
-use crate::relay::stream::AskBounds;
+use crate::relay::stream::SubscriptionLimits;
 
 /// The activity relay of one core.
 #[derive(Debug)]
@@ -107,14 +107,14 @@ pub struct Relay {
     principals: ByConn<Arc<Principal>>,
     lists: ConnectionLists,
     histories: HistoryRequests,
-    sent: Sent,
+    sent: RelayMailQueue,
     /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
     /// arrived, so that the owners know of every claim that the senders can have seen.
-    commands: Sent,
+    commands: RelayMailQueue,
     /// Large WebSocket messages, and throttled events that are now due, in the order in which they will be parsed.
-    messages: VecDeque<LargeMessage>,
+    deferred: VecDeque<DeferredMessage>,
     /// Events that wait for their principal's rate limit, at most one per WebSocket.
-    throttled: BTreeMap<ConnId, LargeMessage>,
+    throttled: BTreeMap<ConnId, DeferredMessage>,
     /// WebSockets that are not being read because of backpressure.
     parked: Vec<ConnId>,
     /// `None` outside a cluster.
@@ -140,9 +140,9 @@ impl Relay {
             parties: Parties::new(Arc::clone(&shared), Arc::clone(&metrics)),
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
-            sent: Sent::new(),
-            commands: Sent::new(),
-            messages: VecDeque::new(),
+            sent: RelayMailQueue::new(),
+            commands: RelayMailQueue::new(),
+            deferred: VecDeque::new(),
             throttled: BTreeMap::new(),
             parked: Vec::new(),
             principals: ByConn::default(),
@@ -167,8 +167,8 @@ impl Relay {
     }
 
     /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
-    fn parse(&mut self, out: &mut dyn Outbox) {
-        let Parsed { refused, empty, largest } = self.ingest.parse(&self.shared, &mut self.parser);
+    fn parse_posts(&mut self, out: &mut dyn Outbox) {
+        let PostParseOutcome { refused, empty, largest } = self.ingest.parse(&self.shared, &mut self.parser);
         self.inflow.deal(largest);
         for conn in empty {
             out.respond(conn, ingest::accepted_response(0));
@@ -197,9 +197,9 @@ fn serve(
         ActivityEndpoint::Publish => endpoints::publish(relay.shared.limits.body_bytes_max, request.head),
         // The response begins once every owner has registered the subscription.
         ActivityEndpoint::Stream => match endpoints::subscription(&relay.shared, out.out().now(), request, principal) {
-            Ok(wanted) => {
+            Ok(spec) => {
                 relay.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
-                cluster::subscribe(relay, out.outbox(), conn, wanted);
+                cluster::subscribe(relay, out.outbox(), conn, spec);
                 Verdict::Later
             }
             Err(response) => Verdict::Respond(response),
@@ -218,7 +218,7 @@ fn serve(
         },
         // The response is sent once every core has listed its connections.
         ActivityEndpoint::Connections => {
-            relay.lists.ask(conn, Asker::Connections, None);
+            relay.lists.ask(conn, ListRequest::Connections, None);
             Verdict::Later
         }
     }
@@ -274,7 +274,11 @@ impl Protocol for Relay {
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         self.principals.remove(conn);
-        match HistoryRequest::parse(request.target, AskBounds::of(&self.shared.limits), principal.map(Arc::as_ref)) {
+        match HistoryRequest::parse(
+            request.target,
+            SubscriptionLimits::of(&self.shared.limits),
+            principal.map(Arc::as_ref),
+        ) {
             Ok(request) => {
                 cluster::ask_history(self, conn, request);
                 Verdict::Later
@@ -298,13 +302,13 @@ impl Protocol for Relay {
         if let Some(consumer) = self.reader.subscriptions().consumer(conn) {
             members.number("subscriptions", consumer.subs().len() as u64);
             if in_full {
-                members.raw("subscribed", &told::subscriptions(self.reader.consumers(), conn));
+                members.raw("subscribed", &describe::subscriptions(self.reader.consumers(), conn));
             }
         }
     }
 
-    fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        self.owner.sessions(looks, take);
+    fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+        self.owner.sessions(count_max, take);
     }
 
     fn session(&self, name: &str) -> Option<Vec<u8>> {
@@ -336,7 +340,8 @@ impl Protocol for Relay {
         self.parser = Parser::with_strictness(shared.fingerprinter.clone(), limits.strict_validation);
         // A lower session limit requires evictions now. Every core schedules them, because a core that still uses the
         // old limit schedules none for the sessions that it creates.
-        self.session_cap.push(Settlement { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
+        self.session_cap
+            .push(OwedEvictions { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
         self.set_shared(shared);
     }
 
@@ -347,14 +352,14 @@ impl Protocol for Relay {
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
-        self.hear(out, conn, message)
+        self.handle_message(out, conn, message)
     }
 
     fn on_alarm(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
         if self.parties.get(conn).is_some_and(|party| party.hello.is_none()) {
-            socket::refuse_hello(out.outbox(), conn, socket::TOO_LATE);
+            socket::refuse_hello(out.outbox(), conn, socket::HELLO_TIMEOUT);
         } else {
-            self.messages.extend(self.throttled.remove(&conn));
+            self.deferred.extend(self.throttled.remove(&conn));
         }
     }
 
@@ -363,7 +368,7 @@ impl Protocol for Relay {
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.reader.cut(out.outbox(), conn);
+        self.reader.disconnect_slow(out.outbox(), conn);
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, _ending: Ending) {
@@ -382,7 +387,7 @@ impl Protocol for Relay {
     }
 
     fn on_drain(&mut self, _out: &mut dyn Post<RelayMail>) {
-        self.messages.extend(std::mem::take(&mut self.throttled).into_values());
+        self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
         self.reader.on_drain(&mut self.sent);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_drain();
@@ -390,8 +395,8 @@ impl Protocol for Relay {
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
-        self.take(out, from, mail);
-        self.tell_undone(out.outbox());
+        self.receive(out, from, mail);
+        self.report_backlog(out.outbox());
     }
 
     fn on_extra_mail(&mut self, out: &mut dyn Post<RelayMail>, _from: CoreId, mail: ExtraMail) {
@@ -403,56 +408,59 @@ impl Protocol for Relay {
     fn on_turn(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         self.allowances.begin_turn();
         let feeds_on = self.cluster.is_some() && cluster::on_turn(self, out) == Work::Left;
-        self.take_in(out);
+        self.process_reader_queue(out);
         if !self.inflow.had_large() {
-            self.read_messages(out);
+            self.parse_deferred_message(out);
         }
         if !self.inflow.had_large() {
-            self.parse(out.outbox());
+            self.parse_posts(out.outbox());
         }
         // Subscriptions must reach the owners before events that were read after them.
-        self.carry(out);
-        self.hand_over(out);
-        self.flush_live(out);
+        self.send_outgoing(out);
+        self.send_posts(out);
+        self.flush_websocket_events(out);
         self.sent.append(&mut self.commands);
         let subscriptions =
             |conn| self.reader.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subs().len());
-        self.lists.go_on(&mut self.sent, &self.parties, &subscriptions);
+        self.lists.advance(&mut self.sent, &self.parties, &subscriptions);
         if self.histories.can_start() {
             self.histories.start(out.outbox(), &mut self.sent, &self.shared.owners, self.owner.timeline());
         }
-        self.carry(out);
+        self.send_outgoing(out);
         if !self.inflow.had_large() {
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
             self.inflow.deal(largest);
         }
-        self.carry(out);
-        self.reader.settle_all(out.outbox());
+        self.send_outgoing(out);
+        self.reader.flush_classes(out.outbox());
         self.reader.send_heartbeats(out.outbox(), &mut self.sent);
-        while let Some(conn) = self.reader.take_cut() {
+        while let Some(conn) = self.reader.take_disconnected() {
             self.on_client_disconnected(out, conn);
-            self.parties.on_cut(conn);
+            self.parties.on_disconnecting(conn);
         }
-        self.flush_live(out);
+        self.flush_websocket_events(out);
         self.parties.end_claims(&mut self.sent);
-        self.settle_sessions(out);
-        self.carry(out);
+        self.enforce_session_limit(out);
+        self.send_outgoing(out);
         self.inflow.begin_turn();
-        self.tell_undone(out.outbox());
-        self.release(out);
-        let reads_on = !self.inflow.is_empty() || !self.messages.is_empty() || self.ingest.has_jobs();
+        self.report_backlog(out.outbox());
+        self.resume_parked(out);
+        let reads_on = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_jobs();
         let roles_go_on = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start();
         if feeds_on || reads_on || roles_go_on || self.lists.has_work() || !self.parties.is_idle() {
             return Work::Left;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
         let waits = self.ingest.has_ready() || !self.parked.is_empty();
-        if waits && self.room(out) == Admits::Everything { Work::Left } else { Work::Idle }
+        if waits && self.websocket_capacity(out) == Admits::Everything { Work::Left } else { Work::Idle }
     }
 
     fn who(&self, conn: ConnId) -> Who {
         let hello = self.parties.get(conn).and_then(|party| party.hello.as_ref());
-        Who { agent: hello.and_then(|hello| hello.agent()), filter: told::first_filter(self.reader.consumers(), conn) }
+        Who {
+            agent: hello.and_then(|hello| hello.agent()),
+            filter: describe::first_filter(self.reader.consumers(), conn),
+        }
     }
 
     fn is_quiescent(&self) -> bool {
@@ -464,7 +472,7 @@ impl Protocol for Relay {
             && self.histories.is_idle()
             && self.reader.is_idle()
             && self.parties.is_idle()
-            && self.messages.is_empty()
+            && self.deferred.is_empty()
             && self.throttled.is_empty()
             && self.sent.is_empty()
             && self.commands.is_empty()
@@ -477,7 +485,7 @@ impl Protocol for Relay {
 
     /// Closes streams and WebSockets for shutdown, a limited number per call.
     fn on_goodbye(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
-        if self.reader.say_goodbye(out.outbox()) == Work::Left {
+        if self.reader.close_for_shutdown(out.outbox()) == Work::Left {
             return Work::Left;
         }
         for (conn, _) in self.parties.all().iter().filter(|(_, party)| party.hello.is_none()) {

@@ -18,19 +18,19 @@ use super::filter::{Filter, FilterFault};
 use crate::protocol::refusal::Refusal;
 use crate::relay::frames::cursor;
 use crate::relay::mail::page::Asked;
-use crate::relay::reader::consumers::{REASON_SHUTDOWN, Wanted, retry_ms};
-use crate::relay::reader::subscription::From;
+use crate::relay::reader::consumers::{REASON_SHUTDOWN, SubscriptionSpec, retry_ms};
+use crate::relay::reader::subscription::SubscriptionStart;
 
 /// Limits on the size of a subscription request.
 #[derive(Debug, Clone, Copy)]
-pub struct AskBounds {
+pub struct SubscriptionLimits {
     /// Maximum values in a filter.
     pub filter_scalars_max: usize,
     /// Maximum resume positions.
     pub from_positions_max: usize,
 }
 
-impl AskBounds {
+impl SubscriptionLimits {
     #[must_use]
     pub fn of(limits: &Limits) -> Self {
         Self { filter_scalars_max: limits.filter_scalars_max, from_positions_max: limits.from_positions_max }
@@ -41,7 +41,11 @@ impl AskBounds {
 ///
 /// # Errors
 /// `filter`, `cursor` or `from` is invalid. They are checked in that order.
-pub fn wanted(target: Target<'_>, last_event_id: Option<&[u8]>, bounds: AskBounds) -> Result<Wanted, Refusal<Code>> {
+pub fn parse_subscription(
+    target: Target<'_>,
+    last_event_id: Option<&[u8]>,
+    bounds: SubscriptionLimits,
+) -> Result<SubscriptionSpec, Refusal<Code>> {
     let parameter = |name| target.first_lossy(name).filter(|value| !value.is_empty());
     let filter_text = parameter("filter");
     let filter = filter_text.as_ref().map_or(Ok(Filter::everything()), |text| filter(text.as_bytes(), bounds))?;
@@ -52,26 +56,27 @@ pub fn wanted(target: Target<'_>, last_event_id: Option<&[u8]>, bounds: AskBound
         (Some(_), Some(_)) => return Err(Refusal::new(Code::InvalidFrom, CURSOR_WITH_FROM)),
         (Some(cursor), None) => {
             let (text, rule) = last_event_id.map_or((cursor.as_bytes(), CURSOR_RULE), |id| (id, LAST_EVENT_ID_RULE));
-            From::Cursor(CursorStart::parse(text).ok_or_else(|| Refusal::new(Code::InvalidFrom, rule))?)
+            SubscriptionStart::Cursor(CursorStart::parse(text).ok_or_else(|| Refusal::new(Code::InvalidFrom, rule))?)
         }
         (None, Some(text)) => from(&text, bounds)?,
-        (None, None) => From::Now,
+        (None, None) => SubscriptionStart::Now,
     };
     let mut ignores_last_event_id = false;
-    if from == From::Now || from == From::Positions(Vec::new()) {
+    if from == SubscriptionStart::Now || from == SubscriptionStart::Positions(Vec::new()) {
         match last_event_id.map(position_of) {
-            Some(Some(asked)) => from = From::Positions(vec![asked]),
+            Some(Some(asked)) => from = SubscriptionStart::Positions(vec![asked]),
             unusable => ignores_last_event_id = unusable.is_some(),
         }
     }
     // A replay-only stream includes the history of the one session that its filter names.
-    if let (false, From::Positions(asked), Some([session])) = (live, &mut from, filter.texts(Attribute::Session))
+    if let (false, SubscriptionStart::Positions(asked), Some([session])) =
+        (live, &mut from, filter.texts(Attribute::Session))
         && filter_text.is_some_and(|text| has_session_string(&text))
         && asked.iter().all(|asked| asked.session != *session)
     {
         asked.push(Asked { session: Arc::clone(session), position: None });
     }
-    Ok(Wanted { filter, ceiling, from, live, id: None, ignores_last_event_id })
+    Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id })
 }
 
 /// Returns whether a `/stream` request asks for cursors.
@@ -98,7 +103,7 @@ fn has_session_string(filter: &str) -> bool {
 ///
 /// # Errors
 /// `invalid-filter`, or `limit-exceeded` naming the limit.
-pub fn filter(text: &[u8], bounds: AskBounds) -> Result<Filter, Refusal<Code>> {
+pub fn filter(text: &[u8], bounds: SubscriptionLimits) -> Result<Filter, Refusal<Code>> {
     Filter::parse(text, bounds.filter_scalars_max).map_err(|fault| match fault {
         FilterFault::Invalid(detail) => Refusal::new(Code::InvalidFilter, detail),
         FilterFault::TooManyScalars { max } => {
@@ -114,9 +119,9 @@ pub fn capture(level: &str) -> Capture {
 }
 
 /// Parses the `from` parameter: the word `all`, or a JSON array of positions.
-fn from(text: &str, bounds: AskBounds) -> Result<From, Refusal<Code>> {
+fn from(text: &str, bounds: SubscriptionLimits) -> Result<SubscriptionStart, Refusal<Code>> {
     if text == "all" {
-        return Ok(From::All);
+        return Ok(SubscriptionStart::All);
     }
     let document = json::scan(text.as_bytes()).map_err(|fault| {
         let detail: Cow<'static, str> = match text.trim_ascii_start().bytes().next() {
@@ -133,7 +138,7 @@ fn from(text: &str, bounds: AskBounds) -> Result<From, Refusal<Code>> {
 ///
 /// # Errors
 /// `invalid-from` naming the rule, or `limit-exceeded` naming `AEP_MAX_FROM`.
-pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Code>> {
+pub fn positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<SubscriptionStart, Refusal<Code>> {
     let invalid = |rule: &'static str| Refusal::new(Code::InvalidFrom, rule);
     if value.kind != Kind::Array {
         return Err(invalid(FROM_RULE));
@@ -168,7 +173,7 @@ pub fn positions(value: Value<'_>, bounds: AskBounds) -> Result<From, Refusal<Co
             }
         }
     }
-    Ok(From::Positions(asked))
+    Ok(SubscriptionStart::Positions(asked))
 }
 
 /// The range over which refused cursor streams are told to retry.
@@ -201,10 +206,10 @@ fn position_of(field: &[u8]) -> Option<Asked> {
 mod tests {
     use super::*;
 
-    const BOUNDS: AskBounds = AskBounds { filter_scalars_max: 4, from_positions_max: 2 };
+    const BOUNDS: SubscriptionLimits = SubscriptionLimits { filter_scalars_max: 4, from_positions_max: 2 };
 
-    fn ask(query: &str, last_event_id: Option<&[u8]>) -> Result<Wanted, Refusal<Code>> {
-        wanted(Target { path: "/stream", query }, last_event_id, BOUNDS)
+    fn ask(query: &str, last_event_id: Option<&[u8]>) -> Result<SubscriptionSpec, Refusal<Code>> {
+        parse_subscription(Target { path: "/stream", query }, last_event_id, BOUNDS)
     }
 
     fn asked(session: &str, epoch: u64, seq: u64) -> Asked {
@@ -231,22 +236,22 @@ mod tests {
 
     #[test]
     fn from_wins_over_last_event_id_and_the_first_of_a_repeated_parameter_counts() {
-        let wanted = ask("from=&live=1", Some(b"s:0:5")).unwrap();
-        assert_eq!(wanted.from, From::Positions(vec![asked("s", 0, 5)]));
-        assert!(wanted.live);
-        let wanted = ask("from=all&from=x&live=0&nobody=%zz", Some(b"s:0:5")).unwrap();
-        assert_eq!(wanted.from, From::All);
-        assert!(!wanted.live);
+        let spec = ask("from=&live=1", Some(b"s:0:5")).unwrap();
+        assert_eq!(spec.from, SubscriptionStart::Positions(vec![asked("s", 0, 5)]));
+        assert!(spec.live);
+        let spec = ask("from=all&from=x&live=0&nobody=%zz", Some(b"s:0:5")).unwrap();
+        assert_eq!(spec.from, SubscriptionStart::All);
+        assert!(!spec.live);
     }
 
     #[test]
     fn a_session_named_twice_means_its_lower_position() {
         let query = r#"from=[{"session":"s","seq":7,"x":[]},{"session":"s","epoch":0,"seq":3}]"#;
-        assert_eq!(ask(query, None).unwrap().from, From::Positions(vec![asked("s", 0, 3)]));
+        assert_eq!(ask(query, None).unwrap().from, SubscriptionStart::Positions(vec![asked("s", 0, 3)]));
     }
 
     #[test]
-    fn a_fault_of_from_says_what_is_expected() {
+    fn an_invalid_from_reports_the_expected_form() {
         for (query, detail) in [
             ("from=s1:0:1", FROM_RULE),
             ("from=everything", FROM_RULE),
@@ -260,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_has_its_code() {
+    fn each_invalid_query_gets_its_error_code() {
         for (query, code) in [
             ("filter=%7", Code::InvalidFilter),
             ("filter=[]", Code::InvalidFilter),

@@ -21,7 +21,7 @@ use crate::protocol::shares::ACTIVITY;
 use crate::relay::event::Event;
 use crate::relay::history::HistoryRequest;
 use crate::relay::ingest::event_too_large;
-use crate::relay::ingest::session_cap::Settlement;
+use crate::relay::ingest::session_cap::OwedEvictions;
 use crate::relay::mail::cluster::{
     ByteCharge, ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, FeedItem, HandoverResult, ReadFence,
     RosterFilter, RosterQuery,
@@ -30,7 +30,7 @@ use crate::relay::mail::list::List;
 use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
 use crate::relay::owner::{self, cold};
 use crate::relay::party::parties::Parties;
-use crate::relay::reader::consumers::Wanted;
+use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::reader::subscription;
 use crate::relay::shared::Shared;
 use crate::relay::{Relay, stream};
@@ -45,7 +45,7 @@ const OWNER_KEYS: (u64, u64) = (u64::from_be_bytes(*b"aep-rela"), u64::from_be_b
 /// A request that must see every event that any relay has accepted.
 #[derive(Debug)]
 enum FencedRequest {
-    Subscription(Wanted),
+    Subscription(SubscriptionSpec),
     History(HistoryRequest),
 }
 
@@ -164,7 +164,7 @@ pub(super) fn intercept(relay: &mut Relay, to: CoreId, mail: RelayMail) -> Optio
         // Events from the stream have no publishing core, so their owner enforces the session limit.
         RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
             if owed > 0 {
-                relay.session_cap.push(Settlement { owed, answer: None });
+                relay.session_cap.push(OwedEvictions { owed, answer: None });
             }
         }
         other => return Some(other),
@@ -174,8 +174,8 @@ pub(super) fn intercept(relay: &mut Relay, to: CoreId, mail: RelayMail) -> Optio
 
 fn claim_details(parties: &Parties, conn: ConnId) -> ClaimDetails {
     let party = parties.get(conn);
-    let portion = party.and_then(|party| party.portion(List::Roster, || 0));
-    let members = portion.as_ref().and_then(|portion| portion.behind.strip_prefix(b","));
+    let template = party.and_then(|party| party.entry_template(List::Roster, || 0));
+    let members = template.as_ref().and_then(|template| template.suffix.strip_prefix(b","));
     ClaimDetails {
         members: format!("{{{}", String::from_utf8_lossy(members.unwrap_or(b"}"))).into(),
         client: party.and_then(|party| party.hello.as_ref()?.client()).cloned(),
@@ -190,15 +190,15 @@ pub(in crate::relay) fn restore_claims(relay: &Relay, conn: ConnId, sessions: Ve
 }
 
 /// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.
-pub(in crate::relay) fn subscribe(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, wanted: Wanted) {
+pub(in crate::relay) fn subscribe(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
     // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It waits
     // only on a relay that is behind, which would deliver old events as live ones.
-    let is_live_only = wanted.live && wanted.from == subscription::From::Now;
+    let is_live_only = spec.live && spec.from == subscription::SubscriptionStart::Now;
     let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Relaxed);
     if relay.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {
-        fence(relay, conn, FencedRequest::Subscription(wanted));
+        fence(relay, conn, FencedRequest::Subscription(spec));
     } else {
-        relay.reader.subscribe(out, &mut relay.sent, conn, wanted, relay.owner.timeline());
+        relay.reader.subscribe(out, &mut relay.sent, conn, spec, relay.owner.timeline());
     }
 }
 
@@ -249,8 +249,8 @@ pub(super) fn on_mail(relay: &mut Relay, out: &mut dyn Outbox, mail: ClusterMail
                     let is_draining = cluster.is_draining;
                     refuse(relay, out, conn, &request, is_draining);
                 }
-                Some((_, FencedRequest::Subscription(wanted))) => {
-                    relay.reader.subscribe(out, &mut relay.sent, conn, wanted, relay.owner.timeline());
+                Some((_, FencedRequest::Subscription(spec))) => {
+                    relay.reader.subscribe(out, &mut relay.sent, conn, spec, relay.owner.timeline());
                 }
                 Some((_, FencedRequest::History(request))) => relay.histories.push(conn, request),
                 None => {}
@@ -271,7 +271,7 @@ pub(super) fn on_mail(relay: &mut Relay, out: &mut dyn Outbox, mail: ClusterMail
             if let Some(frame) = frame {
                 relay.reader.push_frame(out, conn, &frame);
             }
-            relay.answered(out, conn);
+            relay.resume_after_reply(out, conn);
         }
         ClusterMail::ColdPage(reader, page) => owner::send_page(&relay.shared, &mut relay.sent, reader, page),
         ClusterMail::ColdMiss(request) => relay.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
@@ -311,10 +311,10 @@ fn hand_over(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, command: &Ev
 fn refuse(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, request: &FencedRequest, is_draining: bool) {
     if relay.parties.get(conn).is_some() {
         relay.reader.dismiss(out, conn);
-        relay.answered(out, conn);
+        relay.resume_after_reply(out, conn);
     } else {
         relay.reader.remove_consumer(out, &mut relay.sent, conn);
-        let uses_cursors = matches!(request, FencedRequest::Subscription(wanted) if wanted.uses_cursors());
+        let uses_cursors = matches!(request, FencedRequest::Subscription(spec) if spec.uses_cursors());
         out.respond(conn, if uses_cursors { stream::retry_later(is_draining) } else { unavailable() });
     }
 }
@@ -339,7 +339,7 @@ pub(in crate::relay) fn on_turn(relay: &mut Relay, out: &mut dyn Post<RelayMail>
     let work = apply_feed(relay, &mut cluster, out);
     let work = if cluster.dismissing.is_some() { Work::Left } else { work };
     let may_wait =
-        relay.ingest.has_jobs() || relay.ingest.has_ready() || !relay.parked.is_empty() || !relay.messages.is_empty();
+        relay.ingest.has_jobs() || relay.ingest.has_ready() || !relay.parked.is_empty() || !relay.deferred.is_empty();
     cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
     cluster.was_short.set(false);
     relay.cluster = Some(cluster);
@@ -348,7 +348,7 @@ pub(in crate::relay) fn on_turn(relay: &mut Relay, out: &mut dyn Post<RelayMail>
 
 /// Closes a limited number of streams and WebSockets, telling them to reconnect.
 fn dismiss_some(relay: &mut Relay, out: &mut dyn Outbox) -> Work {
-    relay.reader.settle_all(out);
+    relay.reader.flush_classes(out);
     let all = relay.reader.subscriptions();
     let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
     let work = if open.peek().is_some() { Work::Left } else { Work::Idle };

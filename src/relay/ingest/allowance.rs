@@ -23,7 +23,7 @@ const SWEEP_MIN: usize = 64;
 pub struct Allowances {
     /// The rate in bytes per second, and the burst size.
     bytes: u32,
-    drawn: HashMap<ConnId, TokenBucket>,
+    buckets: HashMap<ConnId, TokenBucket>,
     /// The table size at which full buckets are next removed.
     sweep_at: usize,
     next_at: Option<Deadline>,
@@ -34,7 +34,7 @@ impl Allowances {
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
-        Self { bytes, drawn: HashMap::new(), sweep_at: SWEEP_MIN, next_at: None }
+        Self { bytes, buckets: HashMap::new(), sweep_at: SWEEP_MIN, next_at: None }
     }
 
     /// Clears the retry deadline. Publishers that are still blocked set it again in this iteration.
@@ -49,14 +49,14 @@ impl Allowances {
     }
 
     /// Returns whether a connection may send an item of `bytes` bytes now, and charges its allowance if needed.
-    pub fn passes(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
+    pub fn try_admit(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         match admits {
             Admits::Everything => true,
             Admits::Nothing => false,
             Admits::Little => {
-                let covered = bytes <= self.bytes as usize && self.is_left(conn, now);
+                let covered = bytes <= self.bytes as usize && self.has_allowance(conn, now);
                 if covered {
-                    self.draw(conn, bytes, now);
+                    self.charge(conn, bytes, now);
                 }
                 covered
             }
@@ -64,9 +64,9 @@ impl Allowances {
     }
 
     /// Charges for an item that has already been accepted. Returns whether the connection may keep publishing.
-    pub fn goes_on(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
+    pub fn charge_accepted(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         if admits != Admits::Everything {
-            self.draw(conn, bytes, now);
+            self.charge(conn, bytes, now);
         }
         self.may_publish(admits, conn, now)
     }
@@ -75,14 +75,14 @@ impl Allowances {
     pub fn may_publish(&mut self, admits: Admits, conn: ConnId, now: Now) -> bool {
         match admits {
             Admits::Everything => true,
-            Admits::Little => self.is_left(conn, now),
+            Admits::Little => self.has_allowance(conn, now),
             Admits::Nothing => false,
         }
     }
 
     /// Returns whether the connection has some allowance left. If not, updates the retry deadline.
-    fn is_left(&mut self, conn: ConnId, now: Now) -> bool {
-        let Some(bucket) = self.drawn.get(&conn) else { return true };
+    fn has_allowance(&mut self, conn: ConnId, now: Now) -> bool {
+        let Some(bucket) = self.buckets.get(&conn) else { return true };
         let is_empty = bucket.is_empty(self.rate(), now);
         if is_empty {
             let at = bucket.has_one_at(self.rate());
@@ -91,14 +91,14 @@ impl Allowances {
         !is_empty
     }
 
-    fn draw(&mut self, conn: ConnId, bytes: usize, now: Now) {
+    fn charge(&mut self, conn: ConnId, bytes: usize, now: Now) {
         let rate = self.rate();
-        if self.drawn.len() >= self.sweep_at {
-            self.drawn.retain(|_, bucket| !bucket.is_full(rate, now));
-            self.sweep_at = SWEEP_MIN.max(2 * self.drawn.len());
+        if self.buckets.len() >= self.sweep_at {
+            self.buckets.retain(|_, bucket| !bucket.is_full(rate, now));
+            self.sweep_at = SWEEP_MIN.max(2 * self.buckets.len());
         }
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes);
-        self.drawn.entry(conn).or_default().take(bytes, rate, now);
+        self.buckets.entry(conn).or_default().take(bytes, rate, now);
     }
 
     const fn rate(&self) -> TokenRate {
@@ -118,39 +118,39 @@ mod tests {
     }
 
     #[test]
-    fn an_allowance_is_drawn_on_only_while_not_everything_is_admitted() {
+    fn an_allowance_is_charged_only_during_backpressure() {
         let mut allowances = Allowances::new(BYTES);
         for _ in 0..10 {
-            assert!(allowances.passes(Admits::Everything, conn(1), BYTES, NOW));
-            assert!(!allowances.passes(Admits::Nothing, conn(1), 1, NOW));
+            assert!(allowances.try_admit(Admits::Everything, conn(1), BYTES, NOW));
+            assert!(!allowances.try_admit(Admits::Nothing, conn(1), 1, NOW));
         }
-        assert!(allowances.drawn.is_empty());
-        assert!(!allowances.passes(Admits::Little, conn(1), BYTES + 1, NOW), "more than there ever is");
-        assert!(allowances.passes(Admits::Little, conn(1), BYTES, NOW));
-        assert!(!allowances.passes(Admits::Little, conn(1), 1, NOW));
-        assert!(allowances.passes(Admits::Little, conn(2), 1, NOW), "everybody has one of their own");
-        assert!(allowances.passes(Admits::Little, conn(1), 1, Now(NOW.0 + 1)), "time gives it back");
+        assert!(allowances.buckets.is_empty());
+        assert!(!allowances.try_admit(Admits::Little, conn(1), BYTES + 1, NOW), "more than there ever is");
+        assert!(allowances.try_admit(Admits::Little, conn(1), BYTES, NOW));
+        assert!(!allowances.try_admit(Admits::Little, conn(1), 1, NOW));
+        assert!(allowances.try_admit(Admits::Little, conn(2), 1, NOW), "everybody has one of their own");
+        assert!(allowances.try_admit(Admits::Little, conn(1), 1, Now(NOW.0 + 1)), "time gives it back");
         assert_eq!(allowances.next_at(), Some(Deadline(NOW.0 + 1)), "which is known before");
     }
 
     #[test]
-    fn what_has_gone_already_is_owed_once_at_most() {
+    fn an_accepted_item_costs_at_most_one_allowance() {
         let mut allowances = Allowances::new(BYTES);
-        assert!(allowances.goes_on(Admits::Little, conn(1), 1, NOW));
-        assert!(!allowances.goes_on(Admits::Little, conn(1), 100 * BYTES, NOW));
-        assert!(!allowances.is_left(conn(1), NOW));
-        assert!(allowances.is_left(conn(1), Now(NOW.0 + 2)));
-        assert!(!allowances.goes_on(Admits::Nothing, conn(2), 1, NOW));
-        assert!(allowances.goes_on(Admits::Everything, conn(2), 100 * BYTES, NOW));
+        assert!(allowances.charge_accepted(Admits::Little, conn(1), 1, NOW));
+        assert!(!allowances.charge_accepted(Admits::Little, conn(1), 100 * BYTES, NOW));
+        assert!(!allowances.has_allowance(conn(1), NOW));
+        assert!(allowances.has_allowance(conn(1), Now(NOW.0 + 2)));
+        assert!(!allowances.charge_accepted(Admits::Nothing, conn(2), 1, NOW));
+        assert!(allowances.charge_accepted(Admits::Everything, conn(2), 100 * BYTES, NOW));
     }
 
     #[test]
-    fn who_drew_nothing_lately_is_forgotten() {
+    fn full_buckets_are_removed_from_the_table() {
         let mut allowances = Allowances::new(BYTES);
         for slot in 0..10_000 {
             let now = Now(NOW.0 + u64::from(slot));
-            assert!(allowances.passes(Admits::Little, conn(slot), 100, now));
-            assert!(allowances.drawn.len() <= 2 * SWEEP_MIN + 400, "{}", allowances.drawn.len());
+            assert!(allowances.try_admit(Admits::Little, conn(slot), 100, now));
+            assert!(allowances.buckets.len() <= 2 * SWEEP_MIN + 400, "{}", allowances.buckets.len());
         }
     }
 }

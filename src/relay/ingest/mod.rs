@@ -2,9 +2,9 @@
 //!
 //! A POST is accepted or refused as a whole:
 //!
-//! 1. As a [`Job`], its lines are counted and then parsed. Jobs are parsed in slices, round-robin, so that a large body
+//! 1. As a [`ParsingPost`], its lines are counted and then parsed. Jobs are parsed in slices, round-robin, so that a large body
 //!    does not block other clients.
-//! 2. Once it is [`Ready`], its batches are sent to the owners, also round-robin, as backpressure allows.
+//! 2. Once it is [`ValidatedPost`], its batches are sent to the owners, also round-robin, as backpressure allows.
 //! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
 //!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
 //!
@@ -15,8 +15,8 @@
 //! connection closes.
 
 pub mod allowance;
+pub mod backpressure;
 mod batches;
-pub mod publishing;
 pub mod session_cap;
 
 use std::collections::{HashMap, VecDeque};
@@ -35,7 +35,7 @@ use super::error::Code;
 use super::event::{Event, EventFault, Parser, Scope, SlicedParse};
 use crate::protocol::refusal::Refusal;
 use crate::relay::ingest::batches::Batches;
-use crate::relay::ingest::session_cap::{Answer, Settlement};
+use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions};
 use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt};
 use crate::relay::shared::Shared;
@@ -53,7 +53,7 @@ pub type Offer<'a> = dyn FnMut(ConnId, CoreId, Box<OwnedBatch>) -> Option<Box<Ow
 
 /// A POST being parsed.
 #[derive(Debug)]
-struct Job {
+struct ParsingPost {
     number: u64,
     conn: ConnId,
     kind: BodyKind,
@@ -70,7 +70,7 @@ struct Job {
 
 /// A validated POST with batches left to send.
 #[derive(Debug)]
-struct Ready {
+struct ValidatedPost {
     conn: ConnId,
     batches: Batches,
 }
@@ -86,7 +86,7 @@ struct WaitingPost {
 
 /// The outcome of one call to [`Ingest::parse`].
 #[derive(Debug)]
-pub struct Parsed {
+pub struct PostParseOutcome {
     /// The error responses for invalid bodies.
     pub refused: Vec<(ConnId, Code, Response)>,
     /// Connections whose NDJSON body contained no event.
@@ -98,15 +98,15 @@ pub struct Parsed {
 /// The events that one core has received and that their owners have not acknowledged yet.
 #[derive(Debug)]
 pub struct Ingest {
-    jobs: VecDeque<Job>,
-    ready: VecDeque<Ready>,
+    jobs: VecDeque<ParsingPost>,
+    ready: VecDeque<ValidatedPost>,
     next_job: u64,
     /// By job number.
     waiting: HashMap<u64, WaitingPost>,
     /// WebSocket events that have not been sent yet.
-    live: Batches,
+    websocket_events: Batches,
     /// Tracks the unacknowledged batches of WebSocket events.
-    barrier: Barrier<Settlement>,
+    barrier: Barrier<OwedEvictions>,
     /// The largest event that the cluster can store. Unlimited outside a cluster.
     event_bytes_max: usize,
 }
@@ -119,7 +119,7 @@ impl Ingest {
             ready: VecDeque::new(),
             next_job: 0,
             waiting: HashMap::new(),
-            live: Batches::new(cores),
+            websocket_events: Batches::new(cores),
             barrier: Barrier::new(cores),
             event_bytes_max: usize::MAX,
         }
@@ -131,7 +131,7 @@ impl Ingest {
         self.jobs.is_empty()
             && self.ready.is_empty()
             && self.waiting.is_empty()
-            && self.live.is_empty()
+            && self.websocket_events.is_empty()
             && self.barrier.is_idle()
     }
 
@@ -149,8 +149,8 @@ impl Ingest {
 
     /// Returns the bytes of the WebSocket events that have not been sent yet.
     #[must_use]
-    pub fn live_bytes(&self) -> usize {
-        self.live.bytes()
+    pub fn websocket_bytes(&self) -> usize {
+        self.websocket_events.bytes()
     }
 
     /// Returns the size above which an event is refused.
@@ -187,7 +187,7 @@ impl Ingest {
     ) {
         let number = self.next_job;
         self.next_job += 1;
-        self.jobs.push_back(Job {
+        self.jobs.push_back(ParsingPost {
             number,
             conn,
             kind,
@@ -201,7 +201,7 @@ impl Ingest {
     }
 
     /// Parses queued bodies until this iteration's budget is spent.
-    pub fn parse(&mut self, shared: &Shared, parser: &mut Parser) -> Parsed {
+    pub fn parse(&mut self, shared: &Shared, parser: &mut Parser) -> PostParseOutcome {
         let mut budget = PARSE_BYTES_PER_TURN;
         let (mut refused, mut empty, mut largest) = (Vec::new(), Vec::new(), 0);
         while budget > 0
@@ -220,7 +220,7 @@ impl Ingest {
                 Ok(Some(waiting)) => {
                     // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
                     self.waiting.insert(job.number, waiting);
-                    self.ready.push_back(Ready { conn: job.conn, batches: job.batches });
+                    self.ready.push_back(ValidatedPost { conn: job.conn, batches: job.batches });
                 }
                 Ok(None) => self.jobs.push_back(job),
                 Err(refusal) => {
@@ -231,12 +231,12 @@ impl Ingest {
                 }
             }
         }
-        Parsed { refused, empty, largest }
+        PostParseOutcome { refused, empty, largest }
     }
 
     /// Offers batches round-robin, until none is accepted in a full round or the budget is spent. A batch that `offer`
     /// returns stays first in its queue.
-    pub fn hand_over(&mut self, offer: &mut Offer<'_>) {
+    pub fn offer_batches(&mut self, offer: &mut Offer<'_>) {
         let mut refused = 0;
         for _ in 0..OFFERS_PER_TURN {
             if refused >= self.ready.len() {
@@ -253,10 +253,10 @@ impl Ingest {
 
     /// Handles an owner's acknowledgement of a batch that created `owed` sessions above the limit. After a POST's last
     /// batch, returns the evictions and the response that are due.
-    pub fn admitted(&mut self, owner: CoreId, receipt: Receipt, owed: usize) -> Option<Settlement> {
+    pub fn admitted(&mut self, owner: CoreId, receipt: Receipt, owed: usize) -> Option<OwedEvictions> {
         let Receipt::Post(job) = receipt else {
             self.barrier.acknowledged(usize::from(owner.0));
-            self.owe(owed);
+            self.schedule_evictions(owed);
             return None;
         };
         let waiting = self.waiting.get_mut(&job)?;
@@ -266,12 +266,12 @@ impl Ingest {
             return None;
         }
         let WaitingPost { conn, accepted, owed, .. } = self.waiting.remove(&job)?;
-        Some(Settlement { owed, answer: Some(Answer::Response(conn, accepted_response(accepted))) })
+        Some(OwedEvictions { owed, answer: Some(DeferredReply::Response(conn, accepted_response(accepted))) })
     }
 
     /// Schedules `owed` evictions for when all WebSocket events sent so far are buffered. Merging keeps the barrier
     /// small: besides one entry per waiting connection, there are at most two with evictions only.
-    fn owe(&mut self, owed: usize) {
+    fn schedule_evictions(&mut self, owed: usize) {
         if owed == 0 {
             return;
         }
@@ -283,44 +283,44 @@ impl Ingest {
             true
         });
         if !joined {
-            self.barrier.wait(Settlement { owed, answer: None });
+            self.barrier.wait(OwedEvictions { owed, answer: None });
         }
     }
 
     /// Schedules the evictions for a command that created `owed` sessions above the limit.
     pub fn command_admitted(&mut self, owed: usize) {
-        self.owe(owed);
+        self.schedule_evictions(owed);
     }
 
     /// Schedules a frame for when all WebSocket events sent so far are buffered and their evictions are done.
-    pub fn answer_behind_live(&mut self, conn: ConnId, frame: Vec<u8>) {
-        self.barrier.wait(Settlement { owed: 0, answer: Some(Answer::Frame(conn, frame)) });
+    pub fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
+        self.barrier.wait(OwedEvictions { owed: 0, answer: Some(DeferredReply::Frame(conn, frame)) });
     }
 
     /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
-    pub fn take_live_settlement(&mut self) -> Option<Settlement> {
+    pub fn take_websocket_evictions(&mut self) -> Option<OwedEvictions> {
         self.barrier.take()
     }
 
     /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
-    pub fn push_live(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
-        self.live.push(shared, event, claim);
+    pub fn push_websocket_event(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
+        self.websocket_events.push(shared, event, claim);
     }
 
     /// Passes the batches of WebSocket events to `take`.
-    pub fn flush_live(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
-        if self.live.is_empty() {
+    pub fn flush_websocket_events(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
+        if self.websocket_events.is_empty() {
             return;
         }
-        self.live.seal(shared, Receipt::Live);
-        for (owner, batch) in self.live.drain() {
+        self.websocket_events.seal(shared, Receipt::Live);
+        for (owner, batch) in self.websocket_events.drain() {
             self.barrier.hand_over(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
         }
     }
 }
 
-impl Job {
+impl ParsingPost {
     /// Continues counting the body's events. Returns whether the count is complete.
     fn count(&mut self, events_max: usize, budget: &mut usize) -> Result<bool, Refusal<Code>> {
         match self.lines.count(usize::MAX, budget) {
@@ -338,13 +338,13 @@ impl Job {
         }
     }
 
-    /// Continues parsing, and reports each line's size to `took`. Returns `Some` once the last line is validated.
+    /// Continues parsing, and reports each line's size to `on_line`. Returns `Some` once the last line is validated.
     fn parse(
         &mut self,
         shared: &Shared,
         parser: &mut Parser,
         budget: &mut usize,
-        took: &mut dyn FnMut(usize),
+        on_line: &mut dyn FnMut(usize),
     ) -> Result<Option<WaitingPost>, Refusal<Code>> {
         if !self.count(shared.limits.batch_events_max, budget)? {
             return Ok(None);
@@ -363,7 +363,7 @@ impl Job {
                     Err(fault) => Err(fault),
                 }
             };
-            took(line.len() + 1);
+            on_line(line.len() + 1);
             match parsed {
                 Ok(event) if event.scope() == Scope::Command => {
                     let detail = "commands cannot be sent by POST; send them over the WebSocket at /socket";
@@ -430,21 +430,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debts_join_those_before_them_and_no_answer() {
+    fn owed_evictions_merge_with_earlier_ones_but_not_with_a_reply() {
         let mut ingest = Ingest::new(1);
         ingest.barrier.hand_over(0);
         let conn = ConnId { slot: 1, generation: 0 };
-        ingest.owe(1);
-        ingest.owe(2);
-        ingest.owe(3);
-        ingest.answer_behind_live(conn, Vec::new());
-        ingest.owe(0);
-        ingest.owe(4);
-        assert_eq!(ingest.take_live_settlement(), None, "nothing is admitted");
+        ingest.schedule_evictions(1);
+        ingest.schedule_evictions(2);
+        ingest.schedule_evictions(3);
+        ingest.reply_after_websocket_events(conn, Vec::new());
+        ingest.schedule_evictions(0);
+        ingest.schedule_evictions(4);
+        assert_eq!(ingest.take_websocket_evictions(), None, "nothing is admitted");
         ingest.barrier.acknowledged(0);
-        let answer = Some(Answer::Frame(conn, Vec::new()));
+        let answer = Some(DeferredReply::Frame(conn, Vec::new()));
         for (owed, answer) in [(1, None), (5, None), (0, answer), (4, None)] {
-            assert_eq!(ingest.take_live_settlement(), Some(Settlement { owed, answer }));
+            assert_eq!(ingest.take_websocket_evictions(), Some(OwedEvictions { owed, answer }));
         }
         assert!(ingest.is_idle());
     }

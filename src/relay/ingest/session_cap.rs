@@ -22,7 +22,7 @@
 //! Invariants:
 //! - A core reserves at most one eviction at a time, and only while the request is in flight.
 //! - The evictions owed by all cores are never fewer than the sessions above the limit.
-//! - Responses are sent in the order of their [`Settlement`]s.
+//! - Responses are sent in the order of their [`OwedEvictions`]s.
 
 use std::collections::VecDeque;
 
@@ -32,7 +32,7 @@ use crate::relay::shared::Shared;
 
 /// A deferred reply to a client.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum DeferredReply {
     /// An HTTP response.
     Response(ConnId, Response),
     /// A WebSocket frame, after which reading from the connection resumes.
@@ -41,10 +41,10 @@ pub enum Answer {
 
 /// The evictions that buffered events require, and the reply that waits for them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Settlement {
+pub struct OwedEvictions {
     /// The number of sessions created above the limit.
     pub owed: usize,
-    pub answer: Option<Answer>,
+    pub answer: Option<DeferredReply>,
 }
 
 /// The next action in enforcing the session limit.
@@ -53,19 +53,19 @@ pub enum CapStep {
     /// Ask the core to evict its oldest session if that has this tick, then call [`SessionCap::evicted`].
     Evict(CoreId, u64),
     /// Send this reply.
-    Answer(Answer),
+    Answer(DeferredReply),
 }
 
 /// One core's queue of evictions and of the replies that wait for them.
 #[derive(Debug, Default)]
 pub struct SessionCap {
-    due: VecDeque<Settlement>,
+    due: VecDeque<OwedEvictions>,
     /// Whether an eviction for the first entry is reserved and in flight.
     claimed: bool,
 }
 
 impl SessionCap {
-    pub fn push(&mut self, settlement: Settlement) {
+    pub fn push(&mut self, settlement: OwedEvictions) {
         self.due.push_back(settlement);
     }
 
@@ -127,12 +127,12 @@ mod tests {
         Shared::new(Limits { sessions_max, ..Limits::default() }, cores, false)
     }
 
-    fn frame(n: u32) -> Answer {
-        Answer::Frame(ConnId { slot: n, generation: 0 }, Vec::new())
+    fn frame(n: u32) -> DeferredReply {
+        DeferredReply::Frame(ConnId { slot: n, generation: 0 }, Vec::new())
     }
 
-    fn owing(owed: usize, n: u32) -> Settlement {
-        Settlement { owed, answer: Some(frame(n)) }
+    fn owing(owed: usize, n: u32) -> OwedEvictions {
+        OwedEvictions { owed, answer: Some(frame(n)) }
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_victim_written_meanwhile_stays_and_another_is_chosen() {
+    fn a_victim_that_was_written_again_is_replaced() {
         let (shared, mut cap) = asked_to_evict();
         assert_eq!(shared.sessions(), 1, "what is claimed counts as gone");
         shared.publish_oldest(CoreId(0), Some(2));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_for_its_bytes_is_not_evicted_for_again() {
+    fn an_eviction_for_memory_also_satisfies_the_session_limit() {
         let (shared, mut cap) = asked_to_evict();
         // The memory budget evicts both sessions before the request is handled, so the count is briefly negative.
         shared.session_evicted();
@@ -199,7 +199,7 @@ mod tests {
 
     /// Cores create and evict sessions concurrently, and the memory budget evicts some in between.
     #[test]
-    fn cores_that_settle_at_once_leave_exactly_the_cap() {
+    fn concurrent_evictions_leave_exactly_the_session_limit() {
         const CORES: u16 = 4;
         const MAX: usize = 16;
         const ROUNDS: u64 = 2000;
@@ -223,7 +223,7 @@ mod tests {
                     shared.publish_oldest(core, held.first().copied());
                     owed += usize::from(shared.session_created());
                 }
-                cap.push(Settlement { owed, answer: None });
+                cap.push(OwedEvictions { owed, answer: None });
                 if round % 50 == 0
                     && let Some((core, tick)) = shared.oldest()
                     && evict(core, tick)

@@ -62,7 +62,7 @@ impl SubRef {
 
 /// A core's outgoing messages in order, each with its destination, which may be the same core. Components append to
 /// this queue and `relay/exchange.rs` sends it, so that no component borrows another.
-pub type Sent = VecDeque<(CoreId, RelayMail)>;
+pub type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.
 #[derive(Debug)]

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_most_gives_way_and_nobody_else() {
+    fn only_the_largest_connections_are_limited() {
         assert_eq!(sizes(&[]).share(100), 100);
         assert_eq!(sizes(&[40, 60]).share(100), 100, "all fits");
         assert_eq!(sizes(&[10, 10, 1000]).share(100), 80);
@@ -81,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shares_fit_and_are_all_there_is_if_that_fits(
+        fn shares_fit_the_limit_and_truncate_only_when_needed(
             all in prop::collection::vec(0usize..5000, 0..40),
             others in prop::collection::vec(0usize..5000, 0..40),
             bytes_max in 0usize..50_000,

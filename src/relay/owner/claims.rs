@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_identity_is_no_identity_two_connections_are_several() {
+    fn claimants_are_distinguished_by_connection() {
         let mut claims = Claims::default();
         claims.begin(&"s".into(), claimant(1));
         claims.begin(&"s".into(), claimant(1));

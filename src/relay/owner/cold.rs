@@ -40,14 +40,14 @@ pub(in crate::relay) fn forget_history(owner: &mut Owner) {
     let Shared { replay_budget, limits, owners, .. } = &*owner.shared;
     owner.directory =
         Directory::new(SegmentPool::new(Arc::clone(replay_budget)), limits.buffer_events_max, owners.cores());
-    owner.publish();
+    owner.publish_state();
 }
 
 /// Reads a page from memory. Returns `None` if it passed the request to the cluster thread instead.
 pub(super) fn read(owner: &mut Owner, parser: &mut Parser, reader: CoreId, request: PageRequest) -> Option<Page> {
     let Owner { directory, shared, cluster, .. } = owner;
     let Some(link) = cluster.as_ref().filter(|_| !matches!(request.cursor.phase, ReplayPhase::Everything(_))) else {
-        return Some(replay::read(directory, parser, owner.arrival, page_room(shared), request));
+        return Some(replay::read(directory, parser, owner.arrival, page_limits(shared), request));
     };
     if let Some(session) = missing_session(directory, &request.cursor).cloned() {
         let held = buffer(directory, &session).and_then(|buffer| Some((buffer.earliest()?, *buffer.marks())));
@@ -147,7 +147,7 @@ fn catch_up(
     // The first session's gap is real if the stream was already asked for that session.
     let checked = begun.as_ref().filter(|_| source == HistorySource::Memory).map(|(name, _)| &**name);
     let (filter, start) = (Arc::clone(&request.filter), request.memory.items.len());
-    let mut page = replay::read(directory, parser, until, page_room(shared), request);
+    let mut page = replay::read(directory, parser, until, page_limits(shared), request);
     if let Some((index, name)) = first_gap(&page, start, checked) {
         page.items.truncate(index);
         let served = begun.filter(|(begun, _)| *begun == name).map_or(after, |(_, at)| at.arrival());
@@ -188,7 +188,7 @@ pub(crate) fn catch_up_session(
         ReplayPhase::CatchingUp { after, until, walk } => (*after, *until, walk.name.clone()),
         _ => (snapshot, snapshot, None),
     };
-    let mut page = replay::read(directory, parser, until, page_room(shared), request);
+    let mut page = replay::read(directory, parser, until, page_limits(shared), request);
     // A new cursor drops this directory's eviction count, which means nothing to the owner.
     let at = match page.next.take().map(|cursor| cursor.phase) {
         Some(ReplayPhase::CatchingUp { walk, .. }) => walk.at.map(|at| CatchUpCursor::after(at.arrival())),
@@ -215,7 +215,7 @@ pub(crate) fn read_sessions(
         rest = std::mem::replace(asked, first);
     }
     // With `snapshot` as the newest arrival, the read stops before catching up.
-    let mut page = replay::read(directory, parser, snapshot, page_room(shared), request);
+    let mut page = replay::read(directory, parser, snapshot, page_limits(shared), request);
     let (unread, at) = match page.next.take().map(|cursor| cursor.phase) {
         Some(ReplayPhase::Positions { asked, at }) => (asked, at),
         _ => (VecDeque::new(), None),
@@ -226,8 +226,8 @@ pub(crate) fn read_sessions(
     page
 }
 
-pub(super) fn page_room(shared: &Shared) -> replay::PageRoom {
-    replay::PageRoom { said: shared.limits.page_bytes(), scanned: shared.budgets.page_scan_bytes }
+pub(super) fn page_limits(shared: &Shared) -> replay::PageLimits {
+    replay::PageLimits { output: shared.limits.page_bytes(), scanned: shared.budgets.page_scan_bytes }
 }
 
 /// Returns a session's buffer, unless it is absent or empty.

@@ -16,7 +16,7 @@ use crate::ops::metrics::{CommandOutcome, CoreMetrics};
 use crate::relay::error::Code;
 use crate::relay::event::{Batch, Event};
 use crate::relay::mail::claim::{ClaimNote, Claimant};
-use crate::relay::mail::{Command, OwnedBatch, RelayMail, Routed, Sent};
+use crate::relay::mail::{Command, OwnedBatch, RelayMail, RelayMailQueue, Routed};
 use crate::relay::owner::claims::{Claimants, Claims};
 
 pub(crate) const NO_CLAIMANT: &str = "no connected agent receives commands for this session; the agent must first publish to the session over a \
@@ -29,7 +29,7 @@ pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the comm
 
 /// A command that waits for the confirmation of its target's core.
 #[derive(Debug)]
-struct HandedOver {
+struct CommandInFlight {
     batch: Batch,
     tick: u64,
     routed: Routed,
@@ -37,14 +37,14 @@ struct HandedOver {
 
 /// The claims on one owner's sessions, and the commands in flight to their claimants.
 #[derive(Debug)]
-pub(super) struct Commands {
+pub(super) struct OwnerCommands {
     claims: Claims,
-    handed_over: HashMap<u64, HandedOver>,
+    handed_over: HashMap<u64, CommandInFlight>,
     next_token: u64,
     metrics: Arc<CoreMetrics>,
 }
 
-impl Commands {
+impl OwnerCommands {
     pub(super) fn new(metrics: Arc<CoreMetrics>) -> Self {
         Self { claims: Claims::default(), handed_over: HashMap::new(), next_token: 0, metrics }
     }
@@ -82,7 +82,7 @@ impl Commands {
     }
 
     /// Sends a command to the core of its session's only claimant, or refuses it.
-    pub(super) fn route(&mut self, sent: &mut Sent, from: CoreId, command: Command) {
+    pub(super) fn route(&mut self, sent: &mut RelayMailQueue, from: CoreId, command: Command) {
         let Command { batch, tick, sender } = command;
         if batch.is_empty() {
             return;
@@ -100,14 +100,21 @@ impl Commands {
                 self.next_token += 1;
                 let copy = Arc::new(batch.clone());
                 let routed = Routed { sender: (from, sender), target };
-                self.handed_over.insert(token, HandedOver { batch, tick, routed });
+                self.handed_over.insert(token, CommandInFlight { batch, tick, routed });
                 sent.push_back((target.0, RelayMail::Handover { token, target: target.1, command: copy }));
             }
             Err((code, detail)) => self.refuse(sent, &batch, (from, sender), code, detail),
         }
     }
 
-    fn refuse(&self, sent: &mut Sent, batch: &Batch, sender: (CoreId, ConnId), code: Code, detail: &'static str) {
+    fn refuse(
+        &self,
+        sent: &mut RelayMailQueue,
+        batch: &Batch,
+        sender: (CoreId, ConnId),
+        code: Code,
+        detail: &'static str,
+    ) {
         self.metrics.commands.increment(match code {
             Code::Ambiguous => CommandOutcome::Ambiguous,
             Code::Unsupported => CommandOutcome::Unsupported,
@@ -121,8 +128,13 @@ impl Commands {
     }
 
     /// Handles the reply of the target's core. If the command was queued, returns that core and the batch to buffer.
-    pub(super) fn handed_over(&mut self, sent: &mut Sent, token: u64, taken: bool) -> Option<(CoreId, OwnedBatch)> {
-        let HandedOver { batch, tick, routed } = self.handed_over.remove(&token)?;
+    pub(super) fn handed_over(
+        &mut self,
+        sent: &mut RelayMailQueue,
+        token: u64,
+        taken: bool,
+    ) -> Option<(CoreId, OwnedBatch)> {
+        let CommandInFlight { batch, tick, routed } = self.handed_over.remove(&token)?;
         if !taken {
             self.refuse(sent, &batch, routed.sender, Code::NoRoute, TARGET_GONE);
             return None;

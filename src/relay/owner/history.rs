@@ -18,7 +18,7 @@ use crate::relay::shared::Shared;
 use crate::wire::json::ObjectWriter;
 
 /// The cost of skipping an event or a session without parsing it, in bytes examined.
-const PASS_COST: usize = 32;
+const SKIP_COST: usize = 32;
 /// How many sessions a listing takes from the directory at a time.
 const QUEUE_SESSIONS: usize = if cfg!(test) { 3 } else { 256 };
 
@@ -85,7 +85,7 @@ struct HistoryReading<'a> {
 impl HistoryReading<'_> {
     /// Returns whether an event belongs in the response.
     fn matches(&mut self, stored: &Stored<'_>) -> bool {
-        self.scanned += PASS_COST;
+        self.scanned += SKIP_COST;
         if stored.arrival > self.until || excludes_type(self.filter, stored) {
             return false;
         }
@@ -125,7 +125,7 @@ impl HistoryReading<'_> {
                 self.found.has_more = true;
                 return true;
             }
-            self.scanned += PASS_COST;
+            self.scanned += SKIP_COST;
             match self.directory.session(&name) {
                 Some(session) if !self.summarize(session, &mut listing.summary) => return false,
                 Some(_) => {}

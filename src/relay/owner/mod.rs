@@ -6,7 +6,7 @@
 //! queue, so two owners cannot deadlock. Exceeding the session limit never blocks the queue: the owner only reports the
 //! excess to the core that received the batch (`ingest/session_cap.rs`).
 //!
-//! The owner appends its output to [`Sent`]. It tracks which filters each core is interested in, not individual
+//! The owner appends its output to [`RelayMailQueue`]. It tracks which filters each core is interested in, not individual
 //! subscriptions.
 //!
 //! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
@@ -15,13 +15,13 @@
 pub mod claims;
 pub(crate) mod cold;
 pub(crate) mod commands;
+mod describe;
 pub mod directory;
 pub(crate) mod history;
 mod prefetch;
 mod replay;
 mod resume;
 pub mod snapshot;
-mod told;
 pub(crate) mod visibility;
 
 use std::collections::VecDeque;
@@ -43,8 +43,10 @@ use crate::relay::filter::index::Index;
 use crate::relay::mail::claim::Claimant;
 use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::mail::page::{Cursor, Page, PageItem, PageRequest, ReplayPhase, SessionNote};
-use crate::relay::mail::{CursorRegistration, Fanout, OwnedBatch, OwnerInput, RelayMail, Routed, Sent, SubRef};
-use crate::relay::owner::commands::Commands;
+use crate::relay::mail::{
+    CursorRegistration, Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef,
+};
+use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::directory::{Directory, SessionId};
 use crate::relay::owner::history::SessionRanking;
 use crate::relay::owner::resume::OwnerView;
@@ -55,16 +57,16 @@ use crate::relay::shared::budgets::Budgets;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwnerStep {
     Done,
-    Held,
+    Blocked,
 }
 
 /// A write must wait for this core to evict its oldest session, which has this tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Held(CoreId, u64);
+struct RemoteEviction(CoreId, u64);
 
 /// The work done in one call to [`Owner::run`].
 #[derive(Debug, Default)]
-struct Spent {
+struct OwnerWork {
     events: usize,
     bytes: usize,
     pages: usize,
@@ -74,8 +76,8 @@ struct Spent {
     largest: usize,
 }
 
-impl Spent {
-    fn leaves_some(&self, budgets: &Budgets, bytes_max: usize) -> bool {
+impl OwnerWork {
+    fn is_within(&self, budgets: &Budgets, bytes_max: usize) -> bool {
         self.events < budgets.events
             && self.bytes < bytes_max
             && self.pages < budgets.pages
@@ -85,7 +87,7 @@ impl Spent {
 
 /// A batch whose events are being buffered.
 #[derive(Debug)]
-struct Current {
+struct BatchInProgress {
     from: CoreId,
     batch: Box<OwnedBatch>,
     next: usize,
@@ -101,19 +103,19 @@ pub struct Owner {
     core: CoreId,
     shared: Arc<Shared>,
     directory: Directory,
-    commands: Commands,
+    commands: OwnerCommands,
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
-    current: Option<Current>,
-    held: bool,
+    current: Option<BatchInProgress>,
+    is_blocked: bool,
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
     progress: u64,
     /// The timeline that the arrival numbers belong to.
     timeline: Arc<CursorTimeline>,
     metrics: Arc<CoreMetrics>,
-    heir: Option<Sender<Directory>>,
+    snapshot_sender: Option<Sender<Directory>>,
     cluster: Option<Arc<ClusterLink>>,
 }
 
@@ -133,16 +135,16 @@ impl Owner {
                 shared.owners,
             )),
             shared,
-            commands: Commands::new(Arc::clone(&metrics)),
+            commands: OwnerCommands::new(Arc::clone(&metrics)),
             interest: Index::default(),
             inputs: VecDeque::new(),
             waiting_bytes: 0,
             current: None,
-            held: false,
+            is_blocked: false,
             arrival: 0,
             progress: 0,
             metrics,
-            heir: None,
+            snapshot_sender: None,
             cluster: None,
         }
     }
@@ -181,27 +183,27 @@ impl Owner {
     }
 
     /// Sets the channel that receives the directory when the core stops, for the snapshot.
-    pub fn leave_to(&mut self, heir: Sender<Directory>) {
-        self.heir = Some(heir);
+    pub fn leave_to(&mut self, snapshot_sender: Sender<Directory>) {
+        self.snapshot_sender = Some(snapshot_sender);
     }
 
     /// Stops the owner, and sends its directory to the channel given to [`Owner::leave_to`], if any.
     pub fn end(mut self) {
-        if let Some(heir) = self.heir {
+        if let Some(snapshot_sender) = self.snapshot_sender {
             self.directory.set_ending(self.timeline, self.arrival);
-            let _nobody_waits = heir.send(self.directory);
+            let _receiver_may_be_gone = snapshot_sender.send(self.directory);
         }
     }
 
     /// Lists sessions for the admin API: see [`Protocol::sessions`](crate::protocol::Protocol::sessions).
-    pub fn sessions(&self, looks: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
-        told::sessions(self.core, &self.directory, looks, take);
+    pub fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+        describe::sessions(self.core, &self.directory, count_max, take);
     }
 
     /// Describes a session for the admin API: see [`Protocol::session`](crate::protocol::Protocol::session).
     #[must_use]
     pub fn session(&self, name: &str) -> Option<Vec<u8>> {
-        told::session(self.core, &self.directory, self.commands.claimants(name), name)
+        describe::session(self.core, &self.directory, self.commands.claimants(name), name)
     }
 
     /// Restores a reconnected client's claims on sessions of this core.
@@ -212,17 +214,17 @@ impl Owner {
     /// Returns whether [`Owner::run`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.held && (self.current.is_some() || !self.inputs.is_empty())
+        !self.is_blocked && (self.current.is_some() || !self.inputs.is_empty())
     }
 
     /// Handles inputs until none is left, the iteration's budget is spent, or the queue is blocked. Returns the bytes
     /// of the largest batch or page.
-    pub fn run(&mut self, parser: &mut Parser, sent: &mut Sent) -> usize {
-        let mut spent = Spent::default();
+    pub fn run(&mut self, parser: &mut Parser, sent: &mut RelayMailQueue) -> usize {
+        let mut spent = OwnerWork::default();
         let bytes_max = self.shared.limits.stage_bytes();
-        while !self.held && spent.leaves_some(&self.shared.budgets, bytes_max) {
+        while !self.is_blocked && spent.is_within(&self.shared.budgets, bytes_max) {
             if let Some(current) = self.current.take() {
-                self.admit_on(sent, current, &mut spent);
+                self.continue_batch(sent, current, &mut spent);
                 continue;
             }
             let Some((from, input)) = self.inputs.pop_front() else { break };
@@ -260,12 +262,12 @@ impl Owner {
     }
 
     /// Continues a batch, and either finishes it or keeps it until the queue is unblocked.
-    fn admit_on(&mut self, sent: &mut Sent, mut current: Current, spent: &mut Spent) {
+    fn continue_batch(&mut self, sent: &mut RelayMailQueue, mut current: BatchInProgress, spent: &mut OwnerWork) {
         let begun = current.next;
         let step = self.admit(sent, &mut current);
         spent.events += current.next - begun;
         match step {
-            OwnerStep::Held => self.current = Some(current),
+            OwnerStep::Blocked => self.current = Some(current),
             OwnerStep::Done => {
                 let weight = current.batch.batch.weight();
                 spent.bytes += weight;
@@ -276,7 +278,7 @@ impl Owner {
     }
 
     /// Records a core's new interest, if any, and confirms the subscription with the current arrival number.
-    fn register(&mut self, sent: &mut Sent, from: CoreId, sub: SubRef, interest: Option<&Filter>) {
+    fn register(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, interest: Option<&Filter>) {
         if let Some(filter) = interest
             && self.shared.owners.cores() > 1
         {
@@ -294,7 +296,7 @@ impl Owner {
     }
 
     /// Reports whether a new cursor subscription has missed events that cannot be replayed.
-    fn check_cursor(&mut self, sent: &mut Sent, from: CoreId, sub: SubRef, cursor: &CursorRegistration) {
+    fn check_cursor(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, cursor: &CursorRegistration) {
         self.level_arrival();
         if let Some(reason) = cursor.point.as_ref().and_then(|point| resume::find_gap(self.view(&cursor.filter), point))
         {
@@ -314,8 +316,8 @@ impl Owner {
         match request.cursor.phase {
             ReplayPhase::Resume(walk) => {
                 let Cursor { snapshot, announce, live, source, .. } = request.cursor;
-                let room = cold::page_room(&self.shared);
-                let mut writer = replay::Writer::new(parser, &request.filter, request.memory, room);
+                let limits = cold::page_limits(&self.shared);
+                let mut writer = replay::ReplayPageWriter::new(parser, &request.filter, request.memory, limits);
                 let walk = resume::read(self.view(&request.filter), &mut writer, *walk, snapshot, live);
                 let phase = walk.map(|walk| ReplayPhase::Resume(Box::new(walk)));
                 let next = phase.map(|phase| Cursor { snapshot, announce, live, source, phase });
@@ -344,10 +346,10 @@ impl Owner {
     fn read_page(
         &mut self,
         parser: &mut Parser,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         from: CoreId,
         request: PageRequest,
-        spent: &mut Spent,
+        spent: &mut OwnerWork,
     ) {
         let Some(page) = self.next_page(parser, from, request) else { return };
         spent.pages += 1;
@@ -358,20 +360,26 @@ impl Owner {
 
     fn begin(&mut self, from: CoreId, batch: Box<OwnedBatch>) {
         self.arrival = self.arrival.max(batch.arrival);
-        self.current =
-            Some(Current { from, batch, next: 0, owed: 0, notes: Vec::new(), interested: CoreMask::of(self.core) });
+        self.current = Some(BatchInProgress {
+            from,
+            batch,
+            next: 0,
+            owed: 0,
+            notes: Vec::new(),
+            interested: CoreMask::of(self.core),
+        });
     }
 
     /// Buffers the remaining events of a batch, in order.
-    fn admit(&mut self, sent: &mut Sent, current: &mut Current) -> OwnerStep {
-        let judged = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
-        let many = self.shared.owners.cores() > 1;
-        let Current { from, batch: owned, next, owed, notes, interested } = current;
+    fn admit(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> OwnerStep {
+        let has_gap_checks = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
+        let is_multi_core = self.shared.owners.cores() > 1;
+        let BatchInProgress { from, batch: owned, next, owed, notes, interested } = current;
         while *next < owned.batch.len() {
             let index = *next;
             prefetch::before_event(&self.directory, &owned.batch, index, self.shared.limits.buffer_events_max);
             let event = owned.batch.event(index);
-            if many {
+            if is_multi_core {
                 self.interest.candidates(&event, &mut |core: CoreId| interested.insert(core));
             }
             let ordinal = owned.ordinals.get(index).map_or(index as u64, |ordinal| u64::from(*ordinal));
@@ -379,10 +387,10 @@ impl Owner {
             match event.session() {
                 Some(session) => match self.write(session, &event, owned.first_tick + ordinal, owed) {
                     Ok(session) => written = session,
-                    Err(Held(core, tick)) => {
+                    Err(RemoteEviction(core, tick)) => {
                         sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
-                        self.held = true;
-                        return OwnerStep::Held;
+                        self.is_blocked = true;
+                        return OwnerStep::Blocked;
                     }
                 },
                 None => self.arrival += 1,
@@ -391,7 +399,7 @@ impl Owner {
             if !event.conforms() {
                 self.metrics.events_nonconforming.increment();
             }
-            if judged {
+            if has_gap_checks {
                 // Earlier events have no note if the first gap check began in the middle of this batch.
                 notes.resize(index, SessionNote::default());
                 notes.push(session_note(&self.directory, written));
@@ -409,7 +417,7 @@ impl Owner {
         event: &Event<'_>,
         tick: u64,
         owed: &mut usize,
-    ) -> Result<Option<SessionId>, Held> {
+    ) -> Result<Option<SessionId>, RemoteEviction> {
         let new = NewEvent {
             raw: event.raw(),
             position: event.position(),
@@ -420,7 +428,7 @@ impl Owner {
         let written = loop {
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,
-                Err(_) if self.make_room(session, event.raw().len())? => {}
+                Err(_) if self.free_memory(session, event.raw().len())? => {}
                 // The event does not fit even after evicting everything. It is still delivered live.
                 Err(_) => break self.directory.write_unkept(session, &new, tick),
             }
@@ -429,7 +437,7 @@ impl Owner {
         if written.admission == Admission::Duplicate {
             self.metrics.duplicates.increment();
         }
-        self.publish();
+        self.publish_state();
         if written.created {
             *owed += usize::from(self.shared.session_created());
             // A command's agent is its sender.
@@ -441,7 +449,7 @@ impl Owner {
     }
 
     /// Updates the session metrics and publishes this core's oldest tick.
-    fn publish(&self) {
+    fn publish_state(&self) {
         self.metrics.sessions.set(self.directory.sessions() as u64);
         self.metrics.replay_bytes.set(self.directory.held_bytes() as u64);
         self.shared.publish_oldest(self.core, self.directory.oldest().map(|(tick, _)| tick));
@@ -449,7 +457,7 @@ impl Owner {
 
     /// Frees memory by evicting the least recently written session other than `writer`. If there is none, evicts the
     /// lowest positions of `writer`. Returns whether anything was evicted.
-    fn make_room(&mut self, writer: &str, needed: usize) -> Result<bool, Held> {
+    fn free_memory(&mut self, writer: &str, needed: usize) -> Result<bool, RemoteEviction> {
         let writer = self.directory.session(writer);
         let here = match writer {
             Some(writer) => self.directory.oldest_except(writer),
@@ -463,12 +471,12 @@ impl Owner {
     }
 
     /// Returns the local session `here` if no other core has an older one. Otherwise returns the core to wait for.
-    fn least_recent(&self, here: Option<(u64, SessionId)>) -> Result<Option<SessionId>, Held> {
+    fn least_recent(&self, here: Option<(u64, SessionId)>) -> Result<Option<SessionId>, RemoteEviction> {
         let elsewhere = self.shared.oldest_elsewhere(self.core);
         match (here, elsewhere) {
             (Some((tick, session)), Some((_, other))) if tick < other => Ok(Some(session)),
             (Some((_, session)), None) => Ok(Some(session)),
-            (_, Some((core, tick))) => Err(Held(core, tick)),
+            (_, Some((core, tick))) => Err(RemoteEviction(core, tick)),
             (None, None) => Ok(None),
         }
     }
@@ -476,7 +484,7 @@ impl Owner {
     fn evict(&mut self, session: SessionId, cause: EvictionCause) {
         self.metrics.sessions_evicted.increment(cause);
         self.directory.evict(session);
-        self.publish();
+        self.publish_state();
         match cause {
             EvictionCause::Bytes => self.shared.session_evicted(),
             // Reserving the eviction has already lowered the count.
@@ -497,12 +505,12 @@ impl Owner {
 
     /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.
     pub fn on_evict_answered(&mut self) {
-        self.held = false;
+        self.is_blocked = false;
     }
 
     /// Sends a buffered batch to the interested cores, then acknowledges it.
-    fn finish(&self, sent: &mut Sent, current: Current) {
-        let Current { from, batch, owed, notes, interested, .. } = current;
+    fn finish(&self, sent: &mut RelayMailQueue, current: BatchInProgress) {
+        let BatchInProgress { from, batch, owed, notes, interested, .. } = current;
         let OwnedBatch { batch, acknowledge, routed, .. } = *batch;
         let except = routed.map(|routed| routed.target);
         let fanout = Arc::new(Fanout { owner: self.core, batch, arrival: self.arrival, notes, except });
@@ -519,19 +527,19 @@ impl Owner {
     pub(in crate::relay) fn check_invariants(&self) {
         let waiting: usize = self.inputs.iter().map(|(_, input)| input.weight()).sum();
         assert_eq!(self.waiting_bytes, waiting);
-        assert!(!self.held || self.current.is_some(), "only a batch is held");
+        assert!(!self.is_blocked || self.current.is_some(), "only a batch is held");
     }
 
     #[cfg(test)]
     pub(in crate::relay) fn check_empty(&self) {
-        assert!(self.is_idle() && !self.held);
+        assert!(self.is_idle() && !self.is_blocked);
         self.commands.check_empty();
         assert!(self.interest.is_empty(), "interests left");
     }
 }
 
 /// Sends a page to the consumer's core, and counts the positions in it that must be checked later.
-pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut Sent, to: CoreId, page: Page) {
+pub(in crate::relay) fn send_page(shared: &Shared, sent: &mut RelayMailQueue, to: CoreId, page: Page) {
     let unknown = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
     if unknown > 0 {
         shared.counts.judgements.fetch_add(unknown, Ordering::Relaxed);

@@ -9,7 +9,7 @@
 //!    each session's in order of arrival. The replay ends when no event has arrived since the last round. The last page
 //!    travels in the same FIFO queue as live events, so the switch to live delivery leaves no gap.
 //!
-//! The work per page ([`PageRoom::scanned`]) and per event loop iteration is limited by the bytes examined, not by the
+//! The work per page ([`PageLimits::scanned`]) and per event loop iteration is limited by the bytes examined, not by the
 //! bytes that match. Replays that match nothing therefore cannot block the core. Sessions that the filter excludes by
 //! name are skipped, and their gaps are not reported.
 
@@ -28,13 +28,13 @@ use crate::relay::owner::directory::{Directory, Kept, SessionId};
 use crate::relay::owner::visibility::excludes_type;
 
 /// The cost of skipping an event or a session, in bytes examined.
-const PASS_COST: usize = 16;
+const SKIP_COST: usize = 16;
 
 /// The limits of one page.
 #[derive(Debug, Clone, Copy)]
-pub struct PageRoom {
+pub struct PageLimits {
     /// Bytes of output.
-    pub said: usize,
+    pub output: usize,
     /// Bytes of events examined, whether or not they match.
     pub scanned: usize,
 }
@@ -44,23 +44,23 @@ pub fn read(
     directory: &mut Directory,
     parser: &mut Parser,
     arrival: u64,
-    room: PageRoom,
+    limits: PageLimits,
     request: PageRequest,
 ) -> Page {
     let PageRequest { sub, filter, cursor, memory } = request;
     let Cursor { snapshot, announce, live, source, mut phase } = cursor;
-    let writer = Writer::new(parser, &filter, memory, room);
-    let mut reading = Reading { directory, writer, snapshot, announce, source };
+    let writer = ReplayPageWriter::new(parser, &filter, memory, limits);
+    let mut reading = ReplayPageReader { directory, writer, snapshot, announce, source };
     let next = loop {
         if reading.writer.is_full() {
             break Some(phase);
         }
-        phase = match reading.read_on(phase) {
-            ReadOn::Ahead(phase) => phase,
-            ReadOn::Through(behind) if live && behind < arrival => {
+        phase = match reading.read_next(phase) {
+            PhaseProgress::Unfinished(phase) => phase,
+            PhaseProgress::FinishedAt(behind) if live && behind < arrival => {
                 ReplayPhase::CatchingUp { after: behind, until: arrival, walk: SessionWalk::BEGINNING }
             }
-            ReadOn::Through(_) => break None,
+            PhaseProgress::FinishedAt(_) => break None,
         };
     };
     reading.writer.into_page(sub, next.map(|phase| Cursor { snapshot, announce, live, source, phase }), arrival)
@@ -81,25 +81,25 @@ fn ahead<'a, C: Copy>(
 }
 
 /// The progress of a phase or round.
-enum ReadOn {
+enum PhaseProgress {
     /// Reading continues from this state.
-    Ahead(ReplayPhase),
+    Unfinished(ReplayPhase),
     /// The phase is finished, and has covered all events up to this arrival number.
-    Through(u64),
+    FinishedAt(u64),
 }
 
 /// The state for reading one page.
-struct Reading<'a> {
+struct ReplayPageReader<'a> {
     directory: &'a mut Directory,
-    writer: Writer<'a>,
+    writer: ReplayPageWriter<'a>,
     snapshot: u64,
     announce: bool,
     source: HistorySource,
 }
 
-impl Reading<'_> {
+impl ReplayPageReader<'_> {
     /// Reads from the phase's next unfinished session.
-    fn read_on(&mut self, phase: ReplayPhase) -> ReadOn {
+    fn read_next(&mut self, phase: ReplayPhase) -> PhaseProgress {
         let (ahead, behind) = match phase {
             ReplayPhase::Positions { asked, at } => {
                 let ahead = self.positions(asked, at).map(|(asked, at)| ReplayPhase::Positions { asked, at });
@@ -115,7 +115,7 @@ impl Reading<'_> {
                 (None, u64::MAX)
             }
         };
-        ahead.map_or(ReadOn::Through(behind), ReadOn::Ahead)
+        ahead.map_or(PhaseProgress::FinishedAt(behind), PhaseProgress::Unfinished)
     }
 
     /// Continues reading the first requested session. Returns `None` if no session is left.
@@ -190,7 +190,7 @@ impl Reading<'_> {
             Kept::Gone(_) => None,
         })?;
         if !self.writer.filter.admits_session(&name) {
-            self.writer.pass(0);
+            self.writer.charge_skipped(0);
             return Some(SessionWalk::behind(name));
         }
         let buffer = self.directory.buffer(session)?;
@@ -237,30 +237,30 @@ impl Reading<'_> {
     /// Fills the page with a session's events after the cursor `at`, up to the arrival number `until`.
     fn page<C: PageCursor>(&mut self, session: SessionId, at: C, until: u64) -> Option<PageEnd<C>> {
         let writer = &mut self.writer;
-        let end = self.directory.page(session, at, until, writer.room(), &mut |stored| writer.event(&stored));
-        self.writer.pass(end.map_or(0, |end| end.passed));
+        let end = self.directory.page(session, at, until, writer.bytes_left(), &mut |stored| writer.event(&stored));
+        self.writer.charge_skipped(end.map_or(0, |end| end.passed));
         end
     }
 }
 
 /// Fills a page.
-pub(super) struct Writer<'a> {
+pub(super) struct ReplayPageWriter<'a> {
     parser: &'a mut Parser,
     filter: &'a Filter,
     /// Whether the filter matches all events, so that none needs parsing.
     takes_everything: bool,
     items: Vec<PageItem>,
     bytes: Vec<u8>,
-    room: PageRoom,
+    limits: PageLimits,
     scanned: usize,
     /// The offset and length in `bytes` of the current session's name.
     named: Option<(u32, u32)>,
 }
 
-impl<'a> Writer<'a> {
-    pub(super) fn new(parser: &'a mut Parser, filter: &'a Filter, memory: PageMemory, room: PageRoom) -> Self {
+impl<'a> ReplayPageWriter<'a> {
+    pub(super) fn new(parser: &'a mut Parser, filter: &'a Filter, memory: PageMemory, limits: PageLimits) -> Self {
         let PageMemory { items, bytes } = memory;
-        Self { parser, filter, takes_everything: filter.is_everything(), items, bytes, room, scanned: 0, named: None }
+        Self { parser, filter, takes_everything: filter.is_everything(), items, bytes, limits, scanned: 0, named: None }
     }
 
     pub(super) fn into_page(self, sub: SubRef, next: Option<Cursor>, arrival: u64) -> Page {
@@ -272,18 +272,18 @@ impl<'a> Writer<'a> {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes.len() >= self.room.said || self.scanned >= self.room.scanned
+        self.bytes.len() >= self.limits.output || self.scanned >= self.limits.scanned
     }
 
     /// Returns the bytes left until either limit of the page is reached.
-    fn room(&self) -> usize {
-        let PageRoom { said, scanned } = self.room;
-        said.saturating_sub(self.bytes.len()).min(scanned.saturating_sub(self.scanned))
+    fn bytes_left(&self) -> usize {
+        let PageLimits { output, scanned } = self.limits;
+        output.saturating_sub(self.bytes.len()).min(scanned.saturating_sub(self.scanned))
     }
 
     /// Charges for visiting a session and skipping `events` of its events.
-    pub(super) fn pass(&mut self, events: usize) {
-        self.scanned += PASS_COST * (1 + events);
+    pub(super) fn charge_skipped(&mut self, events: usize) {
+        self.scanned += SKIP_COST * (1 + events);
     }
 
     fn append(&mut self, bytes: &[u8]) -> (u32, u32) {
@@ -307,7 +307,7 @@ impl<'a> Writer<'a> {
     /// Adds an event if it matches the filter.
     pub(super) fn event(&mut self, stored: &Stored<'_>) {
         if !self.takes_everything && excludes_type(self.filter, stored) {
-            return self.pass(1);
+            return self.charge_skipped(1);
         }
         self.scanned += stored.raw.len();
         let wanted =

@@ -15,7 +15,7 @@ use crate::relay::event::{Attribute, Capture};
 use crate::relay::filter::Filter;
 use crate::relay::mail::page::{PageItem, ResumeRound, ResumeWalk, SessionNote, SessionProgress};
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
-use crate::relay::owner::replay::Writer;
+use crate::relay::owner::replay::ReplayPageWriter;
 use crate::relay::owner::visibility::may_know;
 
 /// If more sessions than this have changed, a round walks over all sessions instead of sorting the changed ones.
@@ -116,7 +116,7 @@ pub(super) fn find_gap(view: OwnerView<'_>, point: &ResumePoint) -> Option<GapRe
 /// arrival number when it registered the subscription.
 pub(super) fn read(
     view: OwnerView<'_>,
-    writer: &mut Writer<'_>,
+    writer: &mut ReplayPageWriter<'_>,
     mut walk: ResumeWalk,
     snapshot: u64,
     live: bool,
@@ -147,7 +147,7 @@ pub(super) fn read(
 /// The part of one round that fits in a page.
 struct RoundReading<'a, 'w> {
     view: OwnerView<'a>,
-    writer: &'a mut Writer<'w>,
+    writer: &'a mut ReplayPageWriter<'w>,
     walk: &'a mut ResumeWalk,
     snapshot: u64,
     until: u64,
@@ -183,7 +183,7 @@ impl RoundReading<'_, '_> {
         };
         for (session, kept) in sessions {
             let progress = begun.take().filter(|_| name.as_deref() == Some(session));
-            self.writer.pass(0);
+            self.writer.charge_skipped(0);
             if view.filter.admits_session(session) {
                 self.walk.progress = self.read_session(session, &kept, progress);
             }
@@ -240,7 +240,7 @@ impl RoundReading<'_, '_> {
         self.view.directory.scan(session, order, &mut |stored| {
             if stored.arrival > until {
                 // `last` must not move past an event of the next round.
-                writer.pass(0);
+                writer.charge_skipped(0);
                 return !matches!(order, ScanOrder::ArrivedAfter(_));
             }
             is_full = last.is_some() && writer.is_full();

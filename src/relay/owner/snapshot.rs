@@ -29,7 +29,7 @@ use crate::protocol::owners::Owners;
 use crate::relay::buffer::{Marks, ScanOrder};
 use crate::relay::event::{Event, Parser};
 use crate::relay::owner::directory::Directory;
-use crate::relay::owner::{Held, Owner};
+use crate::relay::owner::{Owner, RemoteEviction};
 use crate::wire::json::{ObjectWriter, Value, array, scan};
 
 /// Arrival numbers above this are refused, so that counting on from them cannot overflow.
@@ -157,7 +157,7 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner], has_timeline: b
     let mut saved = SavedTimeline::default();
     if has_timeline {
         next_line(source, &mut line)?;
-        saved = SavedTimeline::parse(&mut line).ok_or_else(|| fault("the snapshot's timeline is invalid"))?;
+        saved = SavedTimeline::parse(&mut line).ok_or_else(|| invalid_data("the snapshot's timeline is invalid"))?;
     }
     // Events that version 1 restores must follow its evictions, which have the number 1.
     saved.arrival = saved.arrival.max(1);
@@ -177,11 +177,11 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
     let mut counts = SnapshotCounts::default();
     let mut line = Vec::new();
     while next_line(source, &mut line)? {
-        let head = scan(&line).map_err(|_| fault("a session header in the snapshot is not valid JSON"))?.root;
+        let head = scan(&line).map_err(|_| invalid_data("a session header in the snapshot is not valid JSON"))?.root;
         let session = head
             .member("session")
             .and_then(Value::string)
-            .ok_or_else(|| fault("a session header in the snapshot has no session name"))?;
+            .ok_or_else(|| invalid_data("a session header in the snapshot has no session name"))?;
         let session = session.into_owned();
         let owner = usize::from(shared.owners.owner_of(session.as_bytes()).0);
         if let (Some(owner), Some(marks)) = (owners.get_mut(owner), head.member("marks")) {
@@ -189,14 +189,14 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         }
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
-        let steps = steps.ok_or_else(|| fault(INVALID_ARRIVALS))?;
+        let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
         let (mut events, mut arrival) = (0, 0_u64);
         while next_line(source, &mut line)? && !line.is_empty() {
-            let event = parser.parse(&line).map_err(|_| fault("a line in the snapshot is not a valid event"))?;
+            let event = parser.parse(&line).map_err(|_| invalid_data("a line in the snapshot is not a valid event"))?;
             let tick = shared.take_ticks(1);
             arrival = steps.get(events).map_or(*newest + 1, |step| arrival.saturating_add(*step));
             if arrival > ARRIVAL_MAX {
-                return Err(fault(INVALID_ARRIVALS));
+                return Err(invalid_data(INVALID_ARRIVALS));
             }
             *newest = arrival.max(*newest);
             while let Some(owner) = owners.get_mut(owner)
@@ -224,10 +224,10 @@ fn restore(owner: &mut Owner, session: &str, event: &Event<'_>, tick: u64, arriv
     owner.arrival = arrival - 1;
     // The caller enforces the session limit.
     let mut owed = 0;
-    owner.write(session, event, tick, &mut owed).map(|_| ()).map_err(|Held(core, oldest)| (core, oldest))
+    owner.write(session, event, tick, &mut owed).map(|_| ()).map_err(|RemoteEviction(core, oldest)| (core, oldest))
 }
 
-fn fault(what: &str) -> io::Error {
+fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }
 

@@ -28,7 +28,7 @@ fn owner_with_events() -> (Owner, Parser) {
     }
     let mut parser = Parser::new(Fingerprinter::new());
     while owner.has_work() {
-        owner.run(&mut parser, &mut Sent::new());
+        owner.run(&mut parser, &mut RelayMailQueue::new());
     }
     (owner, parser)
 }
@@ -39,13 +39,13 @@ fn ask(owner: &mut Owner, filter: &Arc<Filter>, sub: SubRef, cursor: Cursor) {
 }
 
 fn pages(owner: &mut Owner, parser: &mut Parser) -> Vec<Page> {
-    let mut sent = Sent::new();
+    let mut sent = RelayMailQueue::new();
     owner.run(parser, &mut sent);
     sent.into_iter().filter_map(|(_, mail)| if let RelayMail::Page(page) = mail { Some(*page) } else { None }).collect()
 }
 
 #[test]
-fn replays_that_match_nothing_share_what_a_turn_may_look_at() {
+fn replays_that_match_nothing_share_the_scan_budget() {
     let (mut owner, mut parser) = owner_with_events();
     let filter = Arc::new(Filter::parse(br#"{"run":"nothing"}"#, 10).unwrap());
     for slot in 0..REPLAYS {

@@ -22,11 +22,11 @@ fn footprint_of(session: &str) -> usize {
 #[derive(Debug, Default)]
 pub struct ClaimedSessions {
     /// `None` without a claim, which keeps the many consumer-only connections small.
-    claimed: Option<Box<Claimed>>,
+    claimed: Option<Box<ClaimedSet>>,
 }
 
 #[derive(Debug, Default)]
-struct Claimed {
+struct ClaimedSet {
     sessions: AgedMap<()>,
     /// The sessions that were restored and that the connection has not published to since.
     restored: BTreeSet<Arc<str>>,
@@ -37,7 +37,7 @@ struct Claimed {
 impl ClaimedSessions {
     /// Claims `session`. Returns its name if the claim is new, or was only a restored one.
     pub fn begin(&mut self, session: &str) -> Option<Arc<str>> {
-        let Claimed { sessions, restored, bytes } = &mut **self.claimed.get_or_insert_default();
+        let ClaimedSet { sessions, restored, bytes } = &mut **self.claimed.get_or_insert_default();
         if sessions.get(session).is_some() {
             return restored.take(session);
         }
@@ -49,7 +49,8 @@ impl ClaimedSessions {
 
     /// Adds a restored claim, unless the session is already claimed or a limit would be exceeded.
     pub(super) fn restore(&mut self, session: &Arc<str>, max: usize, bytes_max: usize) -> bool {
-        let is_refused = |claimed: &Claimed| claimed.sessions.len() >= max || claimed.sessions.get(session).is_some();
+        let is_refused =
+            |claimed: &ClaimedSet| claimed.sessions.len() >= max || claimed.sessions.get(session).is_some();
         if self.claimed.as_deref().is_some_and(is_refused) || self.bytes() + footprint_of(session) > bytes_max {
             return false;
         }
@@ -63,13 +64,13 @@ impl ClaimedSessions {
     /// Removes and returns the oldest claim if there are more than `max`, or if several claims exceed `bytes_max` bytes
     /// together.
     pub fn lapse(&mut self, max: usize, bytes_max: usize) -> Option<Arc<str>> {
-        let Claimed { sessions, bytes, .. } = &**self.claimed.as_ref()?;
+        let ClaimedSet { sessions, bytes, .. } = &**self.claimed.as_ref()?;
         if sessions.len() <= max && (*bytes <= bytes_max || sessions.len() <= 1) { None } else { self.pop_oldest() }
     }
 
     pub fn pop_oldest(&mut self) -> Option<Arc<str>> {
         let oldest = self.claimed.as_mut()?.sessions.pop_oldest()?;
-        self.give_back(&oldest);
+        self.release(&oldest);
         Some(oldest)
     }
 
@@ -77,13 +78,13 @@ impl ClaimedSessions {
     pub fn end(&mut self, session: &str) -> bool {
         let stood = self.claimed.as_mut().is_some_and(|claimed| claimed.sessions.remove(session).is_some());
         if stood {
-            self.give_back(session);
+            self.release(session);
         }
         stood
     }
 
     /// Updates the bookkeeping after a claim was removed from `sessions`.
-    fn give_back(&mut self, session: &str) {
+    fn release(&mut self, session: &str) {
         if let Some(claimed) = &mut self.claimed {
             claimed.bytes -= footprint_of(session);
             claimed.restored.remove(session);
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn over_the_limit_the_oldest_claim_lapses() {
+    fn the_oldest_claim_ends_above_the_count_limit() {
         let mut claimed = ClaimedSessions::default();
         for name in ["a", "b", "c"] {
             assert!(claimed.begin(name).is_some());
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn names_over_their_bytes_make_the_oldest_claims_lapse() {
+    fn the_oldest_claims_end_above_the_byte_limit() {
         let mut claimed = ClaimedSessions::default();
         for name in ["oldest", "a", "b"] {
             claimed.begin(name);

@@ -66,13 +66,13 @@ pub struct Hello {
 
 /// The reason for rejecting a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HelloFault {
+pub struct HelloError {
     pub code: Code,
     pub detail: &'static str,
 }
 
-const fn fault(code: Code, detail: &'static str) -> HelloFault {
-    HelloFault { code, detail }
+const fn hello_error(code: Code, detail: &'static str) -> HelloError {
+    HelloError { code, detail }
 }
 
 impl Hello {
@@ -80,9 +80,9 @@ impl Hello {
     ///
     /// # Errors
     /// The message is not a hello, or it offers no supported version (§6.1).
-    pub fn parse(message: &[u8]) -> Result<Self, HelloFault> {
-        const REQUIRED: HelloFault =
-            fault(Code::HelloRequired, "the first message must be a JSON object whose type is \"hello\"");
+    pub fn parse(message: &[u8]) -> Result<Self, HelloError> {
+        const REQUIRED: HelloError =
+            hello_error(Code::HelloRequired, "the first message must be a JSON object whose type is \"hello\"");
         let document = json::scan(message).map_err(|_| REQUIRED)?;
         let object = document.root;
         if object.member("type").and_then(Value::string).as_deref() != Some("hello") {
@@ -90,7 +90,7 @@ impl Hello {
         }
         let versions = object.member("versions").into_iter().flat_map(|versions| versions.elements());
         if !versions.into_iter().any(|version| version.string().as_deref() == Some("0.1")) {
-            return Err(fault(Code::VersionUnsupported, "versions: must be an array that contains \"0.1\""));
+            return Err(hello_error(Code::VersionUnsupported, "versions: must be an array that contains \"0.1\""));
         }
         let role = match object.member("role").and_then(Value::string).as_deref() {
             Some("emitter") => Role::Emitter,
@@ -127,22 +127,22 @@ pub struct Party {
 
 /// The JSON text around the session names in a connection's part of a list.
 #[derive(Debug)]
-pub struct Portion {
+pub struct EntryTemplate {
     /// Precedes the first name. If it is not empty, it opens a nested array for the names.
     pub head: Vec<u8>,
     /// Precedes each name.
     pub item: &'static str,
     /// Follows each name.
-    pub behind: Vec<u8>,
+    pub suffix: Vec<u8>,
     /// Follows the last name.
     pub tail: Vec<u8>,
 }
 
-impl Portion {
-    /// Returns the combined length of `head`, `behind` and `tail`.
+impl EntryTemplate {
+    /// Returns the combined length of `head`, `suffix` and `tail`.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.head.len() + self.behind.len() + self.tail.len()
+        self.head.len() + self.suffix.len() + self.tail.len()
     }
 }
 
@@ -166,19 +166,19 @@ impl Party {
 
     /// Returns the template for the client's part of a list: one entry per claim in the roster, or one entry in `GET
     /// /connections`. Returns `None` if the client is not listed.
-    pub fn portion(&self, list: List, subscriptions: impl FnOnce() -> usize) -> Option<Portion> {
+    pub fn entry_template(&self, list: List, subscriptions: impl FnOnce() -> usize) -> Option<EntryTemplate> {
         let hello = self.hello.as_ref()?;
         match list {
             List::Roster => {
                 if self.claims.is_empty() {
                     return None;
                 }
-                let mut behind = Vec::new();
-                hello.write_identity(&mut behind);
-                write_member(&mut behind, "control", hello.control.as_str());
-                write_member(&mut behind, "emits", hello.emits.as_deref());
-                behind.push(b'}');
-                Some(Portion { head: Vec::new(), item: "{\"session\":", behind, tail: Vec::new() })
+                let mut suffix = Vec::new();
+                hello.write_identity(&mut suffix);
+                write_member(&mut suffix, "control", hello.control.as_str());
+                write_member(&mut suffix, "emits", hello.emits.as_deref());
+                suffix.push(b'}');
+                Some(EntryTemplate { head: Vec::new(), item: "{\"session\":", suffix, tail: Vec::new() })
             }
             List::Connections => {
                 let mut head = format!("{{\"role\":\"{}\"", hello.role.as_str()).into_bytes();
@@ -189,7 +189,7 @@ impl Party {
                 head.extend_from_slice(b",\"sessions\":[");
                 let since = humantime::format_rfc3339_seconds(self.since);
                 let tail = format!("],\"subscriptions\":{},\"since\":\"{since}\"}}", subscriptions());
-                Some(Portion { head, item: "", behind: Vec::new(), tail: tail.into_bytes() })
+                Some(EntryTemplate { head, item: "", suffix: Vec::new(), tail: tail.into_bytes() })
             }
         }
     }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_is_counted_for_what_is_kept_of_it() {
+    fn a_hello_footprint_counts_only_stored_members() {
         let footprint = |capabilities: &str| {
             let message =
                 format!(r#"{{"type":"hello","versions":["0.1"],"role":"consumer","capabilities":{{{capabilities}}}}}"#);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_declared_is_told_verbatim_and_nothing_else() {
+    fn lists_repeat_only_declared_members_verbatim() {
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"\u0061","card":{}},"capabilities":{"control":{"accepts":[ "x" ]}}}"#;
         let mut party = Party {
             since: humantime::parse_rfc3339("2026-01-01T00:00:00Z").unwrap(),
@@ -324,10 +324,10 @@ mod tests {
         };
         party.claims.begin("s\"1");
         let told = |list| {
-            let Portion { head, item, behind, tail } = party.portion(list, || 3).unwrap();
+            let EntryTemplate { head, item, suffix, tail } = party.entry_template(list, || 3).unwrap();
             let mut told = [&head, item.as_bytes()].concat();
             json::write_string(&mut told, "s\"1");
-            told.extend([behind, tail].concat());
+            told.extend([suffix, tail].concat());
             String::from_utf8(told).unwrap()
         };
         assert_eq!(told(List::Roster), r#"{"session":"s\"1","agent":"\u0061","control":{"accepts":[ "x" ]}}"#);

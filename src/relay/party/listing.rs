@@ -18,18 +18,18 @@ use crate::wire::json;
 use crate::relay::filter::grants::GrantList;
 use crate::relay::mail::list::{Ask, List, Part};
 use crate::relay::mail::share::Sizes;
-use crate::relay::party::hello::{Party, Portion};
+use crate::relay::party::hello::{EntryTemplate, Party};
 
 /// One unit of work is a connection, a claim, or this many bytes.
-const BYTES_PER_LOOK: usize = 64;
+const BYTES_PER_WORK_UNIT: usize = 64;
 
 /// The queue of list requests for this core.
 #[derive(Debug, Default)]
-pub struct Listings {
+pub struct ListingQueue {
     asked: VecDeque<Listing>,
 }
 
-impl Listings {
+impl ListingQueue {
     /// Queues a request from the core `from` for a part of at most `bytes_max` bytes.
     pub fn push(&mut self, from: CoreId, ask: Ask, bytes_max: usize) {
         self.asked.push_back(Listing::new(from, ask, bytes_max));
@@ -40,17 +40,17 @@ impl Listings {
         self.asked.is_empty()
     }
 
-    /// Does up to `looks` units of work on the first request. Once it is complete, returns the requesting core and the
+    /// Does up to `budget` units of work on the first request. Once it is complete, returns the requesting core and the
     /// part.
     pub fn step(
         &mut self,
         parties: &ByConn<Party>,
         subscriptions: &dyn Fn(ConnId) -> usize,
-        looks: usize,
+        budget: usize,
     ) -> Option<(CoreId, Part)> {
-        let mut looks = Looks(looks);
+        let mut budget = ListingBudget(budget);
         let listing = self.asked.front_mut()?;
-        if !listing.step(parties, subscriptions, &mut looks) {
+        if !listing.step(parties, subscriptions, &mut budget) {
             return None;
         }
         self.asked.pop_front().map(Listing::into_part)
@@ -59,19 +59,19 @@ impl Listings {
 
 /// The units of work left in this iteration.
 #[derive(Debug)]
-struct Looks(usize);
+struct ListingBudget(usize);
 
-impl Looks {
+impl ListingBudget {
     fn spend(&mut self, bytes: usize) {
-        self.0 = self.0.saturating_sub(1 + bytes / BYTES_PER_LOOK);
+        self.0 = self.0.saturating_sub(1 + bytes / BYTES_PER_WORK_UNIT);
     }
 }
 
 /// The progress within one connection's entries.
 #[derive(Debug)]
-struct Telling {
+struct ListedConnection {
     conn: ConnId,
-    portion: Portion,
+    template: EntryTemplate,
     next_claim: u64,
     /// The offset in the part at which this connection's entries begin.
     start: usize,
@@ -94,7 +94,7 @@ struct Listing {
     truncated: bool,
     /// The next connection slot to examine.
     slot: u32,
-    telling: Option<Telling>,
+    current: Option<ListedConnection>,
     scratch: Vec<u8>,
     grants: Option<GrantList>,
 }
@@ -117,7 +117,7 @@ impl Listing {
             written,
             truncated: false,
             slot: 0,
-            telling: None,
+            current: None,
             scratch,
             grants: None,
         }
@@ -133,64 +133,74 @@ impl Listing {
     }
 
     /// Continues until the budget is spent. Returns whether the part is complete.
-    fn step(&mut self, parties: &ByConn<Party>, subscriptions: &dyn Fn(ConnId) -> usize, looks: &mut Looks) -> bool {
-        while looks.0 > 0 {
-            if let Some(telling) = self.telling.take() {
-                self.telling = self.go_on(parties, telling, looks);
+    fn step(
+        &mut self,
+        parties: &ByConn<Party>,
+        subscriptions: &dyn Fn(ConnId) -> usize,
+        budget: &mut ListingBudget,
+    ) -> bool {
+        while budget.0 > 0 {
+            if let Some(current) = self.current.take() {
+                self.current = self.continue_connection(parties, current, budget);
                 continue;
             }
             if self.slot >= parties.slots() {
                 return true;
             }
-            looks.spend(0);
+            budget.spend(0);
             let found = parties.in_slot(self.slot);
             self.slot += 1;
             let Some((conn, party)) = found else { continue };
-            let Some(portion) = party.portion(self.list, || subscriptions(conn)) else { continue };
+            let Some(template) = party.entry_template(self.list, || subscriptions(conn)) else { continue };
             // Building the template scans the whole hello, however little of it is listed.
-            looks.spend(portion.bytes().max(party.hello.as_ref().map_or(0, |hello| hello.footprint())));
-            self.telling = self.begin(conn, portion);
+            budget.spend(template.bytes().max(party.hello.as_ref().map_or(0, |hello| hello.footprint())));
+            self.current = self.begin(conn, template);
         }
         false
     }
 
     /// Begins a connection's entries. Returns `None` if even the text without claims does not fit.
-    fn begin(&mut self, conn: ConnId, portion: Portion) -> Option<Telling> {
+    fn begin(&mut self, conn: ConnId, template: EntryTemplate) -> Option<ListedConnection> {
         let start = self.written.len();
         // A head needs a comma before it.
-        let bytes = portion.head.len() + portion.tail.len() + usize::from(!portion.head.is_empty());
+        let bytes = template.head.len() + template.tail.len() + usize::from(!template.head.is_empty());
         if self.sizes.is_none() {
-            if !self.takes(start, bytes) {
+            if !self.fits(start, bytes) {
                 self.truncated = true;
                 return None;
             }
-            if !portion.head.is_empty() {
+            if !template.head.is_empty() {
                 separate(&mut self.written);
-                self.written.extend_from_slice(&portion.head);
+                self.written.extend_from_slice(&template.head);
             }
         }
-        Some(Telling { conn, portion, next_claim: 0, start, bytes, is_first: true })
+        Some(ListedConnection { conn, template, next_claim: 0, start, bytes, is_first: true })
     }
 
     /// Returns whether `bytes` bytes for one connection fit at the offset `start`.
-    fn takes(&self, start: usize, bytes: usize) -> bool {
+    fn fits(&self, start: usize, bytes: usize) -> bool {
         bytes <= self.share && start + bytes <= self.bytes_max
     }
 
     /// Continues with a connection's claims. Returns `None` once the connection is finished.
-    fn go_on(&mut self, parties: &ByConn<Party>, mut telling: Telling, looks: &mut Looks) -> Option<Telling> {
-        let Some(party) = parties.get(telling.conn) else {
-            self.written.truncate(telling.start);
+    fn continue_connection(
+        &mut self,
+        parties: &ByConn<Party>,
+        mut current: ListedConnection,
+        budget: &mut ListingBudget,
+    ) -> Option<ListedConnection> {
+        let Some(party) = parties.get(current.conn) else {
+            self.written.truncate(current.start);
             return None;
         };
         let agent = self.grants.as_ref().and_then(|_| party.hello.as_ref()?.full_agent());
-        for (number, session) in party.claims.iter_from(telling.next_claim) {
-            if looks.0 == 0 {
-                return Some(telling);
+        for (number, session) in party.claims.iter_from(current.next_claim) {
+            if budget.0 == 0 {
+                return Some(current);
             }
-            telling.next_claim = number + 1;
+            current.next_claim = number + 1;
             if self.grants.as_ref().is_some_and(|grants| !grants.reveals(session, agent.as_deref())) {
-                looks.spend(0);
+                budget.spend(0);
                 continue;
             }
             let is_listed = session.len() <= LISTED_NAME_BYTES_MAX;
@@ -198,12 +208,12 @@ impl Listing {
             if is_listed {
                 json::write_string(&mut self.scratch, session);
             }
-            looks.spend(self.scratch.len());
-            let Portion { item, behind, .. } = &telling.portion;
-            let more = if is_listed { 1 + item.len() + self.scratch.len() + behind.len() } else { 0 };
-            let fits = self.takes(telling.start, telling.bytes + more);
+            budget.spend(self.scratch.len());
+            let EntryTemplate { item, suffix, .. } = &current.template;
+            let more = if is_listed { 1 + item.len() + self.scratch.len() + suffix.len() } else { 0 };
+            let fits = self.fits(current.start, current.bytes + more);
             if self.sizes.is_some() {
-                telling.bytes += more;
+                current.bytes += more;
                 if !fits {
                     break;
                 }
@@ -214,19 +224,19 @@ impl Listing {
                 break;
             }
             if is_listed {
-                looks.spend(behind.len());
-                let begins_list = telling.is_first && !telling.portion.head.is_empty();
+                budget.spend(suffix.len());
+                let begins_list = current.is_first && !current.template.head.is_empty();
                 if !begins_list {
                     separate(&mut self.written);
                 }
-                [item.as_bytes(), &self.scratch, behind].iter().for_each(|piece| self.written.extend_from_slice(piece));
-                telling.bytes += more;
-                telling.is_first = false;
+                [item.as_bytes(), &self.scratch, suffix].iter().for_each(|piece| self.written.extend_from_slice(piece));
+                current.bytes += more;
+                current.is_first = false;
             }
         }
         match &mut self.sizes {
-            Some(sizes) => sizes.add(telling.bytes),
-            None => self.written.extend_from_slice(&telling.portion.tail),
+            Some(sizes) => sizes.add(current.bytes),
+            None => self.written.extend_from_slice(&current.template.tail),
         }
         None
     }
@@ -245,7 +255,7 @@ mod tests {
     use crate::relay::party::hello::Hello;
 
     const FIRST: CoreId = CoreId(0);
-    const LOOKS: usize = 8;
+    const BUDGET: usize = 8;
 
     fn conn(slot: u32) -> ConnId {
         ConnId { slot, generation: 0 }
@@ -277,11 +287,11 @@ mod tests {
 
     /// Returns the requested part and the number of steps that it took.
     fn part(parties: &ByConn<Party>, ask: Ask, bytes_max: usize) -> (Part, usize) {
-        let mut listings = Listings::default();
+        let mut listings = ListingQueue::default();
         listings.push(FIRST, ask, bytes_max);
         for steps in 1.. {
             assert!(!listings.is_empty());
-            if let Some((to, part)) = listings.step(parties, &|_| 2, LOOKS) {
+            if let Some((to, part)) = listings.step(parties, &|_| 2, BUDGET) {
                 assert_eq!(to, FIRST);
                 assert!(listings.is_empty());
                 return (part, steps);
@@ -306,23 +316,23 @@ mod tests {
     }
 
     #[test]
-    fn a_step_looks_at_a_turns_worth_however_much_there_is() {
+    fn each_step_stays_within_its_budget() {
         for list in [List::Roster, List::Connections] {
             for ask in [Ask::Sizes(list), Ask::Entries { list, share: usize::MAX }] {
                 let (_, steps) = part(&parties(&[1000]), ask.clone(), usize::MAX);
-                assert!(steps >= 1000 / LOOKS, "{ask:?}: {steps} steps");
+                assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
                 let (_, steps) = part(&parties(&[0; 1000]), ask.clone(), usize::MAX);
-                assert!(steps >= 1000 / LOOKS, "{ask:?}: {steps} steps");
+                assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
             }
         }
         let mut one = ByConn::default();
         one.insert(conn(999), party("late", 1));
         let (_, steps) = part(&one, Ask::Sizes(List::Roster), usize::MAX);
-        assert!(steps >= 1000 / LOOKS, "slots that nobody is in cost a look, too");
+        assert!(steps >= 1000 / BUDGET, "slots that nobody is in cost a look, too");
     }
 
     #[test]
-    fn all_is_told_if_it_fits_and_what_was_measured_is_what_it_takes() {
+    fn a_list_is_complete_when_its_measured_size_fits() {
         let all = parties(&[2, 0, 1]);
         let (roster, truncated) = entries(&all, List::Roster, usize::MAX / 2, usize::MAX / 2);
         let expected =
@@ -343,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn of_who_has_most_the_newest_claims_are_left_out_and_nobody_else_loses_any() {
+    fn truncation_omits_only_the_largest_clients_newest_claims() {
         let all = parties(&[1, 500, 2]);
         for list in [List::Roster, List::Connections] {
             for bytes_max in [460, 1000, 2000] {
@@ -381,17 +391,17 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_while_it_is_told_of_is_taken_back() {
+    fn a_client_that_disconnects_while_being_listed_is_omitted() {
         for list in [List::Roster, List::Connections] {
             let mut all = parties(&[1, 100, 1]);
-            let mut listings = Listings::default();
+            let mut listings = ListingQueue::default();
             listings.push(FIRST, Ask::Entries { list, share: 100_000 }, 100_000);
             for _ in 0..4 {
-                assert!(listings.step(&all, &|_| 0, LOOKS).is_none());
+                assert!(listings.step(&all, &|_| 0, BUDGET).is_none());
             }
             all.remove(conn(1));
             all.insert(ConnId { slot: 1, generation: 1 }, party("stranger", 1));
-            let part = std::iter::repeat_with(|| listings.step(&all, &|_| 0, LOOKS)).flatten().next();
+            let part = std::iter::repeat_with(|| listings.step(&all, &|_| 0, BUDGET)).flatten().next();
             let Some((_, Part::Entries { entries, truncated: false })) = part else { panic!("{part:?}") };
             let told: serde_json::Value = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
             let agents: Vec<&str> =

@@ -4,7 +4,7 @@ pub mod claimed;
 pub mod hello;
 pub mod listing;
 pub mod parties;
+pub(super) mod reconnect;
 pub mod request;
-pub(super) mod returning;
 pub mod roster;
 pub mod socket;

@@ -14,7 +14,7 @@ use crate::protocol::by_conn::ByConn;
 
 use crate::relay::event::{Event, Scope};
 use crate::relay::mail::claim::ClaimNote;
-use crate::relay::mail::{OwnerInput, RelayMail, Sent};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::party::claimed::ClaimedSessions;
 use crate::relay::party::hello::{Hello, Party};
 use crate::relay::shared::Shared;
@@ -26,13 +26,13 @@ pub struct Parties {
     metrics: Arc<CoreMetrics>,
     by_conn: ByConn<Party>,
     /// Disconnected clients whose claims have yet to be withdrawn.
-    over: VecDeque<(ConnId, ClaimedSessions)>,
+    disconnected: VecDeque<(ConnId, ClaimedSessions)>,
 }
 
 impl Parties {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        Self { shared, metrics, by_conn: ByConn::default(), over: VecDeque::new() }
+        Self { shared, metrics, by_conn: ByConn::default(), disconnected: VecDeque::new() }
     }
 
     pub fn reload(&mut self, shared: &Arc<Shared>) {
@@ -58,11 +58,11 @@ impl Parties {
     /// Returns whether no claim is waiting to be withdrawn.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.over.is_empty()
+        self.disconnected.is_empty()
     }
 
     /// Stores and counts a client's hello.
-    pub fn greet(&mut self, conn: ConnId, hello: Hello) {
+    pub fn set_hello(&mut self, conn: ConnId, hello: Hello) {
         let Some(party) = self.by_conn.get_mut(conn) else { return };
         self.shared.remember(&self.metrics, 0, hello.footprint());
         self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
@@ -123,13 +123,13 @@ impl Parties {
     }
 
     /// Clears the mark of [`Parties::await_answer`]. Returns whether it was set.
-    pub fn answered(&mut self, conn: ConnId) -> bool {
+    pub fn take_awaiting(&mut self, conn: ConnId) -> bool {
         self.by_conn.get_mut(conn).is_some_and(|party| std::mem::take(&mut party.awaiting))
     }
 
     /// Ends the claims of a client that is being disconnected. It can receive no more commands, although its socket may
     /// still be open.
-    pub fn on_cut(&mut self, conn: ConnId) {
+    pub fn on_disconnecting(&mut self, conn: ConnId) {
         if let Some(party) = self.by_conn.get_mut(conn) {
             let claims = std::mem::take(&mut party.claims);
             self.end_later(conn, claims);
@@ -148,16 +148,16 @@ impl Parties {
 
     fn end_later(&mut self, conn: ConnId, claims: ClaimedSessions) {
         if !claims.is_empty() {
-            self.over.push_back((conn, claims));
+            self.disconnected.push_back((conn, claims));
         }
     }
 
     /// Withdraws a limited number of disconnected clients' claims. Their events must already have been sent to the
     /// owners.
-    pub fn end_claims(&mut self, sent: &mut Sent) {
+    pub fn end_claims(&mut self, sent: &mut RelayMailQueue) {
         let mut left = self.shared.budgets.claims_ended;
         while left > 0
-            && let Some((conn, claims)) = self.over.front_mut()
+            && let Some((conn, claims)) = self.disconnected.front_mut()
         {
             let conn = *conn;
             let before = claims.bytes();
@@ -173,7 +173,7 @@ impl Parties {
             }
             self.shared.remember(&self.metrics, before, claims.bytes());
             if claims.is_empty() {
-                self.over.pop_front();
+                self.disconnected.pop_front();
             }
             let ended = (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty());
             sent.extend(ended.map(|(to, sessions)| (to, RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }))));

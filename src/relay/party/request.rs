@@ -13,11 +13,11 @@ use crate::relay::filter::grants::{GrantList, NO_READ};
 use crate::relay::frames::message::{self, ClientFrame};
 use crate::relay::mail::SubRef;
 use crate::relay::party::hello::Party;
-use crate::relay::reader::consumers::Wanted;
-use crate::relay::reader::subscription::From;
+use crate::relay::reader::consumers::SubscriptionSpec;
+use crate::relay::reader::subscription::SubscriptionStart;
 use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
-use crate::relay::stream::{self, AskBounds};
+use crate::relay::stream::{self, SubscriptionLimits};
 
 /// The action that a client's frame requires.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub enum FrameRequest {
     Refused(Code, Vec<u8>),
     /// Send this pong, after the client's earlier events are buffered.
     Pong(Vec<u8>),
-    Subscribe(Wanted),
+    Subscribe(SubscriptionSpec),
     /// End these subscriptions and send this reply.
     Unsubscribe(Vec<SubRef>, Vec<u8>),
     /// Send the roster, with this request id.
@@ -76,19 +76,19 @@ impl Requester<'_> {
 
     fn subscribe(&self, object: Value<'_>) -> FrameRequest {
         let id = message::request_id(object);
-        match self.wanted(object, &id) {
-            Ok(wanted) => FrameRequest::Subscribe(wanted),
+        match self.parse_subscription(object, &id) {
+            Ok(spec) => FrameRequest::Subscribe(spec),
             Err(refusal) => refused(&id, refusal.code, &refusal.detail),
         }
     }
 
-    fn wanted(&self, object: Value<'_>, id: &str) -> Result<Wanted, Refusal<Code>> {
+    fn parse_subscription(&self, object: Value<'_>, id: &str) -> Result<SubscriptionSpec, Refusal<Code>> {
         let max = self.shared.limits.subscriptions_per_connection_max;
         if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.subs().len() >= max) {
             let detail = format!("AEP_MAX_SUBSCRIPTIONS: more than {max} subscriptions on one connection");
             return Err(Refusal::new(Code::LimitExceeded, detail));
         }
-        let bounds = AskBounds::of(&self.shared.limits);
+        let bounds = SubscriptionLimits::of(&self.shared.limits);
         let filter = match object.present("filter") {
             Some(filter) => stream::filter(filter.text.as_bytes(), bounds)?,
             None => Filter::everything(),
@@ -97,11 +97,13 @@ impl Requester<'_> {
         let from = match object.present("from") {
             Some(_) if cursor.is_some() => return Err(Refusal::new(Code::InvalidFilter, stream::CURSOR_WITH_FROM)),
             None => match cursor.map(|cursor| CursorStart::parse(cursor.string()?.as_bytes())) {
-                Some(start) => From::Cursor(start.ok_or_else(|| Refusal::new(Code::InvalidFilter, CURSOR_RULE))?),
-                None => From::Now,
+                Some(start) => {
+                    SubscriptionStart::Cursor(start.ok_or_else(|| Refusal::new(Code::InvalidFilter, CURSOR_RULE))?)
+                }
+                None => SubscriptionStart::Now,
             },
             Some(word) if word.kind == Kind::String => match word.string().as_deref() {
-                Some("all") => From::All,
+                Some("all") => SubscriptionStart::All,
                 _ => return Err(Refusal::new(Code::InvalidFilter, stream::FROM_RULE)),
             },
             // On a WebSocket, every error in a `subscribe` except an exceeded limit is `invalid-filter` (§6.3).
@@ -109,18 +111,18 @@ impl Requester<'_> {
         };
         let level = object.member("capture").filter(|level| loose::is_truthy(*level));
         let ceiling = level.map_or(Capture::Full, |level| stream::capture(&level.string().unwrap_or_default()));
-        let mut wanted =
-            Wanted { filter, ceiling, from, live: true, id: Some(id.into()), ignores_last_event_id: false };
+        let mut spec =
+            SubscriptionSpec { filter, ceiling, from, live: true, id: Some(id.into()), ignores_last_event_id: false };
         if let Some(grants) = self.grants {
-            grants.restrict(&mut wanted.filter, &mut wanted.ceiling);
+            grants.restrict(&mut spec.filter, &mut spec.ceiling);
         }
-        self.check_weight(&wanted)?;
-        Ok(wanted)
+        self.check_weight(&spec)?;
+        Ok(spec)
     }
 
     /// Checks a new subscription against the per-connection and process-wide memory limits.
-    fn check_weight(&self, wanted: &Wanted) -> Result<(), Refusal<Code>> {
-        let weight = wanted.footprint(self.shared.owners.cores()).whole;
+    fn check_weight(&self, spec: &SubscriptionSpec) -> Result<(), Refusal<Code>> {
+        let weight = spec.footprint(self.shared.owners.cores()).whole;
         let bytes_max = self.shared.limits.connection_remembered_bytes_max();
         if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.weight() + weight > bytes_max) {
             let detail = format!("this connection's subscriptions would exceed {bytes_max} bytes; use smaller filters");

@@ -15,11 +15,11 @@ use crate::wire::json::ObjectWriter;
 
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::message;
-use crate::relay::ingest::session_cap::Answer;
+use crate::relay::ingest::session_cap::DeferredReply;
 use crate::relay::mail::list::{Ask, List, Part};
 use crate::relay::mail::share::Sizes;
-use crate::relay::mail::{RelayMail, Sent};
-use crate::relay::party::listing::Listings;
+use crate::relay::mail::{RelayMail, RelayMailQueue};
+use crate::relay::party::listing::ListingQueue;
 use crate::relay::party::parties::Parties;
 use crate::relay::shared::Shared;
 
@@ -27,14 +27,14 @@ use crate::relay::shared::Shared;
 #[derive(Debug)]
 pub struct ConnectionLists {
     shared: Arc<Shared>,
-    gatherings: Gatherings<Listed>,
-    listings: Listings,
+    gatherings: Gatherings<MergedList>,
+    listings: ListingQueue,
 }
 
 impl ConnectionLists {
     #[must_use]
     pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, gatherings: Gatherings::default(), listings: Listings::default() }
+        Self { shared, gatherings: Gatherings::default(), listings: ListingQueue::default() }
     }
 
     pub fn reload(&mut self, shared: &Arc<Shared>) {
@@ -42,8 +42,9 @@ impl ConnectionLists {
     }
 
     /// Queues a list request. The connection must have no other in flight.
-    pub fn ask(&mut self, conn: ConnId, asker: Asker, grants: Option<GrantList>) {
-        self.gatherings.push(conn, Listed { grants, ..Listed::new(asker, self.shared.limits.listing_bytes_max()) });
+    pub fn ask(&mut self, conn: ConnId, request: ListRequest, grants: Option<GrantList>) {
+        self.gatherings
+            .push(conn, MergedList { grants, ..MergedList::new(request, self.shared.limits.listing_bytes_max()) });
     }
 
     /// Drops the request of a closed connection.
@@ -52,12 +53,12 @@ impl ConnectionLists {
     }
 
     /// Queues another core's, or this core's, request for this core's part.
-    pub fn on_asked(&mut self, from: CoreId, ask: Ask) {
+    pub fn on_request(&mut self, from: CoreId, ask: Ask) {
         self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
     }
 
     /// Adds one core's part of a list. Returns the response once the list is complete.
-    pub fn on_part(&mut self, sent: &mut Sent, part: Part, now: Now) -> Option<Answer> {
+    pub fn on_part(&mut self, sent: &mut RelayMailQueue, part: Part, now: Now) -> Option<DeferredReply> {
         match self.gatherings.take(part, self.shared.owners.cores())? {
             NextAsk::Ask(ask) => {
                 self.ask_all(sent, ask);
@@ -68,7 +69,7 @@ impl ConnectionLists {
     }
 
     /// Starts the next list request, and continues building this core's parts.
-    pub fn go_on(&mut self, sent: &mut Sent, parties: &Parties, subscriptions: &dyn Fn(ConnId) -> usize) {
+    pub fn advance(&mut self, sent: &mut RelayMailQueue, parties: &Parties, subscriptions: &dyn Fn(ConnId) -> usize) {
         if let Some(ask) = self.gatherings.begin(self.shared.owners.cores()) {
             self.ask_all(sent, ask);
         }
@@ -77,11 +78,11 @@ impl ConnectionLists {
         }
     }
 
-    fn ask_all(&self, sent: &mut Sent, ask: Ask) {
+    fn ask_all(&self, sent: &mut RelayMailQueue, ask: Ask) {
         sent.extend(self.shared.owners.every_core().map(|core| (core, RelayMail::Gather(ask.clone()))));
     }
 
-    /// Returns whether [`ConnectionLists::go_on`] can make progress.
+    /// Returns whether [`ConnectionLists::advance`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.gatherings.has_work() || !self.listings.is_empty()
@@ -96,14 +97,14 @@ impl ConnectionLists {
 
 /// The kind of list that a client has requested.
 #[derive(Debug)]
-pub enum Asker {
+pub enum ListRequest {
     /// A `roster` frame with this request id.
     Roster(Box<str>),
     /// The response to `GET /connections`.
     Connections,
 }
 
-impl Asker {
+impl ListRequest {
     fn list(&self) -> List {
         match self {
             Self::Roster(_) => List::Roster,
@@ -114,8 +115,8 @@ impl Asker {
 
 /// A list that is being merged from the parts of all cores.
 #[derive(Debug)]
-pub struct Listed {
-    asker: Asker,
+pub struct MergedList {
+    request: ListRequest,
     /// Comma-separated JSON objects.
     entries: Vec<u8>,
     truncated: bool,
@@ -126,11 +127,11 @@ pub struct Listed {
     grants: Option<GrantList>,
 }
 
-impl Listed {
+impl MergedList {
     /// Creates an empty list whose entries may take `bytes_max` bytes.
     #[must_use]
-    pub fn new(asker: Asker, bytes_max: usize) -> Self {
-        Self { asker, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }
+    pub fn new(request: ListRequest, bytes_max: usize) -> Self {
+        Self { request, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }
     }
 
     fn restricted(&self, ask: Ask) -> Ask {
@@ -140,13 +141,13 @@ impl Listed {
         }
     }
 
-    fn into_answer(self, conn: ConnId, shared: &Shared, now: Now) -> Answer {
-        let Self { asker, entries, truncated, .. } = self;
-        match asker {
-            Asker::Roster(id) => Answer::Frame(conn, message::roster(&id, &entries, truncated)),
-            Asker::Connections => {
+    fn into_answer(self, conn: ConnId, shared: &Shared, now: Now) -> DeferredReply {
+        let Self { request, entries, truncated, .. } = self;
+        match request {
+            ListRequest::Roster(id) => DeferredReply::Frame(conn, message::roster(&id, &entries, truncated)),
+            ListRequest::Connections => {
                 let list = [&connections_head(shared, now)[..], &entries, message::list_end(truncated)].concat();
-                Answer::Response(conn, json_response(200, Vec::new(), list))
+                DeferredReply::Response(conn, json_response(200, Vec::new(), list))
             }
         }
     }
@@ -179,13 +180,13 @@ fn connections_head(shared: &Shared, now: Now) -> Vec<u8> {
     head.unfinished()
 }
 
-impl Gathering for Listed {
+impl Gathering for MergedList {
     type Ask = Ask;
     type Part = Part;
 
     fn begin(&mut self) -> Ask {
         self.sizes = Some(Box::default());
-        self.restricted(Ask::Sizes(self.asker.list()))
+        self.restricted(Ask::Sizes(self.request.list()))
     }
 
     fn take(&mut self, part: Part) {
@@ -201,7 +202,7 @@ impl Gathering for Listed {
 
     fn ask_again(&mut self) -> Option<Ask> {
         let share = self.sizes.take()?.share(self.bytes_max);
-        Some(self.restricted(Ask::Entries { list: self.asker.list(), share }))
+        Some(self.restricted(Ask::Entries { list: self.request.list(), share }))
     }
 }
 
@@ -211,7 +212,7 @@ mod tests {
 
     /// Merges the `sizes` and `parts` of several cores, and asserts that the computed limit is `share`.
     fn gathered(sizes: &[&[usize]], share: usize, parts: &[&str], bytes_max: usize) -> (String, bool) {
-        let mut list = Listed::new(Asker::Roster("r".into()), bytes_max);
+        let mut list = MergedList::new(ListRequest::Roster("r".into()), bytes_max);
         assert_eq!(list.begin(), Ask::Sizes(List::Roster));
         for of_core in sizes {
             let mut sizes = Sizes::default();
@@ -239,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_claimed_meanwhile_makes_no_answer_larger() {
+    fn claims_added_after_measuring_do_not_exceed_the_limit() {
         assert_eq!(gathered(&[&[3], &[3]], 7, &["{1}", "{2},{3}"], 7), ("{1}".into(), true));
     }
 
     #[test]
-    fn what_a_core_has_left_out_is_left_out_of_the_answer() {
-        let mut list = Listed::new(Asker::Connections, 100);
+    fn a_truncated_part_marks_the_list_as_truncated() {
+        let mut list = MergedList::new(ListRequest::Connections, 100);
         assert_eq!(list.begin(), Ask::Sizes(List::Connections));
         assert!(list.ask_again().is_some());
         list.take(Part::Entries { entries: b"{1}".to_vec(), truncated: true });

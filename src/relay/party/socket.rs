@@ -31,21 +31,21 @@ use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
 use crate::relay::ingest::{PARSE_BYTES_PER_TURN, event_too_large};
 use crate::relay::mail::{Command, OwnerInput, RelayMail};
-use crate::relay::party::hello::{Hello, HelloFault};
+use crate::relay::party::hello::{Hello, HelloError};
 use crate::relay::party::request::{FrameRequest, Requester};
-use crate::relay::party::roster::Asker;
+use crate::relay::party::roster::ListRequest;
 use crate::relay::reader::Reader;
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 
 /// The error for a hello that did not arrive in time.
-pub(in crate::relay) const TOO_LATE: HelloFault = HelloFault {
+pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
     code: Code::HelloRequired,
     detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
 };
 
 /// A message that is handled in a later iteration, because it is large or rate-limited.
 #[derive(Debug)]
-pub(in crate::relay) struct LargeMessage {
+pub(in crate::relay) struct DeferredMessage {
     conn: ConnId,
     text: Vec<u8>,
     parse: SlicedParse,
@@ -55,16 +55,21 @@ pub(in crate::relay) struct LargeMessage {
 
 impl Relay {
     /// Handles a WebSocket message, or queues it if it is large.
-    pub(in crate::relay) fn hear(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
+    pub(in crate::relay) fn handle_message(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        message: Message<'_>,
+    ) -> Flow {
         let Some(party) = self.parties.get(conn) else { return Flow::Continue };
         let principal = self.principals.get(conn).cloned();
         match message {
             Message::Text(text) if party.hello.is_none() => {
-                self.greet(out.outbox(), conn, &text, principal.as_deref());
+                self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
                 self.on_client_connected(out, conn);
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
-                self.messages.push_back(LargeMessage {
+                self.deferred.push_back(DeferredMessage {
                     conn,
                     text: text.into_vec(),
                     parse: SlicedParse::default(),
@@ -73,33 +78,33 @@ impl Relay {
                 self.parties.await_answer(conn);
                 return Flow::Park;
             }
-            Message::Text(text) => return self.act_on_text(out, conn, &text, None, principal.as_deref()),
+            Message::Text(text) => return self.handle_text(out, conn, &text, None, principal.as_deref()),
             Message::TooLarge => {
                 let detail = "AEP_HELLO_BYTES: the WebSocket's first message (hello) is too large; shorten it";
-                refuse_hello(out.outbox(), conn, HelloFault { code: Code::InvalidHello, detail });
+                refuse_hello(out.outbox(), conn, HelloError { code: Code::InvalidHello, detail });
             }
         }
         Flow::Continue
     }
 
     /// Continues parsing the first deferred message, and handles it once it is complete.
-    pub(in crate::relay) fn read_messages(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(in crate::relay) fn parse_deferred_message(&mut self, out: &mut dyn Post<RelayMail>) {
         let mut budget = PARSE_BYTES_PER_TURN;
-        let Some(message) = self.messages.front_mut() else { return };
+        let Some(message) = self.deferred.front_mut() else { return };
         // A parse error is reported to the client below.
         if message.parse.walk(&message.text, &mut budget) == Ok(false) {
             return;
         }
-        let Some(LargeMessage { conn, text, parse, principal }) = self.messages.pop_front() else { return };
-        self.parties.answered(conn);
+        let Some(DeferredMessage { conn, text, parse, principal }) = self.deferred.pop_front() else { return };
+        self.parties.take_awaiting(conn);
         self.inflow.deal(text.len());
-        if self.act_on_text(out, conn, &text, Some(parse), principal.as_deref()) == Flow::Continue {
+        if self.handle_text(out, conn, &text, Some(parse), principal.as_deref()) == Flow::Continue {
             out.outbox().resume(conn);
         }
     }
 
     /// Handles an event, command or request. `sliced` is the finished scan of a deferred message.
-    fn act_on_text(
+    fn handle_text(
         &mut self,
         out: &mut dyn Post<RelayMail>,
         conn: ConnId,
@@ -121,7 +126,7 @@ impl Relay {
             Ok(event) if event.scope() == Scope::Command => {
                 let mut batch = Batch::default();
                 batch.push(event);
-                self.command(out.outbox(), conn, batch, principal);
+                self.handle_command(out.outbox(), conn, batch, principal);
             }
             Ok(event) if principal.is_some_and(|principal| !ActivityGrants::of(principal).may_publish(&event)) => {
                 let error = message::event_error(Some(event.id()), Code::NotGranted, NO_PUBLISH);
@@ -134,17 +139,17 @@ impl Relay {
                 }
                 let claim = self.parties.publish(conn, &event);
                 let bytes = event.raw().len();
-                self.ingest.push_live(&self.shared, event, claim);
-                // Check the backpressure before `lapse_claims` can send the event.
-                self.tell_undone(out.outbox());
-                let room = self.room(out);
-                self.lapse_claims(out, conn);
-                if !self.allowances.goes_on(room, conn, bytes, out.out().now()) {
+                self.ingest.push_websocket_event(&self.shared, event, claim);
+                // Check the backpressure before `end_excess_claims` can send the event.
+                self.report_backlog(out.outbox());
+                let room = self.websocket_capacity(out);
+                self.end_excess_claims(out, conn);
+                if !self.allowances.charge_accepted(room, conn, bytes, out.out().now()) {
                     self.parked.push(conn);
                     return Flow::Park;
                 }
             }
-            Err(EventFault::Undotted) => self.act_on_frame(out, conn, text, principal),
+            Err(EventFault::Undotted) => self.handle_request(out, conn, text, principal),
             Err(fault) => {
                 let (code, error) = invalid_message(&fault, text, sliced.is_none());
                 self.metrics.rejected.increment(code.into());
@@ -157,23 +162,23 @@ impl Relay {
         }
     }
 
-    fn greet(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) {
+    fn handle_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], principal: Option<&Principal>) {
         let hello = match Hello::parse(text) {
             Err(fault) => return refuse_hello(out, conn, fault),
             Ok(hello) => hello.identified(principal.map(|principal| &*principal.name), milliseconds(out.time_of_day())),
         };
         let bytes = hello.footprint();
         if bytes > CONNECTION_BYTES && self.shared.refuses_to_remember(bytes, out.now()) {
-            return refuse_hello(out, conn, HelloFault { code: Code::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
+            return refuse_hello(out, conn, HelloError { code: Code::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
         }
         out.disarm(conn);
-        self.parties.greet(conn, hello);
+        self.parties.set_hello(conn, hello);
         self.reader.add_consumer(conn, Binding::WebSocket);
         let hello = discovery::hello(&self.shared.instance, self.shared.limits.buffer_events_max);
         self.reader.push_frame(out, conn, &message::hello(&hello));
     }
 
-    fn command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
+    fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
         let allowed = principal.is_none_or(|principal| ActivityGrants::of(principal).command.allows(&event));
         if self.shared.limits.logs_commands {
@@ -199,9 +204,9 @@ impl Relay {
 
     /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
     /// event that claims the same session again.
-    fn lapse_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
+    fn end_excess_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
         let Some(mut session) = self.parties.lapse(conn) else { return };
-        self.flush_live(out);
+        self.flush_websocket_events(out);
         loop {
             let sessions = vec![Box::from(&*session)];
             let owner = self.shared.owners.owner_of(session.as_bytes());
@@ -211,7 +216,7 @@ impl Relay {
         }
     }
 
-    fn act_on_frame(
+    fn handle_request(
         &mut self,
         out: &mut dyn Post<RelayMail>,
         conn: ConnId,
@@ -227,18 +232,18 @@ impl Relay {
             FrameRequest::Nothing => {}
             // A pong after events confirms that they are buffered and that the resulting evictions are done.
             FrameRequest::Pong(pong) if self.parties.take_published(conn) => {
-                self.flush_live(out);
+                self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
-                self.ingest.answer_behind_live(conn, pong);
+                self.ingest.reply_after_websocket_events(conn, pong);
             }
             FrameRequest::Refused(code, error) => refuse(&mut self.reader, out.outbox(), conn, code, &error),
             FrameRequest::Pong(pong) => {
                 self.reader.push_frame(out.outbox(), conn, &pong);
             }
-            FrameRequest::Subscribe(wanted) => {
-                self.flush_live(out);
+            FrameRequest::Subscribe(spec) => {
+                self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
-                cluster::subscribe(self, out.outbox(), conn, wanted);
+                cluster::subscribe(self, out.outbox(), conn, spec);
             }
             FrameRequest::Unsubscribe(subs, answer) => {
                 for sub in subs {
@@ -247,7 +252,7 @@ impl Relay {
                 self.reader.push_frame(out.outbox(), conn, &answer);
             }
             FrameRequest::Roster(id) if self.cluster.is_some() => {
-                self.flush_live(out);
+                self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
                 let grants = roster_grants();
                 let reveals = move |session: &str, agent: Option<&str>| {
@@ -257,7 +262,7 @@ impl Relay {
             }
             FrameRequest::Roster(id) => {
                 self.parties.await_answer(conn);
-                self.lists.ask(conn, Asker::Roster(id), roster_grants());
+                self.lists.ask(conn, ListRequest::Roster(id), roster_grants());
             }
         }
     }
@@ -268,9 +273,10 @@ impl Relay {
 fn throttle(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
     if relay.parties.get(conn).is_some() {
         // It has been checked and charged, so it needs no principal any more.
-        relay
-            .throttled
-            .insert(conn, LargeMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None });
+        relay.throttled.insert(
+            conn,
+            DeferredMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None },
+        );
         out.arm(conn, until);
     } else {
         report_unpublished(relay, conn);
@@ -305,8 +311,8 @@ fn refuse(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, code: Code, e
 }
 
 /// Sends the error for an invalid or missing hello, and closes the connection (§6.1).
-pub(in crate::relay) fn refuse_hello(out: &mut dyn Outbox, conn: ConnId, fault: HelloFault) {
-    let HelloFault { code, detail } = fault;
+pub(in crate::relay) fn refuse_hello(out: &mut dyn Outbox, conn: ConnId, fault: HelloError) {
+    let HelloError { code, detail } = fault;
     let error = match code {
         Code::VersionUnsupported => message::version_unsupported(detail),
         _ => message::error("", code, detail),

@@ -47,9 +47,9 @@ slab_key!(ClassId);
 
 /// How a subscription is listed in its class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seat {
+pub enum ClassMembership {
     /// In neither list, because it is still registering or is being moved.
-    Nowhere,
+    Unlisted,
     /// Receives the class's shared frames.
     Member {
         /// The index in the list of members.
@@ -58,7 +58,7 @@ pub enum Seat {
         joined: u64,
     },
     /// Is checked for each event. The value is its index in the list of individual subscriptions.
-    Other(u32),
+    Individual(u32),
 }
 
 /// The subscriptions that share a [`ClassKey`].
@@ -68,7 +68,7 @@ pub struct Class {
     /// The members and their pending frames.
     group: RunGroup<SubRef>,
     /// The subscriptions that are checked for each event.
-    others: Vec<SubRef>,
+    individuals: Vec<SubRef>,
     /// The event positions in the byte stream of `group`, for the `closing` frame. Only WebSocket classes have a log.
     log: Option<Box<PositionLog<Arc<str>>>>,
     subscriptions: usize,
@@ -90,8 +90,8 @@ impl Class {
     }
 
     #[must_use]
-    pub fn others(&self) -> &[SubRef] {
-        &self.others
+    pub fn individuals(&self) -> &[SubRef] {
+        &self.individuals
     }
 
     #[must_use]
@@ -106,18 +106,18 @@ impl Class {
     }
 
     /// Compacts the log records whose frames every member has sent.
-    fn settle_log(&mut self, out: &dyn Outbox) {
+    fn compact_log(&mut self, out: &dyn Outbox) {
         let Some(log) = &mut self.log else { return };
-        if log.is_long() {
+        if log.needs_compaction() {
             let most = self.group.members().iter().map(|member| out.queued_bytes(member.conn)).max().unwrap_or(0);
             // Queued bytes from other sources only make the log keep more records than needed.
-            log.settle(self.group.bytes().saturating_sub(most as u64));
+            log.compact(self.group.bytes().saturating_sub(most as u64));
         }
     }
 }
 
 /// The capacity of a `Vec` after its first push.
-const FIRST_OTHERS: usize = 4;
+const INDIVIDUALS_CAPACITY: usize = 4;
 
 /// All classes of a core.
 #[derive(Debug, Default)]
@@ -128,7 +128,7 @@ pub struct Classes {
     /// The number of classes with each filter. The owners know these filters as this core's interests.
     interests: HashMap<Arc<Filter>, usize>,
     /// Classes with pending frames.
-    unsettled: Vec<ClassId>,
+    unflushed: Vec<ClassId>,
     /// The number of classes with read grants, which the index may return more than once.
     restricted: usize,
     bytes: usize,
@@ -143,7 +143,7 @@ impl Classes {
             + footprint::table_entry::<(ClassKey, ClassId)>()
             + footprint::table_entry::<(Arc<Filter>, usize)>()
             + RunGroup::<SubRef>::FOOTPRINT
-            + footprint::allocation(FIRST_OTHERS * size_of::<SubRef>())
+            + footprint::allocation(INDIVIDUALS_CAPACITY * size_of::<SubRef>())
             + footprint::allocation(size_of::<PositionLog<Arc<str>>>());
         let owners = if cores > 1 { cores * Index::<CoreId>::footprint(filter) } else { 0 };
         FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + owners
@@ -164,7 +164,7 @@ impl Classes {
         let id = self.slab.insert(Class {
             key: key.clone(),
             group: RunGroup::default(),
-            others: Vec::new(),
+            individuals: Vec::new(),
             log,
             subscriptions: 1,
             footprint,
@@ -186,7 +186,7 @@ impl Classes {
             return None;
         }
         let class = self.slab.remove(id)?;
-        debug_assert!(class.group.members().is_empty() && class.others.is_empty());
+        debug_assert!(class.group.members().is_empty() && class.individuals.is_empty());
         self.bytes -= class.footprint;
         self.restricted -= usize::from(class.key.filter.grants().is_some());
         self.by_key.remove(&class.key);
@@ -203,25 +203,25 @@ impl Classes {
     }
 
     /// Lists a subscription as a member or as an individual. The class must have no pending frames.
-    pub fn seat(&mut self, id: ClassId, conn: ConnId, sub: SubRef, member: bool) -> Seat {
-        let Some(class) = self.class_mut(id) else { return Seat::Nowhere };
+    pub fn list(&mut self, id: ClassId, conn: ConnId, sub: SubRef, member: bool) -> ClassMembership {
+        let Some(class) = self.class_mut(id) else { return ClassMembership::Unlisted };
         if member {
-            return Seat::Member { joined: class.group.bytes(), at: class.group.join(conn, sub) };
+            return ClassMembership::Member { joined: class.group.bytes(), at: class.group.join(conn, sub) };
         }
-        class.others.push(sub);
-        Seat::Other(u32::try_from(class.others.len() - 1).unwrap_or(u32::MAX))
+        class.individuals.push(sub);
+        ClassMembership::Individual(u32::try_from(class.individuals.len() - 1).unwrap_or(u32::MAX))
     }
 
     /// Removes a subscription from its list. The class must have no pending frames. Returns the subscription that moved
     /// into the freed index, and that index.
-    pub fn unseat(&mut self, id: ClassId, seat: Seat) -> Option<(SubRef, u32)> {
+    pub fn unlist(&mut self, id: ClassId, membership: ClassMembership) -> Option<(SubRef, u32)> {
         let class = self.class_mut(id)?;
-        match seat {
-            Seat::Nowhere => None,
-            Seat::Member { at, .. } => class.group.leave(at).map(|sub| (sub, at)),
-            Seat::Other(at) => {
-                class.others.swap_remove(at as usize);
-                class.others.get(at as usize).map(|sub| (*sub, at))
+        match membership {
+            ClassMembership::Unlisted => None,
+            ClassMembership::Member { at, .. } => class.group.leave(at).map(|sub| (sub, at)),
+            ClassMembership::Individual(at) => {
+                class.individuals.swap_remove(at as usize);
+                class.individuals.get(at as usize).map(|sub| (*sub, at))
             }
         }
     }
@@ -230,7 +230,7 @@ impl Classes {
     pub fn add(&mut self, id: ClassId, run: Run, room: Room, at: Option<(Arc<str>, Position)>) {
         let Some(class) = self.slab.get_mut(id) else { return };
         if class.group.is_settled() {
-            self.unsettled.push(id);
+            self.unflushed.push(id);
         }
         let frame = class.group.add(run, room);
         if let (Some(log), Some((name, position))) = (&mut class.log, at) {
@@ -239,12 +239,12 @@ impl Classes {
     }
 
     /// Returns the next class that had pending frames. They may have been pushed since.
-    pub fn take_unsettled(&mut self) -> Option<ClassId> {
-        self.unsettled.pop()
+    pub fn take_unflushed(&mut self) -> Option<ClassId> {
+        self.unflushed.pop()
     }
 
     /// Pushes a class's pending frames, if any, to its members. The result must be passed to [`Classes::recycle`].
-    pub fn settle(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<Settled<SubRef>> {
+    pub fn flush(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<Settled<SubRef>> {
         let class = self.class_mut(id)?;
         (!class.group.is_settled()).then(|| class.group.settle(out))
     }
@@ -253,7 +253,7 @@ impl Classes {
     pub fn recycle(&mut self, id: ClassId, settled: Settled<SubRef>, out: &dyn Outbox) -> (usize, usize) {
         let Some(class) = self.slab.get_mut(id) else { return (0, 0) };
         class.group.recycle(settled.pieces);
-        class.settle_log(out);
+        class.compact_log(out);
         let now = class.log.as_ref().map_or(0, |log| log.footprint());
         let before = std::mem::replace(&mut class.log_footprint, now);
         class.footprint = class.footprint - before + now;
@@ -292,8 +292,8 @@ impl Classes {
     }
 
     #[cfg(test)]
-    pub(in crate::relay) fn check_settled(&self) {
-        assert!(self.unsettled.is_empty(), "pieces left behind a turn");
+    pub(in crate::relay) fn check_flushed(&self) {
+        assert!(self.unflushed.is_empty(), "pieces left behind a turn");
     }
 }
 
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_class_is_counted_for_grows_with_its_filter_and_the_cores_that_know_it() {
+    fn a_class_footprint_grows_with_its_filter_and_the_core_count() {
         let footprint = |filter: &str, cores| Classes::footprint(&key(filter).filter, cores);
         let lists = [r#"{}"#, r#"{"type":"a.b"}"#, r#"{"type":["a.b","c.*"]}"#];
         assert!(lists.map(|filter| footprint(filter, 1)).is_sorted());

@@ -28,7 +28,7 @@ use crate::relay::reader::positions::OWN_MARK;
 use crate::relay::reader::positions::OwnPositions;
 
 /// The number of subscriptions per connection for which the position log can hold every session.
-const SUBSCRIPTIONS_BOOKED: usize = 16;
+const SUBSCRIPTIONS_LOGGED: usize = 16;
 
 /// Returns the part of a write queue that an event may fill. `debug` and `info` events may not use the reserve.
 pub fn room_for(event: &Event<'_>) -> Room {
@@ -37,7 +37,7 @@ pub fn room_for(event: &Event<'_>) -> Room {
 
 /// The result of pushing to a consumer's write queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
+pub enum ConsumerPush {
     Queued,
     /// The event was dropped, and will be counted in a `dropped` notice.
     Shed,
@@ -101,7 +101,7 @@ impl Consumer {
     /// Queues a cursor message. A cursor must not overtake a `dropped` notice and is no reason to disconnect, so a slow
     /// consumer goes without it until its queue has drained.
     pub(crate) fn push_cursor(&mut self, out: &mut dyn Outbox, frame: &[u8]) {
-        if !self.ended && (self.dropped > 0 || self.push_frame(out, frame) == Taken::NoRoom) {
+        if !self.ended && (self.dropped > 0 || self.push_frame(out, frame) == ConsumerPush::NoRoom) {
             self.miss_cursor(out);
         }
     }
@@ -130,13 +130,13 @@ impl Consumer {
     }
 
     /// Adds a subscription that uses `weight` bytes.
-    pub fn enter(&mut self, sub: SubRef, weight: usize) {
+    pub fn add_subscription(&mut self, sub: SubRef, weight: usize) {
         self.subs.push(sub);
         self.weight += weight;
     }
 
     /// Removes a subscription that uses `weight` bytes.
-    pub fn leave(&mut self, sub: SubRef, weight: usize) {
+    pub fn remove_subscription(&mut self, sub: SubRef, weight: usize) {
         self.subs.retain(|other| *other != sub);
         self.weight -= weight;
     }
@@ -154,14 +154,14 @@ impl Consumer {
 
     /// Returns whether events were dropped since the last `dropped` notice.
     #[must_use]
-    pub fn owes_announcement(&self) -> bool {
+    pub fn has_unreported_drops(&self) -> bool {
         self.dropped > 0
     }
 
     /// Queues an event after any pending `dropped` notice, or drops it if `room` allows that.
-    pub fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: Room) -> Taken {
+    pub fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: Room) -> ConsumerPush {
         if self.ended {
-            return Taken::Gone;
+            return ConsumerPush::Gone;
         }
         if self.dropped > 0
             && (room == Room::Unreserved || !self.announce_dropped(|conn, bytes, mark| out.push(conn, bytes, mark)))
@@ -170,36 +170,36 @@ impl Consumer {
         }
         let mark = self.mark(run.len);
         match out.push_run(self.conn, run, room, mark) {
-            Pushed::Queued => Taken::Queued,
+            Pushed::Queued => ConsumerPush::Queued,
             Pushed::Full => {
                 self.unmark(run.len);
                 self.shed(out, room)
             }
-            Pushed::Gone | Pushed::NotOpen | Pushed::Stale => Taken::Gone,
+            Pushed::Gone | Pushed::NotOpen | Pushed::Stale => ConsumerPush::Gone,
         }
     }
 
-    fn shed(&mut self, out: &mut dyn Outbox, room: Room) -> Taken {
+    fn shed(&mut self, out: &mut dyn Outbox, room: Room) -> ConsumerPush {
         if room != Room::Unreserved {
-            return Taken::NoRoom;
+            return ConsumerPush::NoRoom;
         }
         if self.dropped == 0 {
             out.notify_drained(self.conn);
         }
         self.dropped += 1;
         self.missed_cursor = self.uses_cursors;
-        Taken::Shed
+        ConsumerPush::Shed
     }
 
     /// Queues a frame that must not be dropped, such as a reply, a comment or a command.
-    pub fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> Taken {
+    pub fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> ConsumerPush {
         let mark = self.mark(message::length(bytes));
         match out.push(self.conn, bytes, mark) {
-            Pushed::Queued => Taken::Queued,
-            Pushed::Gone | Pushed::NotOpen | Pushed::Stale => Taken::Gone,
+            Pushed::Queued => ConsumerPush::Queued,
+            Pushed::Gone | Pushed::NotOpen | Pushed::Stale => ConsumerPush::Gone,
             Pushed::Full => {
                 self.unmark(message::length(bytes));
-                Taken::NoRoom
+                ConsumerPush::NoRoom
             }
         }
     }
@@ -253,7 +253,7 @@ impl Consumer {
     /// Returns a WebSocket's own position log, creating it if needed. Returns `None` for SSE.
     pub fn open_positions(&mut self, sessions_max: usize) -> Option<&mut OwnPositions> {
         if self.binding == Binding::WebSocket {
-            let new = || Box::new(OwnPositions::new(sessions_max.saturating_mul(SUBSCRIPTIONS_BOOKED)));
+            let new = || Box::new(OwnPositions::new(sessions_max.saturating_mul(SUBSCRIPTIONS_LOGGED)));
             self.positions.get_or_insert_with(new);
         }
         self.positions.as_deref_mut()
@@ -268,9 +268,9 @@ impl Consumer {
 
     /// Compacts the position log, all of whose frames must have been pushed. Returns its size in bytes before and
     /// after.
-    pub fn settle_positions(&mut self, out: &dyn Outbox) -> (usize, usize) {
+    pub fn compact_positions(&mut self, out: &dyn Outbox) -> (usize, usize) {
         let conn = self.conn;
-        self.positions.as_mut().map_or((0, 0), |positions| positions.settle(|| out.queued_bytes(conn)))
+        self.positions.as_mut().map_or((0, 0), |positions| positions.compact(|| out.queued_bytes(conn)))
     }
 
     /// Records a command that was routed to this connection during a replay.

@@ -1,7 +1,7 @@
 //! Assigns this core's subscriptions to delivery classes (`class.rs`) and fills their write queues.
 //!
 //! A class's pending frames are pushed to its members at the end of the event loop iteration, or before its membership
-//! changes ([`Consumers::settle`]). A member whose queue cannot hold them switches to per-event delivery
+//! changes ([`Consumers::flush_class`]). A member whose queue cannot hold them switches to per-event delivery
 //! ([`Consumers::deliver`]).
 //!
 //! Invariants:
@@ -32,11 +32,11 @@ use crate::relay::filter::Filter;
 use crate::relay::frames::{cursor, message};
 use crate::relay::mail::SubRef;
 use crate::relay::mail::page::SessionNote;
-use crate::relay::reader::class::{ClassId, ClassKey, Classes, Seat};
-use crate::relay::reader::consumer::{Consumer, Taken};
-use crate::relay::reader::positions::{Delivered, HandedTo};
+use crate::relay::reader::class::{ClassId, ClassKey, ClassMembership, Classes};
+use crate::relay::reader::consumer::{Consumer, ConsumerPush};
+use crate::relay::reader::positions::{LastSentPositions, SentOffsets};
 use crate::relay::reader::subscription::{
-    self, Covered, From, Past, PendingGap, Replay, Subscription, SubscriptionWeight,
+    self, CoveredEvents, PendingGap, Replay, ReplayedEvents, Subscription, SubscriptionStart, SubscriptionWeight,
 };
 use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::Shared;
@@ -51,11 +51,11 @@ pub const REASON_SHUTDOWN: &str = "shutting-down";
 
 /// The parameters of a subscription.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct SubscriptionSpec {
     pub filter: Filter,
     /// The highest capture level to deliver.
     pub ceiling: Capture,
-    pub from: From,
+    pub from: SubscriptionStart,
     /// Whether live delivery follows the replay.
     pub live: bool,
     /// The JSON text of the client's `id`, on a WebSocket.
@@ -70,9 +70,9 @@ pub(crate) fn retry_ms(spread_ms: u64) -> u64 {
     RETRY_MS_MIN + RandomState::new().hash_one(spread_ms) % spread_ms.max(1)
 }
 
-impl Wanted {
+impl SubscriptionSpec {
     pub(crate) fn uses_cursors(&self) -> bool {
-        matches!(self.from, From::Cursor(_))
+        matches!(self.from, SubscriptionStart::Cursor(_))
     }
 
     /// Returns the bytes that the subscription would use, with and without a class of its own.
@@ -92,7 +92,7 @@ pub struct Consumers {
     classes: Classes,
     names: SessionNames,
     /// Disconnected consumers whose claims have yet to be ended.
-    cut: Vec<ConnId>,
+    disconnected: Vec<ConnId>,
     /// The cursor of all live subscriptions.
     cursor: LiveCursor,
     cursor_subscriptions: usize,
@@ -104,8 +104,18 @@ impl Consumers {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
         let (subscriptions, classes, names) = (Subscriptions::default(), Classes::default(), SessionNames::default());
-        let (cursor, cut, owed_cursors) = (LiveCursor::new(shared.owners.cores()), Vec::new(), Vec::new());
-        Self { shared, metrics, subscriptions, classes, names, cut, cursor, cursor_subscriptions: 0, owed_cursors }
+        let (cursor, disconnected, owed_cursors) = (LiveCursor::new(shared.owners.cores()), Vec::new(), Vec::new());
+        Self {
+            shared,
+            metrics,
+            subscriptions,
+            classes,
+            names,
+            disconnected,
+            cursor,
+            cursor_subscriptions: 0,
+            owed_cursors,
+        }
     }
 
     pub fn reload(&mut self, shared: &Arc<Shared>) {
@@ -118,7 +128,7 @@ impl Consumers {
     }
 
     /// Returns the subscriptions for changing. A change that affects membership must be followed by
-    /// [`Consumers::seat`].
+    /// [`Consumers::membership`].
     pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
@@ -129,33 +139,34 @@ impl Consumers {
     }
 
     /// Returns the next consumer that was disconnected for being slow or for a lapsed token.
-    pub fn take_cut(&mut self) -> Option<ConnId> {
-        self.cut.pop()
+    pub fn take_disconnected(&mut self) -> Option<ConnId> {
+        self.disconnected.pop()
     }
 
     /// Adds a subscription. Also returns its filter if that is new on this core, so that the owners must be sent it.
-    pub fn enter(
+    pub fn add_subscription(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
-        wanted: Wanted,
+        spec: SubscriptionSpec,
         replay: Option<Box<Replay>>,
     ) -> Option<(SubRef, Option<Arc<Filter>>)> {
         let binding = self.subscriptions.consumer(conn)?.binding();
         let cores = self.shared.owners.cores();
-        let weight = wanted.footprint(cores);
-        let cursors = wanted.uses_cursors();
+        let weight = spec.footprint(cores);
+        let cursors = spec.uses_cursors();
         if cursors {
             self.subscriptions.consumer_mut(conn)?.use_cursors();
             self.cursor_subscriptions += 1;
         }
-        let Wanted { filter, ceiling, from, id, ignores_last_event_id, .. } = wanted;
+        let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, .. } = spec;
         let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors };
         let before = self.classes.bytes();
         let (class, interest) = self.classes.join(key, self.shared.limits.sessions_max, cores);
         self.shared.remember(&self.metrics, before, self.classes.bytes());
-        let covered = (binding == Binding::WebSocket)
-            .then(|| Box::new(Covered { since: vec![0; cores].into(), past: Past::of(from, replay.as_deref()) }));
+        let covered = (binding == Binding::WebSocket).then(|| {
+            Box::new(CoveredEvents { since: vec![0; cores].into(), past: ReplayedEvents::of(from, replay.as_deref()) })
+        });
         let owners = CoreMask::all(cores);
         let mut subscription = Subscription::new(conn, class, id, weight, owners, replay, covered);
         if ignores_last_event_id {
@@ -163,13 +174,17 @@ impl Consumers {
         }
         let sub = self.subscriptions.insert(subscription);
         self.shared.remember(&self.metrics, 0, weight.own);
-        self.seat_first(out, conn);
+        self.update_first_membership(out, conn);
         Some((sub, interest))
     }
 
     /// Removes a subscription. Returns it, and its filter if no class uses that any more.
-    pub fn leave(&mut self, out: &mut dyn Outbox, sub: SubRef) -> Option<(Subscription, Option<Arc<Filter>>)> {
-        self.unseat(out, sub);
+    pub fn remove_subscription(
+        &mut self,
+        out: &mut dyn Outbox,
+        sub: SubRef,
+    ) -> Option<(Subscription, Option<Arc<Filter>>)> {
+        self.unlist(out, sub);
         self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
         let subscription = self.subscriptions.remove(sub)?;
         self.shared.remember(&self.metrics, subscription.weight().own, 0);
@@ -178,7 +193,7 @@ impl Consumers {
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
             self.metrics.subscriptions.lower(1);
         }
-        self.shared.counts.judgements.fetch_sub(subscription.judgements(), Ordering::Relaxed);
+        self.shared.counts.judgements.fetch_sub(subscription.pending_gap_checks(), Ordering::Relaxed);
         let before = self.classes.bytes();
         let interest = self.classes.leave(subscription.class());
         self.shared.remember(&self.metrics, before, self.classes.bytes());
@@ -187,72 +202,73 @@ impl Consumers {
 
     /// Updates the membership of a connection's first subscription. Only the first can be a member, since a member is
     /// alone on its connection.
-    pub fn seat_first(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub fn update_first_membership(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if let Some(sub) = self.subscriptions.of(conn).first().copied() {
-            self.seat(out, sub);
+            self.update_membership(out, sub);
         }
     }
 
     /// Makes a registered subscription a member of its class if it can be one, and an individual otherwise.
-    pub fn seat(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+    pub fn update_membership(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         if !subscription.is_registered() {
             return;
         }
         let member = self.subscriptions.can_be_member(subscription);
         let (conn, class) = (subscription.conn(), subscription.class());
-        match (subscription.seat(), member) {
-            (Seat::Member { .. }, true) | (Seat::Other(_), false) => return,
+        match (subscription.membership(), member) {
+            (ClassMembership::Member { .. }, true) | (ClassMembership::Individual(_), false) => return,
             // Wait until its individually queued frames are sent, so that they do not mix with the class's stream in
             // its position log.
-            (Seat::Other(_), true)
+            (ClassMembership::Individual(_), true)
                 if out.queued_bytes(conn) > 0
                     && self.subscriptions.consumer(conn).is_some_and(|consumer| consumer.positions().is_some()) =>
             {
                 out.notify_drained(conn);
                 return;
             }
-            _ => self.unseat(out, sub),
+            _ => self.unlist(out, sub),
         }
-        self.settle(out, class);
-        self.seat_at(sub, member);
+        self.flush_class(out, class);
+        self.list_in_class(sub, member);
     }
 
-    fn seat_at(&mut self, sub: SubRef, member: bool) {
+    fn list_in_class(&mut self, sub: SubRef, member: bool) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         let conn = subscription.conn();
-        subscription.take_seat(self.classes.seat(subscription.class(), conn, sub, member));
+        subscription.replace_membership(self.classes.list(subscription.class(), conn, sub, member));
         if !member && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
             consumer.open_positions(self.shared.limits.sessions_max);
         }
     }
 
     /// Pushes the class's pending frames, then removes a subscription from the class's lists.
-    fn unseat(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+    fn unlist(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
-        if subscription.seat() != Seat::Nowhere {
-            self.settle(out, subscription.class());
+        if subscription.membership() != ClassMembership::Unlisted {
+            self.flush_class(out, subscription.class());
         }
         // The push may have changed this subscription's membership.
-        self.unseat_before(out, sub, u64::MAX);
+        self.unlist_at(out, sub, u64::MAX);
     }
 
     /// Removes a subscription from its class's lists. A member takes over its positions from the class's log, up to the
     /// stream offset `before`.
-    fn unseat_before(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
+    fn unlist_at(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let (conn, class, seat) = (subscription.conn(), subscription.class(), subscription.take_seat(Seat::Nowhere));
-        if let Seat::Member { joined, .. } = seat
+        let (conn, class, membership) =
+            (subscription.conn(), subscription.class(), subscription.replace_membership(ClassMembership::Unlisted));
+        if let ClassMembership::Member { joined, .. } = membership
             && let Some(log) = self.classes.class(class).and_then(|class| class.log())
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
             && let Some(positions) = consumer.open_positions(self.shared.limits.sessions_max)
         {
-            positions.carry(sub, log, joined, before, HandedTo::of(out, conn));
+            positions.carry(sub, log, joined, before, SentOffsets::of(out, conn));
         }
-        if let Some((moved, at)) = self.classes.unseat(class, seat)
+        if let Some((moved, at)) = self.classes.unlist(class, membership)
             && let Some(moved) = self.subscriptions.get_mut(moved)
         {
-            moved.move_seat(at);
+            moved.set_class_index(at);
         }
     }
 
@@ -262,24 +278,24 @@ impl Consumers {
     }
 
     /// Queues the pending frames of all classes, and any cursor frames that are due.
-    pub fn settle_all(&mut self, out: &mut dyn Outbox) {
+    pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
         if !self.owed_cursors.is_empty() {
-            self.settle_cursors(out);
+            self.flush_cursors(out);
         }
-        while let Some(id) = self.classes.take_unsettled() {
-            self.settle(out, id);
+        while let Some(id) = self.classes.take_unflushed() {
+            self.flush_class(out, id);
         }
     }
 
     /// Queues a class's pending frames for each member. A member whose write queue cannot hold them all switches to
     /// per-event delivery.
-    pub fn settle(&mut self, out: &mut dyn Outbox, id: ClassId) {
-        self.settle_class(out, id, false);
+    pub fn flush_class(&mut self, out: &mut dyn Outbox, id: ClassId) {
+        self.flush_class_frames(out, id, false);
     }
 
-    /// Implements [`Consumers::settle`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
-    fn settle_class(&mut self, out: &mut dyn Outbox, id: ClassId, ends_with_cursor: bool) {
-        let Some(settled) = self.classes.settle(id, out) else { return };
+    /// Implements [`Consumers::flush_class`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
+    fn flush_class_frames(&mut self, out: &mut dyn Outbox, id: ClassId, ends_with_cursor: bool) {
+        let Some(settled) = self.classes.flush(id, out) else { return };
         let members = self.classes.class(id).filter(|_| ends_with_cursor).map_or(0, |class| class.members().len());
         let cursors = members.saturating_sub(settled.behind.len());
         self.metrics.deliveries.add(settled.queued.saturating_sub(cursors) as u64);
@@ -308,8 +324,8 @@ impl Consumers {
         let positions: Vec<(u64, (Arc<str>, Position))> = log
             .map(|log| log.beyond(before).map(|(frame, name, at)| (frame.end, (Arc::clone(name), at))).collect())
             .unwrap_or_default();
-        self.unseat_before(out, member.key, before);
-        self.seat_at(member.key, false);
+        self.unlist_at(out, member.key, before);
+        self.list_in_class(member.key, false);
         if ends_with_cursor && let Some(consumer) = self.subscriptions.consumer_mut(member.conn) {
             consumer.miss_cursor(out);
         }
@@ -334,17 +350,17 @@ impl Consumers {
     ) -> bool {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return false };
         match consumer.push_event(out, run, room) {
-            Taken::Queued => {
+            ConsumerPush::Queued => {
                 self.metrics.deliveries.increment();
                 if let Some((name, position)) = at {
                     consumer.note(subs, run.len, name, *position);
-                    self.settle_positions(out, conn);
+                    self.compact_positions(out, conn);
                 }
                 return true;
             }
-            Taken::Shed => self.metrics.dropped.increment(),
-            Taken::NoRoom => self.cut(out, conn),
-            Taken::Gone => {}
+            ConsumerPush::Shed => self.metrics.dropped.increment(),
+            ConsumerPush::NoRoom => self.disconnect_slow(out, conn),
+            ConsumerPush::Gone => {}
         }
         false
     }
@@ -353,38 +369,38 @@ impl Consumers {
     /// queued.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_frame(out, bytes));
-        if taken == Some(Taken::NoRoom) {
-            self.cut(out, conn);
+        if taken == Some(ConsumerPush::NoRoom) {
+            self.disconnect_slow(out, conn);
         }
-        taken == Some(Taken::Queued)
+        taken == Some(ConsumerPush::Queued)
     }
 
     /// Disconnects a slow consumer. A WebSocket is sent the positions to resume from.
-    pub fn cut(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end() {
             return;
         }
         let binding = consumer.binding();
         self.metrics.slow_consumers.increment();
-        self.cut.push(conn);
+        self.disconnected.push(conn);
         let last = match binding {
             // Unsent frames will be discarded, so their positions are not reported.
-            Binding::WebSocket => closing(self, conn, REASON_SLOW, None, HandedTo::of(out, conn)),
+            Binding::WebSocket => closing(self, conn, REASON_SLOW, None, SentOffsets::of(out, conn)),
             Binding::Stream(_) => Vec::new(),
         };
         let close = WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: REASON_SLOW };
         out.cut(conn, &last, close, Ending::SlowConsumer);
     }
 
-    /// Closes a consumer after its queued data. If `by_itself` is set, sends a random reconnect delay, so that clients
+    /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that clients
     /// do not all reconnect at once.
-    pub fn dismiss(&mut self, out: &mut dyn Outbox, conn: ConnId, by_itself: bool) {
+    pub fn dismiss(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end() {
             return;
         }
-        let retry_ms = by_itself.then(|| retry_ms(whole_ms(self.shared.limits.retry_spread)));
+        let retry_ms = with_retry_delay.then(|| retry_ms(whole_ms(self.shared.limits.retry_spread)));
         match consumer.binding() {
             Binding::Stream(_) if consumer.uses_cursors() => {
                 out.end_event_stream(conn, &cursor::closing(REASON_SHUTDOWN, retry_ms));
@@ -394,7 +410,7 @@ impl Consumers {
                 out.end_event_stream(conn, format!("{retry}: shutting-down\n\n").as_bytes());
             }
             Binding::WebSocket => {
-                let closing = closing(self, conn, REASON_SHUTDOWN, retry_ms, HandedTo::EVERYTHING);
+                let closing = closing(self, conn, REASON_SHUTDOWN, retry_ms, SentOffsets::EVERYTHING);
                 out.push_always(conn, &closing, 0);
                 let close = WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: REASON_SHUTDOWN };
                 out.close_websocket(conn, close);
@@ -403,7 +419,7 @@ impl Consumers {
     }
 
     /// Resolves a subscription's pending gap check, if any, with the session's first event that has a position (§3).
-    pub fn judge(
+    pub fn resolve_gap_check(
         &mut self,
         out: &mut dyn Outbox,
         sub: SubRef,
@@ -413,8 +429,8 @@ impl Consumers {
     ) {
         let (Some(session), Some(position)) = (session, position) else { return };
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        let Some(gap) = subscription.take_judgement(session) else { return };
-        if subscription.judgements() == 0 {
+        let Some(gap) = subscription.take_gap_check(session) else { return };
+        if subscription.pending_gap_checks() == 0 {
             // The subscription can become a member again at the next drain.
             out.notify_drained(subscription.conn());
         }
@@ -439,14 +455,14 @@ impl Consumers {
     }
 
     /// Returns a session's interned name, or `None` if the name is too long for a `closing` frame.
-    pub fn booked_name(&mut self, session: &str) -> Option<Arc<str>> {
+    pub fn interned_name(&mut self, session: &str) -> Option<Arc<str>> {
         (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.name(session, self.shared.limits.sessions_max))
     }
 
     /// Compacts a consumer's own position log, all of whose frames must have been pushed.
-    pub fn settle_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
+    pub fn compact_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
-        let (before, now) = consumer.settle_positions(out);
+        let (before, now) = consumer.compact_positions(out);
         if now != before {
             self.shared.remember(&self.metrics, before, now);
         }
@@ -458,17 +474,17 @@ impl Consumers {
             let consumer = self.subscriptions.consumer(subscription.conn()).unwrap();
             assert!(consumer.subs().contains(&sub));
             let class = self.classes.class(subscription.class()).unwrap();
-            match subscription.seat() {
-                Seat::Nowhere => assert!(!subscription.is_registered()),
-                Seat::Other(at) => assert_eq!(class.others()[at as usize], sub),
-                Seat::Member { at, .. } => {
+            match subscription.membership() {
+                ClassMembership::Unlisted => assert!(!subscription.is_registered()),
+                ClassMembership::Individual(at) => assert_eq!(class.individuals()[at as usize], sub),
+                ClassMembership::Member { at, .. } => {
                     assert_eq!(class.members()[at as usize].key, sub);
                     let can_be = self.subscriptions.can_be_member(subscription);
                     assert!(consumer.has_ended() || can_be, "a member that is to be looked at singly");
                 }
             }
         }
-        self.classes.check_settled();
+        self.classes.check_flushed();
     }
 
     #[cfg(test)]
@@ -480,16 +496,16 @@ impl Consumers {
 
 /// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
 pub(super) fn end_access(consumers: &mut Consumers, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
-    consumers.settle_all(out);
+    consumers.flush_classes(out);
     let consumer = consumers.subscriptions.consumer_mut(conn);
     if consumer.as_ref().is_some_and(|consumer| consumer.uses_cursors() && consumer.binding() != Binding::WebSocket) {
         consumer.map(Consumer::end);
         return out.end_event_stream(conn, &cursor::closing(lapse.word(), None));
     }
     if consumer.is_some_and(|consumer| consumer.end() && consumer.binding() == Binding::WebSocket) {
-        out.push_always(conn, &closing(consumers, conn, lapse.word(), None, HandedTo::EVERYTHING), 0);
+        out.push_always(conn, &closing(consumers, conn, lapse.word(), None, SentOffsets::EVERYTHING), 0);
         // Its claims end now, so that they do not compete with those of its next connection.
-        consumers.cut.push(conn);
+        consumers.disconnected.push(conn);
     }
     lapse.close(out, conn);
 }
@@ -507,25 +523,25 @@ pub(super) fn defer_gap(
     let Some(conn) = subscriptions.get(sub).map(Subscription::conn) else { return };
     let is_open = subscriptions.consumer(conn).is_some_and(|consumer| !consumer.has_ended());
     let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
-    if waiting.judge_later(session, PendingGap::Before(earliest)) {
+    if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
         shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
         shared.remember(metrics, 0, subscription::charge_gap(waiting, session));
         if shared.remembers_too_much(0) || waiting.weight().own > shared.limits.connection_remembered_bytes_max() {
-            consumers.cut(out, conn);
+            consumers.disconnect_slow(out, conn);
         }
     }
 }
 
 /// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
-fn closing(consumers: &Consumers, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: HandedTo) -> Vec<u8> {
-    let mut delivered = Delivered::new(to);
+fn closing(consumers: &Consumers, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: SentOffsets) -> Vec<u8> {
+    let mut delivered = LastSentPositions::new(to);
     if let Some(positions) = consumers.subscriptions.consumer(conn).and_then(|consumer| consumer.positions()) {
         delivered.add_own(positions);
     }
     for &sub in consumers.subscriptions.of(conn) {
         let Some(subscription) = consumers.subscriptions.get(sub) else { continue };
         let Some(class) = consumers.classes.class(subscription.class()) else { continue };
-        if let (Seat::Member { joined, .. }, Some(log)) = (subscription.seat(), class.log()) {
+        if let (ClassMembership::Member { joined, .. }, Some(log)) = (subscription.membership(), class.log()) {
             // Pending frames have not been sent to any member.
             delivered.add_class(sub, log, joined..class.pushed());
         }

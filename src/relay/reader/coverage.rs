@@ -18,7 +18,7 @@ use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
 use crate::relay::reader::class::ClassId;
 use crate::relay::reader::consumers::Consumers;
-use crate::relay::reader::subscription::{Covered, Past};
+use crate::relay::reader::subscription::{CoveredEvents, ReplayedEvents};
 use crate::relay::reader::subscriptions::Subscriptions;
 
 /// Up to this many groups are scanned without the index. It is small in tests, so that they cover both paths.
@@ -58,13 +58,13 @@ struct FilterGroup {
 }
 
 impl Coverage {
-    /// Collects the connection's subscriptions, other than `but`, that are live on this owner. One that has yet to
+    /// Collects the connection's subscriptions, other than `except`, that are live on this owner. One that has yet to
     /// replay this owner's sessions will itself skip the events delivered now.
     #[must_use]
-    pub fn new(consumers: &Consumers, conn: ConnId, but: SubRef, owner: CoreId) -> Self {
+    pub fn new(consumers: &Consumers, conn: ConnId, except: SubRef, owner: CoreId) -> Self {
         let subscriptions = consumers.subscriptions();
         let mut groups: HashMap<ClassId, FilterGroup> = HashMap::new();
-        for &sub in subscriptions.of(conn).iter().filter(|sub| **sub != but) {
+        for &sub in subscriptions.of(conn).iter().filter(|sub| **sub != except) {
             let Some(other) = subscriptions.get(sub).filter(|other| other.is_live_with(owner)) else { continue };
             let Some(class) = consumers.classes().class(other.class()) else { continue };
             let Some(covered) = other.covered() else { continue };
@@ -98,15 +98,15 @@ impl FilterGroup {
         Self { filter, since: u64::MAX, everything: false, resumed: Vec::new(), cursors: Vec::new(), lowest: (0, None) }
     }
 
-    fn add(&mut self, sub: SubRef, covered: &Covered, owner: CoreId) {
+    fn add(&mut self, sub: SubRef, covered: &CoveredEvents, owner: CoreId) {
         if let Some(since) = covered.since.get(usize::from(owner.0)) {
             self.since = self.since.min(*since);
         }
         match &covered.past {
-            Past::Nothing => {}
-            Past::Everything => self.everything = true,
-            Past::After(_) => self.resumed.push(sub),
-            Past::Cursor(point) => self.cursors.push((Arc::clone(point), owner)),
+            ReplayedEvents::Nothing => {}
+            ReplayedEvents::Everything => self.everything = true,
+            ReplayedEvents::After(_) => self.resumed.push(sub),
+            ReplayedEvents::Cursor(point) => self.cursors.push((Arc::clone(point), owner)),
         }
     }
 

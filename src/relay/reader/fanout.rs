@@ -1,7 +1,7 @@
 //! Delivers an owner's live events, in order of arrival, to the matching subscriptions (protocol §3, §6.3, §9).
 //!
 //! The cost of an event grows with the number of candidate classes, not of members. Each format of the event is built
-//! once per core. A class's members get its frames later, in one push ([`Consumers::settle_all`]). Individual
+//! once per core. A class's members get its frames later, in one push ([`Consumers::flush_classes`]). Individual
 //! subscriptions get each event immediately.
 //!
 //! Invariant: an event that matches several subscriptions of a connection is delivered to it once, at the highest of
@@ -23,23 +23,23 @@ use crate::relay::reader::consumers::Consumers;
 
 /// An individual subscription that matches the current event.
 #[derive(Debug, Clone, Copy)]
-struct Hit {
+struct IndividualMatch {
     conn: ConnId,
     sub: SubRef,
     ceiling: Capture,
     /// Whether the subscription has pending gap checks, one of which this event may resolve.
-    judged: bool,
+    has_gap_checks: bool,
     /// For a cursor subscription, whether it is live. Only then may its events carry a cursor.
     cursors: Option<bool>,
 }
 
 /// How far the delivery of a batch has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub enum FanoutProgress {
     /// All events are delivered.
-    Whole,
+    Complete,
     /// The budget is spent. The `TurnBudget` records where to continue.
-    Begun,
+    Partial,
 }
 
 /// One core's live delivery, with buffers that are reused for each event.
@@ -47,7 +47,7 @@ pub enum Delivery {
 pub struct LiveDelivery {
     core: CoreId,
     candidates: Vec<ClassId>,
-    hits: Vec<Hit>,
+    hits: Vec<IndividualMatch>,
 }
 
 impl LiveDelivery {
@@ -64,7 +64,7 @@ impl LiveDelivery {
         frames: &mut Frames,
         fanout: &Fanout,
         slice: &mut TurnBudget,
-    ) -> Delivery {
+    ) -> FanoutProgress {
         let except = fanout.except.and_then(|(core, conn)| (core == self.core).then_some(conn));
         let events = fanout.batch.len();
         let mut candidates = std::mem::take(&mut self.candidates);
@@ -92,10 +92,10 @@ impl LiveDelivery {
         }
         self.candidates = candidates;
         if !slice.is_through(events) {
-            return Delivery::Begun;
+            return FanoutProgress::Partial;
         }
         consumers.cursor_mut().advance(fanout.owner, fanout.arrival);
-        Delivery::Whole
+        FanoutProgress::Complete
     }
 
     /// If the event matches a class, adds it to the class's pending frames and adds the class's individual
@@ -117,7 +117,7 @@ impl LiveDelivery {
             return 0;
         }
         let ceiling = filter.ceiling(event, ceiling);
-        for &sub in class.others() {
+        for &sub in class.individuals() {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
             let due = match event.session() {
                 Some(_) => subscription.is_live_with(owner),
@@ -126,25 +126,31 @@ impl LiveDelivery {
             let conn = subscription.conn();
             if due && Some(conn) != except {
                 let cursors = cursors.then(|| subscription.is_live());
-                self.hits.push(Hit { conn, sub, ceiling, judged: subscription.judgements() > 0, cursors });
+                self.hits.push(IndividualMatch {
+                    conn,
+                    sub,
+                    ceiling,
+                    has_gap_checks: subscription.pending_gap_checks() > 0,
+                    cursors,
+                });
             }
         }
         if cursors && binding == Binding::WebSocket {
             consumers.owe_cursor(id);
         }
         let Some(class) = consumers.classes().class(id) else { return 0 };
-        let (others, members) = (class.others().len(), class.members());
+        let (individuals, members) = (class.individuals().len(), class.members());
         if members.is_empty() {
-            return others;
+            return individuals;
         }
         if let Some(except) = except {
-            let looked_at = others + members.len();
+            let looked_at = individuals + members.len();
             if members.iter().any(|member| member.conn == except) {
-                deliver_around(out, consumers, frames, id, event, except);
+                deliver_except(out, consumers, frames, id, event, except);
                 return looked_at;
             }
         }
-        let at = if class.log().is_some() { booked(consumers, event) } else { None };
+        let at = if class.log().is_some() { logged_position(consumers, event) } else { None };
         let run = match binding {
             Binding::Stream(framing) if cursors => {
                 frames.cursor_run(out, event, framing, ceiling, Some(consumers.cursor_mut().text()))
@@ -152,7 +158,7 @@ impl LiveDelivery {
             _ => frames.run(out, event, binding, ceiling),
         };
         consumers.add(id, run, room_for(event), at);
-        others
+        individuals
     }
 
     /// Delivers an event once to each connection in `hits`.
@@ -168,7 +174,7 @@ impl LiveDelivery {
         self.hits.sort_unstable_by_key(|hit| (hit.conn, std::cmp::Reverse(hit.ceiling)));
         // Looked up once, and only for WebSockets.
         let mut at = None;
-        let mut rest: &[Hit] = &self.hits;
+        let mut rest: &[IndividualMatch] = &self.hits;
         while let Some(first) = rest.first().copied() {
             let same = rest.iter().take_while(|hit| hit.conn == first.conn).count();
             let (mine, others) = rest.split_at(same);
@@ -177,8 +183,8 @@ impl LiveDelivery {
             else {
                 continue;
             };
-            for hit in mine.iter().filter(|hit| hit.judged) {
-                consumers.judge(out, hit.sub, event.session(), event.position(), note);
+            for hit in mine.iter().filter(|hit| hit.has_gap_checks) {
+                consumers.resolve_gap_check(out, hit.sub, event.session(), event.position(), note);
             }
             let run = match (binding, first.cursors) {
                 (Binding::Stream(framing), Some(is_live)) => {
@@ -188,7 +194,7 @@ impl LiveDelivery {
                 _ => frames.run(out, event, binding, first.ceiling),
             };
             let at = match binding {
-                Binding::WebSocket => at.get_or_insert_with(|| booked(consumers, event)).as_ref(),
+                Binding::WebSocket => at.get_or_insert_with(|| logged_position(consumers, event)).as_ref(),
                 Binding::Stream(_) => None,
             };
             consumers.deliver(out, first.conn, run, room_for(event), mine.iter().map(|hit| hit.sub), at);
@@ -197,9 +203,9 @@ impl LiveDelivery {
 }
 
 /// Returns an event's interned session name and position, if a `closing` frame can report them.
-fn booked(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
+fn logged_position(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
     let (session, position) = (event.session()?, event.position()?);
-    Some((consumers.booked_name(session)?, position))
+    Some((consumers.interned_name(session)?, position))
 }
 
 /// Strips sensitive content from up to `bytes` more bytes of a large event, for each ceiling that needs it. Returns
@@ -224,7 +230,7 @@ pub fn prepare(consumers: &Consumers, frames: &mut Frames, fanout: &Fanout, mut 
 }
 
 /// Delivers a command to each member of a class except its target, which already has a copy.
-fn deliver_around(
+fn deliver_except(
     out: &mut dyn Outbox,
     consumers: &mut Consumers,
     frames: &mut Frames,
@@ -232,7 +238,7 @@ fn deliver_around(
     event: &Event<'_>,
     except: ConnId,
 ) {
-    consumers.settle(out, id);
+    consumers.flush_class(out, id);
     let Some(class) = consumers.classes().class(id) else { return };
     let &ClassKey { ref filter, ceiling, binding, .. } = class.key();
     let ceiling = filter.ceiling(event, ceiling);
@@ -242,7 +248,7 @@ fn deliver_around(
         // Commands have no position, so they can bypass the class's log and offset.
         if !consumers.deliver(out, conn, run, room_for(event), std::iter::empty(), None) {
             // A consumer with a pending `dropped` notice cannot stay a member.
-            consumers.seat_first(out, conn);
+            consumers.update_first_membership(out, conn);
         }
     }
 }

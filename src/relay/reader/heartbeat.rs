@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, Outbox};
-use crate::relay::mail::{OwnerInput, RelayMail, Sent, SubRef};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::shared::Shared;
 
@@ -49,14 +49,14 @@ impl CursorHeartbeat {
     }
 
     /// Asks the owners one last time, so that consumers leave with a recent cursor.
-    pub(super) fn on_drain(&mut self, sent: &mut Sent, shared: &Shared) {
+    pub(super) fn on_drain(&mut self, sent: &mut RelayMailQueue, shared: &Shared) {
         self.is_draining = true;
         if self.probe_at.take().is_some() {
             self.probe(sent, shared);
         }
     }
 
-    fn probe(&mut self, sent: &mut Sent, shared: &Shared) {
+    fn probe(&mut self, sent: &mut RelayMailQueue, shared: &Shared) {
         self.unanswered += shared.owners.cores();
         sent.extend(
             shared
@@ -89,7 +89,7 @@ impl CursorHeartbeat {
     pub(super) fn on_turn(
         &mut self,
         out: &mut dyn Outbox,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         consumers: &mut Consumers,
         shared: &Shared,
     ) {

@@ -2,19 +2,19 @@
 //!
 //! This file begins and ends subscriptions. [`consumers`] groups them into classes and fills their write queues,
 //! [`fanout`] delivers live events, and [`replay`] delivers buffered events. Requests to owners are appended to
-//! [`Sent`].
+//! [`RelayMailQueue`].
 
 pub mod class;
 pub mod consumer;
 pub mod consumers;
 pub mod coverage;
+pub mod describe;
 pub mod fanout;
 mod heartbeat;
 pub mod positions;
 pub mod replay;
 pub mod subscription;
 pub mod subscriptions;
-pub mod told;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,10 +32,10 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser};
 use crate::relay::frames::Frames;
 use crate::relay::mail::page::{Page, PageItem, ReplayPhase};
-use crate::relay::mail::{CursorRegistration, Fanout, OwnerInput, RelayMail, Sent, SubRef};
+use crate::relay::mail::{CursorRegistration, Fanout, OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::shared::Shared;
-use consumers::{Consumers, Wanted};
-use fanout::{Delivery, LiveDelivery};
+use consumers::{Consumers, SubscriptionSpec};
+use fanout::{FanoutProgress, LiveDelivery};
 use heartbeat::CursorHeartbeat;
 use replay::Replays;
 use subscription::{Replay, Subscription};
@@ -86,8 +86,8 @@ impl Reader {
     }
 
     /// Returns the next consumer that was disconnected for being slow or for a lapsed token.
-    pub fn take_cut(&mut self) -> Option<ConnId> {
-        self.consumers.take_cut()
+    pub fn take_disconnected(&mut self) -> Option<ConnId> {
+        self.consumers.take_disconnected()
     }
 
     pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
@@ -108,19 +108,19 @@ impl Reader {
     pub fn subscribe(
         &mut self,
         out: &mut dyn Outbox,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         conn: ConnId,
-        wanted: Wanted,
+        spec: SubscriptionSpec,
         timeline: &Arc<CursorTimeline>,
     ) {
-        let replay = Replay::new(&wanted.from, wanted.live, &self.shared.owners, timeline);
-        let (replays, uses_cursors) = (replay.is_some(), wanted.uses_cursors());
+        let replay = Replay::new(&spec.from, spec.live, &self.shared.owners, timeline);
+        let (replays, uses_cursors) = (replay.is_some(), spec.uses_cursors());
         let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.point.clone());
         if uses_cursors {
             self.consumers.cursor_mut().follow(timeline);
             self.heartbeat.start(out.now(), &self.shared);
         }
-        let Some((sub, interest)) = self.consumers.enter(out, conn, wanted, replay) else { return };
+        let Some((sub, interest)) = self.consumers.add_subscription(out, conn, spec, replay) else { return };
         if replays {
             self.metrics.replays.increment();
         }
@@ -143,15 +143,15 @@ impl Reader {
         self.heartbeat.is_idle()
     }
 
-    /// Advances the cursors of quiet consumers. Call this right after [`Reader::settle_all`].
-    pub fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut Sent) {
+    /// Advances the cursors of quiet consumers. Call this right after [`Reader::flush_classes`].
+    pub fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
         if self.heartbeat.next_deadline().is_some() {
             self.heartbeat.on_turn(out, sent, &mut self.consumers, &self.shared);
         }
     }
 
     /// Prepares for shutdown.
-    pub fn on_drain(&mut self, sent: &mut Sent) {
+    pub fn on_drain(&mut self, sent: &mut RelayMailQueue) {
         self.heartbeat.on_drain(sent, &self.shared);
     }
 
@@ -180,7 +180,7 @@ impl Reader {
     }
 
     /// Starts delivery for a subscription that has been confirmed to its client.
-    pub fn begin(&mut self, out: &mut dyn Outbox, sent: &mut Sent, sub: SubRef) {
+    pub fn begin(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
         let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
         subscription.begin(&self.arrived);
@@ -195,8 +195,8 @@ impl Reader {
         if self.consumers.uses_cursors(sub) {
             self.open_with_cursor(out, sub);
         }
-        self.consumers.seat(out, sub);
-        self.read_on(out, sent, conn);
+        self.consumers.update_membership(out, sub);
+        self.continue_replay(out, sent, conn);
     }
 
     /// Sends a cursor subscription its first cursor, and the gap that its registration found.
@@ -223,20 +223,20 @@ impl Reader {
         }
     }
 
-    fn read_on(&mut self, out: &mut dyn Outbox, sent: &mut Sent, conn: ConnId) {
-        self.replays.read_on(out, &mut self.consumers, sent, conn);
+    fn continue_replay(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
+        self.replays.continue_replay(out, &mut self.consumers, sent, conn);
     }
 
     /// Ends a subscription, and starts the connection's next replay if one was waiting.
-    pub fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut Sent, sub: SubRef) {
-        let Some(conn) = self.leave(out, sent, sub) else { return };
-        self.consumers.seat_first(out, conn);
-        self.read_on(out, sent, conn);
+    pub fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+        let Some(conn) = self.remove_subscription(out, sent, sub) else { return };
+        self.consumers.update_first_membership(out, conn);
+        self.continue_replay(out, sent, conn);
     }
 
     /// Removes a subscription, and withdraws its filter from the owners if no other uses it. Returns its connection.
-    fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Sent, sub: SubRef) -> Option<ConnId> {
-        let (subscription, interest) = self.consumers.leave(out, sub)?;
+    fn remove_subscription(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) -> Option<ConnId> {
+        let (subscription, interest) = self.consumers.remove_subscription(out, sub)?;
         if let Some(interest) = interest {
             for owner in self.shared.owners.every_core() {
                 sent.push_back((owner, RelayMail::Owner(OwnerInput::Withdraw { interest: Arc::clone(&interest) })));
@@ -246,12 +246,12 @@ impl Reader {
     }
 
     /// Removes a closed connection and its subscriptions.
-    pub fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut Sent, conn: ConnId) {
+    pub fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
         // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
         // longer be reported.
         let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
         for sub in consumer.subs() {
-            self.leave(out, sent, *sub);
+            self.remove_subscription(out, sent, *sub);
         }
         if let Some(positions) = consumer.positions() {
             self.shared.remember(&self.metrics, positions.counted(), 0);
@@ -260,26 +260,26 @@ impl Reader {
 
     /// Handles an empty write queue: sends any `dropped` notice or missed cursor, lets the subscription become a class
     /// member again, and continues a replay.
-    pub fn on_drained(&mut self, out: &mut dyn Outbox, sent: &mut Sent, conn: ConnId) {
+    pub fn on_drained(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
         let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(conn) else { return };
         if consumer.has_ended() {
             return;
         }
-        if consumer.owes_announcement() {
+        if consumer.has_unreported_drops() {
             consumer.announce_dropped(|conn, bytes, mark| out.push(conn, bytes, mark));
         }
         if consumer.take_missed_cursor() {
-            self.consumers.settle_all(out);
+            self.consumers.flush_classes(out);
             self.consumers.send_cursor(out, conn);
         }
-        self.consumers.seat_first(out, conn);
+        self.consumers.update_first_membership(out, conn);
         if self.consumers.subscriptions_mut().on_drained(conn).is_some() {
-            self.read_on(out, sent, conn);
+            self.continue_replay(out, sent, conn);
         }
     }
 
     /// Continues delivering a batch of live events, within the budget `slice`.
-    pub fn fan_out(&mut self, out: &mut dyn Outbox, fanout: &Fanout, slice: &mut TurnBudget) -> Delivery {
+    pub fn fan_out(&mut self, out: &mut dyn Outbox, fanout: &Fanout, slice: &mut TurnBudget) -> FanoutProgress {
         self.note_arrival(fanout.owner, fanout.arrival);
         self.live.fan_out(out, &mut self.consumers, &mut self.frames, fanout, slice)
     }
@@ -290,12 +290,19 @@ impl Reader {
     }
 
     /// Queues each class's pending frames for its members.
-    pub fn settle_all(&mut self, out: &mut dyn Outbox) {
-        self.consumers.settle_all(out);
+    pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
+        self.consumers.flush_classes(out);
     }
 
     /// Handles a replay page, or a gap that an owner found while registering a cursor subscription.
-    pub fn on_page(&mut self, out: &mut dyn Outbox, sent: &mut Sent, parser: &mut Parser, owner: CoreId, page: Page) {
+    pub fn on_page(
+        &mut self,
+        out: &mut dyn Outbox,
+        sent: &mut RelayMailQueue,
+        parser: &mut Parser,
+        owner: CoreId,
+        page: Page,
+    ) {
         self.note_arrival(owner, page.arrival);
         self.consumers.cursor_mut().advance(owner, page.arrival);
         if let [PageItem::Gap(reason)] = page.items[..]
@@ -317,7 +324,7 @@ impl Reader {
     pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
         let first = self.consumers.subscriptions().of(conn).first().copied();
         if let Some(class) = first.and_then(|sub| self.consumers.subscriptions().get(sub)).map(Subscription::class) {
-            self.consumers.settle(out, class);
+            self.consumers.flush_class(out, class);
         }
         let mut bytes = Vec::new();
         websocket::frame::encode_text(&mut bytes, command.raw());
@@ -332,8 +339,8 @@ impl Reader {
     }
 
     /// Disconnects a slow consumer.
-    pub fn cut(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        self.consumers.cut(out, conn);
+    pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        self.consumers.disconnect_slow(out, conn);
     }
 
     /// Closes a consumer after its queued data, telling it when to reconnect.
@@ -342,18 +349,18 @@ impl Reader {
     }
 
     /// Closes a limited number of consumers for shutdown, each after its queued data.
-    pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
-        self.consumers.settle_all(out);
+    pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
+        self.consumers.flush_classes(out);
         let most = self.shared.budgets.goodbyes;
-        let untold = self.consumers.subscriptions().consumers().filter(|(_, consumer)| !consumer.has_ended());
-        let mut some: Vec<ConnId> = untold.map(|(conn, _)| conn).take(most + 1).collect();
+        let open = self.consumers.subscriptions().consumers().filter(|(_, consumer)| !consumer.has_ended());
+        let mut some: Vec<ConnId> = open.map(|(conn, _)| conn).take(most + 1).collect();
         let work = if some.len() > most { Work::Left } else { Work::Idle };
         some.truncate(most);
         // If the drain spreads out its disconnections, these last clients also get a reconnect delay.
-        let by_itself = !self.shared.limits.drain_spread.is_zero();
+        let with_retry_delay = !self.shared.limits.drain_spread.is_zero();
         for conn in some {
             self.consumers.send_cursor(out, conn);
-            self.consumers.dismiss(out, conn, by_itself);
+            self.consumers.dismiss(out, conn, with_retry_delay);
         }
         work
     }

@@ -17,7 +17,7 @@ use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::{Frames, append_frame, cursor, message};
 use crate::relay::mail::page::{Cursor, Page, PageItem, PageMemory, PageRequest, SessionNote};
-use crate::relay::mail::{OwnerInput, RelayMail, Sent, SubRef};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::owner::visibility;
 use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::{Consumers, defer_gap};
@@ -53,7 +53,13 @@ impl Replays {
     }
 
     /// Advances a connection's current replay, if any: requests the next page when it is due, or ends the replay.
-    pub fn read_on(&mut self, out: &mut dyn Outbox, consumers: &mut Consumers, sent: &mut Sent, conn: ConnId) {
+    pub fn continue_replay(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        sent: &mut RelayMailQueue,
+        conn: ConnId,
+    ) {
         while let Some(sub) = consumers.subscriptions().replaying(conn) {
             let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
             let class = subscription.class();
@@ -71,7 +77,7 @@ impl Replays {
                     if consumers.uses_cursors(sub) {
                         consumers.send_live_marker(out, sub);
                     }
-                    consumers.seat(out, sub);
+                    consumers.update_membership(out, sub);
                 }
                 PageStep::Over => {
                     let last = replay.cursors.as_ref().map_or(b": replay-complete\n\n".to_vec(), |cursors| {
@@ -97,7 +103,7 @@ impl Replays {
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
         frames: &mut Frames,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         parser: &mut Parser,
         owner: CoreId,
         mut page: Page,
@@ -108,18 +114,18 @@ impl Replays {
             if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, owner, conn) {
                 delivery.run(frames, parser, &self.metrics);
             }
-            self.go_on(out, consumers, sent, owner, page.sub, next);
+            self.after_page(out, consumers, sent, owner, page.sub, next);
         }
         if self.memory.len() < PAGE_MEMORY_KEPT {
             self.memory.push(page.into_memory(self.shared.limits.page_bytes()));
         }
     }
 
-    fn go_on(
+    fn after_page(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
-        sent: &mut Sent,
+        sent: &mut RelayMailQueue,
         owner: CoreId,
         sub: SubRef,
         next: Option<Cursor>,
@@ -132,7 +138,7 @@ impl Replays {
             return;
         }
         subscription.on_read(owner);
-        self.read_on(out, consumers, sent, conn);
+        self.continue_replay(out, consumers, sent, conn);
     }
 
     /// Stores a page's deferred gap checks in its subscription. The owner has already counted them, so those that are
@@ -146,7 +152,7 @@ impl Replays {
                 PageItem::Unknown { asked } => {
                     let subscription = consumers.subscriptions_mut().get_mut(page.sub);
                     let is_new = subscription
-                        .is_some_and(|subscription| subscription.judge_later(session, PendingGap::After(asked)));
+                        .is_some_and(|subscription| subscription.defer_gap_check(session, PendingGap::After(asked)));
                     forgotten += usize::from(!is_new);
                 }
                 PageItem::Exhausted { .. } | PageItem::Gap(_) | PageItem::Event { .. } => {}
@@ -177,7 +183,7 @@ struct PageDelivery<'a> {
     session: &'a str,
     note: SessionNote,
     /// The session's interned name, if its positions are logged.
-    booked: Option<Arc<str>>,
+    interned_name: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -202,13 +208,13 @@ impl<'a> PageDelivery<'a> {
         let (ceiling, cursors, grants) = (key.ceiling, key.cursors, key.filter.grants().cloned());
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
         let (binding, alone) = (consumer.binding(), consumer.subs().len() == 1);
-        if consumer.owes_announcement() {
+        if consumer.has_unreported_drops() {
             // Live events of other subscriptions were dropped since the page was requested.
             consumer.announce_dropped(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
         let plain = alone && consumer.commands().is_none() && grants.is_none();
         let coverage = (!alone).then(|| Coverage::new(consumers, conn, page.sub, owner));
-        let (session, note, booked) = ("", SessionNote::default(), None);
+        let (session, note, interned_name) = ("", SessionNote::default(), None);
         Some(Self {
             out,
             consumers,
@@ -224,7 +230,7 @@ impl<'a> PageDelivery<'a> {
             plain,
             session,
             note,
-            booked,
+            interned_name,
         })
     }
 
@@ -259,7 +265,8 @@ impl<'a> PageDelivery<'a> {
 
     fn begin_session(&mut self, session: &'a str, note: SessionNote) {
         (self.session, self.note) = (session, note);
-        self.booked = if self.binding == Binding::WebSocket { self.consumers.booked_name(session) } else { None };
+        self.interned_name =
+            if self.binding == Binding::WebSocket { self.consumers.interned_name(session) } else { None };
         if let Some(others) = &mut self.coverage {
             others.next_session();
         }
@@ -268,9 +275,9 @@ impl<'a> PageDelivery<'a> {
     /// Appends an event's frame to `pending`, unless it is a duplicate or not permitted. Returns whether it did.
     fn write_event(&mut self, frames: &mut Frames, parser: &mut Parser, event: PageEvent<'_>) -> bool {
         let PageEvent { raw, position, outline, stored } = event;
-        if self.consumers.subscriptions().get(self.page.sub).is_some_and(|sub| sub.judgements() > 0) {
+        if self.consumers.subscriptions().get(self.page.sub).is_some_and(|sub| sub.pending_gap_checks() > 0) {
             self.push();
-            self.consumers.judge(self.out, self.page.sub, Some(self.session), position, self.note);
+            self.consumers.resolve_gap_check(self.out, self.page.sub, Some(self.session), position, self.note);
         }
         let begun = self.pending.len();
         let cursor_framing = match self.binding {
@@ -285,7 +292,7 @@ impl<'a> PageDelivery<'a> {
             (None, _) => {
                 let Ok(event) = parser.parse(raw) else { return false };
                 if self.coverage.as_mut().is_some_and(|others| others.covers(self.consumers, &event, stored))
-                    || self.was_handed(&event, stored.arrival)
+                    || self.was_routed_here(&event, stored.arrival)
                 {
                     return false;
                 }
@@ -302,7 +309,7 @@ impl<'a> PageDelivery<'a> {
         let len = message::length(self.pending.get(begun..).unwrap_or_default());
         if let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn) {
             consumer.count(len);
-            if let (Some(name), Some(position)) = (&self.booked, position) {
+            if let (Some(name), Some(position)) = (&self.interned_name, position) {
                 consumer.note(std::iter::once(self.page.sub), len, name, position);
             }
         }
@@ -319,7 +326,7 @@ impl<'a> PageDelivery<'a> {
             && !consumer.has_ended()
         {
             consumer.push_page(self.out, self.pending);
-            self.consumers.settle_positions(self.out, self.conn);
+            self.consumers.compact_positions(self.out, self.conn);
         }
         self.pending.clear();
         // Release the memory of a very large event.
@@ -343,7 +350,7 @@ impl<'a> PageDelivery<'a> {
     }
 
     /// Returns whether the event is a command that was routed to this connection after the subscription began (§7).
-    fn was_handed(&self, event: &Event<'_>, arrival: u64) -> bool {
+    fn was_routed_here(&self, event: &Event<'_>, arrival: u64) -> bool {
         let subscriptions = self.consumers.subscriptions();
         let commands = subscriptions.consumer(self.conn).and_then(Consumer::commands);
         let covered = subscriptions.get(self.page.sub).and_then(Subscription::covered);

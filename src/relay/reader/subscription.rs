@@ -20,11 +20,11 @@ use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, ResumePoint};
 use crate::relay::event::Position;
 use crate::relay::mail::SubRef;
 use crate::relay::mail::page::{Asked, Cursor, ReplayPhase, ResumeRound, ResumeWalk};
-use crate::relay::reader::class::{ClassId, Seat};
+use crate::relay::reader::class::{ClassId, ClassMembership};
 
 /// Where a subscription begins (`from`, §4, §6.3).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum From {
+pub enum SubscriptionStart {
     /// Live only.
     Now,
     /// Every buffered session, from its earliest event.
@@ -35,7 +35,7 @@ pub enum From {
     Cursor(CursorStart),
 }
 
-impl From {
+impl SubscriptionStart {
     /// Returns whether a live subscription that begins here needs no replay.
     fn is_now(&self) -> bool {
         matches!(self, Self::Now | Self::Cursor(CursorStart::Now))
@@ -95,20 +95,25 @@ pub struct Replay {
 impl Replay {
     /// Creates the replay for `from`, with each owner's first cursor. Returns `None` if no replay is needed.
     #[must_use]
-    pub fn new(from: &From, live: bool, owners: &Owners, timeline: &Arc<CursorTimeline>) -> Option<Box<Self>> {
+    pub fn new(
+        from: &SubscriptionStart,
+        live: bool,
+        owners: &Owners,
+        timeline: &Arc<CursorTimeline>,
+    ) -> Option<Box<Self>> {
         let cursor = |announce, phase| Cursor { snapshot: 0, source: Default::default(), announce, live, phase };
         let mut cursors = None;
         let paging = match from {
             _ if live && from.is_now() => return None,
-            From::Cursor(start) => {
+            SubscriptionStart::Cursor(start) => {
                 let replay = cursors.insert(Box::new(CursorReplay::new(start, timeline, owners.cores())));
                 let phase = || ReplayPhase::Resume(Box::new(ResumeWalk::new(replay.round.clone())));
                 Paging::new(owners.every_core().filter(|_| !from.is_now()).map(|owner| (owner, cursor(true, phase()))))
             }
-            From::Now | From::All => {
+            SubscriptionStart::Now | SubscriptionStart::All => {
                 Paging::new(owners.every_core().map(|owner| (owner, cursor(false, ReplayPhase::everything()))))
             }
-            From::Positions(asked) => {
+            SubscriptionStart::Positions(asked) => {
                 let mut by_owner = vec![VecDeque::new(); owners.cores()];
                 for asked in asked {
                     by_owner[usize::from(owners.owner_of(asked.session.as_bytes()).0)].push_back(asked.clone());
@@ -124,17 +129,17 @@ impl Replay {
 
 /// The events that a subscription delivers, which other subscriptions on its connection must not repeat.
 #[derive(Debug)]
-pub struct Covered {
+pub struct CoveredEvents {
     /// For each owner, the arrival number after which all matching events are delivered, by catch-up or live. Valid
     /// once the subscription is live on that owner.
     pub since: Box<[u64]>,
     /// The earlier events that its replay reads.
-    pub past: Past,
+    pub past: ReplayedEvents,
 }
 
 /// Which of the events buffered at registration a subscription's replay reads.
 #[derive(Debug)]
-pub enum Past {
+pub enum ReplayedEvents {
     Nothing,
     Everything,
     /// The events after these positions, which are sorted by session, one for each.
@@ -143,20 +148,22 @@ pub enum Past {
     Cursor(Arc<ResumePoint>),
 }
 
-impl Past {
+impl ReplayedEvents {
     /// Returns what the replay of a subscription that begins at `from` reads.
-    pub(super) fn of(from: From, replay: Option<&Replay>) -> Self {
+    pub(super) fn of(from: SubscriptionStart, replay: Option<&Replay>) -> Self {
         match from {
-            From::Now | From::Cursor(CursorStart::Now) => Self::Nothing,
-            From::All => Self::Everything,
-            From::Positions(mut asked) => {
+            SubscriptionStart::Now | SubscriptionStart::Cursor(CursorStart::Now) => Self::Nothing,
+            SubscriptionStart::All => Self::Everything,
+            SubscriptionStart::Positions(mut asked) => {
                 asked.sort_unstable_by(|one, other| one.session.cmp(&other.session));
                 Self::After(asked.into())
             }
-            From::Cursor(_) => match replay.and_then(|replay| replay.cursors.as_ref()).map(|cursors| &cursors.round) {
-                Some(ResumeRound::After(point)) => Self::Cursor(Arc::clone(point)),
-                _ => Self::Everything,
-            },
+            SubscriptionStart::Cursor(_) => {
+                match replay.and_then(|replay| replay.cursors.as_ref()).map(|cursors| &cursors.round) {
+                    Some(ResumeRound::After(point)) => Self::Cursor(Arc::clone(point)),
+                    _ => Self::Everything,
+                }
+            }
         }
     }
 
@@ -208,15 +215,15 @@ pub enum PendingGap {
 pub struct Subscription {
     conn: ConnId,
     class: ClassId,
-    seat: Seat,
+    membership: ClassMembership,
     stage: Stage,
     id: Option<Arc<str>>,
     weight: SubscriptionWeight,
     /// The pending gap checks by session. Each is resolved by that session's next matching event (§3).
     #[expect(clippy::box_collection, reason = "few ever have one")]
-    judged: Option<Box<HashMap<Arc<str>, PendingGap>>>,
+    gap_checks: Option<Box<HashMap<Arc<str>, PendingGap>>>,
     /// Set on WebSockets, where a connection may have several subscriptions.
-    covered: Option<Box<Covered>>,
+    covered: Option<Box<CoveredEvents>>,
     ignores_last_event_id: bool,
 }
 
@@ -239,17 +246,17 @@ impl Subscription {
         weight: SubscriptionWeight,
         owners: CoreMask,
         replay: Option<Box<Replay>>,
-        covered: Option<Box<Covered>>,
+        covered: Option<Box<CoveredEvents>>,
     ) -> Self {
         let stage = Stage::Registering { waiting: owners, replay };
         Self {
             conn,
             class,
-            seat: Seat::Nowhere,
+            membership: ClassMembership::Unlisted,
             stage,
             id,
             weight,
-            judged: None,
+            gap_checks: None,
             covered,
             ignores_last_event_id: false,
         }
@@ -295,20 +302,20 @@ impl Subscription {
     }
 
     #[must_use]
-    pub fn seat(&self) -> Seat {
-        self.seat
+    pub fn membership(&self) -> ClassMembership {
+        self.membership
     }
 
     /// Replaces the membership and returns the previous one.
-    pub fn take_seat(&mut self, seat: Seat) -> Seat {
-        std::mem::replace(&mut self.seat, seat)
+    pub fn replace_membership(&mut self, membership: ClassMembership) -> ClassMembership {
+        std::mem::replace(&mut self.membership, membership)
     }
 
     /// Updates the subscription's index after it has moved within its class's list.
-    pub fn move_seat(&mut self, to: u32) {
-        match &mut self.seat {
-            Seat::Nowhere => {}
-            Seat::Member { at, .. } | Seat::Other(at) => *at = to,
+    pub fn set_class_index(&mut self, to: u32) {
+        match &mut self.membership {
+            ClassMembership::Unlisted => {}
+            ClassMembership::Member { at, .. } | ClassMembership::Individual(at) => *at = to,
         }
     }
 
@@ -411,46 +418,46 @@ impl Subscription {
     }
 
     /// Defers a gap notice until the session's next matching event. Returns false if one was already deferred.
-    pub fn judge_later(&mut self, session: &str, gap: PendingGap) -> bool {
+    pub fn defer_gap_check(&mut self, session: &str, gap: PendingGap) -> bool {
         let shared = self.covered.as_ref().and_then(|covered| covered.past.name(session));
         let name = shared.map_or_else(|| Arc::from(session), Arc::clone);
-        self.judged.get_or_insert_default().insert(name, gap).is_none()
+        self.gap_checks.get_or_insert_default().insert(name, gap).is_none()
     }
 
     /// Returns the number of pending gap checks.
     #[must_use]
-    pub fn judgements(&self) -> usize {
-        self.judged.as_ref().map_or(0, |judged| judged.len())
+    pub fn pending_gap_checks(&self) -> usize {
+        self.gap_checks.as_ref().map_or(0, |gap_checks| gap_checks.len())
     }
 
     /// Removes and returns a session's pending gap check.
-    pub fn take_judgement(&mut self, session: &str) -> Option<PendingGap> {
-        let judged = self.judged.as_mut()?;
-        let asked = judged.remove(session)?;
-        if judged.is_empty() {
-            self.judged = None;
+    pub fn take_gap_check(&mut self, session: &str) -> Option<PendingGap> {
+        let gap_checks = self.gap_checks.as_mut()?;
+        let asked = gap_checks.remove(session)?;
+        if gap_checks.is_empty() {
+            self.gap_checks = None;
         }
         Some(asked)
     }
 
     /// Returns the events that the connection's other subscriptions must not repeat. Returns `None` on SSE.
     #[must_use]
-    pub fn covered(&self) -> Option<&Covered> {
+    pub fn covered(&self) -> Option<&CoveredEvents> {
         self.covered.as_deref()
     }
 }
 
 /// Records that the subscription delivers an owner's events after `arrival`.
-fn covers_since(covered: &mut Option<Box<Covered>>, owner: CoreId, arrival: u64) {
+fn covers_since(covered: &mut Option<Box<CoveredEvents>>, owner: CoreId, arrival: u64) {
     if let Some(since) = covered.as_mut().and_then(|covered| covered.since.get_mut(usize::from(owner.0))) {
         *since = arrival;
     }
 }
 
 /// Returns the bytes that a subscription uses, excluding its class. Each resume position is counted three times: in the
-/// replay's cursor, in [`Covered`] and as a pending gap check.
+/// replay's cursor, in [`CoveredEvents`] and as a pending gap check.
 #[must_use]
-pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) -> usize {
+pub fn own_footprint(id: Option<&str>, from: &SubscriptionStart, live: bool, cores: usize) -> usize {
     const FIXED: usize = size_of::<Subscription>()
         + 2 * size_of::<usize>()
         + footprint::item::<SubRef>()
@@ -458,19 +465,20 @@ pub fn own_footprint(id: Option<&str>, from: &From, live: bool, cores: usize) ->
     const POSITION: usize =
         footprint::item::<Asked>() + size_of::<Asked>() + footprint::table_entry::<(Arc<str>, PendingGap)>();
     let named = id.map_or(0, |id| {
-        let covered = footprint::allocation(size_of::<Covered>()) + footprint::allocation(cores * size_of::<u64>());
+        let covered =
+            footprint::allocation(size_of::<CoveredEvents>()) + footprint::allocation(cores * size_of::<u64>());
         let indexed =
             footprint::table_entry::<(Arc<str>, Vec<SubRef>)>() + footprint::allocation(4 * size_of::<SubRef>());
         footprint::text(id.len()) + indexed + covered
     });
     let positions = match from {
-        // Without a `Covered` to share the name with, a pending gap check copies it.
-        From::Positions(asked) => {
+        // Without a `CoveredEvents` to share the name with, a pending gap check copies it.
+        SubscriptionStart::Positions(asked) => {
             let copies = if id.is_some() { 1 } else { 2 };
             asked.iter().map(|asked| POSITION + copies * footprint::text(asked.session.len())).sum()
         }
-        From::Now | From::All | From::Cursor(CursorStart::Now) => 0,
-        From::Cursor(start) => {
+        SubscriptionStart::Now | SubscriptionStart::All | SubscriptionStart::Cursor(CursorStart::Now) => 0,
+        SubscriptionStart::Cursor(start) => {
             // The cursor is kept as numbers and as text.
             let cursor = if let CursorStart::After(cursor) = start { 2 * cursor.footprint() } else { 0 };
             let per_core = 2 * size_of::<u64>() + footprint::allocation(size_of::<ResumeWalk>());

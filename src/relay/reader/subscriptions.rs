@@ -66,7 +66,7 @@ impl Subscriptions {
         let (conn, weight) = (subscription.conn(), subscription.weight());
         let sub = self.slab.insert(subscription);
         let Some(consumer) = self.consumers.get_mut(conn) else { return sub };
-        consumer.enter(sub, weight.whole);
+        consumer.add_subscription(sub, weight.whole);
         let unindexed = match consumer.subs() {
             _ if self.named.contains_key(&conn) => std::slice::from_ref(&sub),
             all if all.len() > SUBSCRIPTIONS_SEARCHED => all,
@@ -85,7 +85,7 @@ impl Subscriptions {
         let subscription = self.slab.remove(sub)?;
         let conn = subscription.conn();
         if let Some(consumer) = self.consumers.get_mut(conn) {
-            consumer.leave(sub, subscription.weight().whole);
+            consumer.remove_subscription(sub, subscription.weight().whole);
             if let (Some(named), Some(id)) = (self.named.get_mut(&conn), subscription.id())
                 && let Some(subs) = named.get_mut(id)
             {
@@ -119,11 +119,11 @@ impl Subscriptions {
     #[must_use]
     pub fn can_be_member(&self, subscription: &Subscription) -> bool {
         subscription.is_live()
-            && subscription.judgements() == 0
+            && subscription.pending_gap_checks() == 0
             && self
                 .consumers
                 .get(subscription.conn())
-                .is_some_and(|consumer| consumer.subs().len() == 1 && !consumer.owes_announcement())
+                .is_some_and(|consumer| consumer.subs().len() == 1 && !consumer.has_unreported_drops())
     }
 
     /// Returns the connection's oldest subscription with an unfinished replay. Only that one may request pages.

@@ -15,7 +15,7 @@ pub(super) struct Arrivals {
 
 impl World {
     /// Returns how often an event was accepted: its sends minus the refusals of a command.
-    fn taken_in(&self, event: usize) -> usize {
+    fn times_accepted(&self, event: usize) -> usize {
         let sent = &self.sent[event];
         let refused = self.clients.iter().flat_map(|client| &client.log).filter(|item| **item == Item::Refused(event));
         sent.sends - if sent.command { refused.count() } else { 0 }
@@ -29,7 +29,7 @@ impl World {
             let client = &self.clients[index];
             self.check_copies(index, client, &arrivals);
             self.check_order(index, client, &arrivals);
-            self.check_wants(index, client);
+            self.check_filters(index, client);
             self.check_closing(index, client);
             self.check_completeness(index, client, &arrivals, &held);
             self.check_announcements(index, client, &arrivals);
@@ -60,7 +60,7 @@ impl World {
             let sender_knows =
                 !self.sent[event].command || self.clients.iter().all(|client| client.alive || !client.socket);
             if sender_knows {
-                assert_eq!(came, self.taken_in(event), "e{event} reached the witness: {}", self.sent[event].raw);
+                assert_eq!(came, self.times_accepted(event), "e{event} reached the witness: {}", self.sent[event].raw);
             }
         }
         arrivals
@@ -114,7 +114,7 @@ impl World {
         }
     }
 
-    fn check_wants(&self, index: usize, client: &Client) {
+    fn check_filters(&self, index: usize, client: &Client) {
         for (place, item) in client.log.iter().enumerate() {
             let Item::Event(event) = item else { continue };
             let sent = &self.sent[*event];

@@ -5,7 +5,7 @@ use crate::wire::websocket::frame::frame_len;
 
 /// A filter, with the model's independent implementation of matching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Want {
+pub(super) enum ModelFilter {
     Everything,
     Agent(u64),
     Session(usize),
@@ -13,7 +13,7 @@ pub(super) enum Want {
     Progress,
 }
 
-impl Want {
+impl ModelFilter {
     pub(super) fn json(self) -> String {
         match self {
             Self::Everything => "{}".into(),
@@ -24,7 +24,7 @@ impl Want {
         }
     }
 
-    pub(super) fn matches(self, sent: &Sent) -> bool {
+    pub(super) fn matches(self, sent: &PublishedEvent) -> bool {
         match self {
             Self::Everything => true,
             Self::Agent(agent) => sent.agent == agent,
@@ -37,7 +37,7 @@ impl Want {
 
 /// A published event.
 #[derive(Debug, Clone)]
-pub(super) struct Sent {
+pub(super) struct PublishedEvent {
     pub(super) raw: String,
     pub(super) kind: &'static str,
     pub(super) agent: u64,
@@ -67,7 +67,7 @@ pub(super) enum Start {
 #[derive(Debug, Clone)]
 pub(super) struct Sub {
     pub(super) id: String,
-    pub(super) want: Want,
+    pub(super) want: ModelFilter,
     pub(super) start: Start,
     pub(super) live: bool,
     pub(super) asked: usize,
@@ -106,7 +106,7 @@ impl Client {
     }
 
     /// Decodes received bytes into the log.
-    pub(super) fn hear(&mut self, bytes: &[u8], step: usize, sent: &[Sent]) {
+    pub(super) fn receive(&mut self, bytes: &[u8], step: usize, sent: &[PublishedEvent]) {
         self.rest.extend_from_slice(bytes);
         let rest = std::mem::take(&mut self.rest);
         let mut at = 0;
@@ -145,7 +145,7 @@ fn chunk(bytes: &[u8]) -> Option<usize> {
     crate::wire::http1::chunk::chunk_len(bytes)
 }
 
-fn event_item(data: &str, sent: &[Sent]) -> Item {
+fn event_item(data: &str, sent: &[PublishedEvent]) -> Item {
     let id = data.split(r#""id":"e"#).nth(1).and_then(|rest| rest.split('"').next()).unwrap();
     let event: usize = id.parse().unwrap();
     assert_eq!(data, sent[event].raw, "byte for byte");
@@ -156,7 +156,7 @@ fn session_of(name: &str) -> usize {
     name.trim_start_matches('s').parse().unwrap()
 }
 
-fn comment_item(chunk: &[u8], sent: &[Sent]) -> Item {
+fn comment_item(chunk: &[u8], sent: &[PublishedEvent]) -> Item {
     let text = std::str::from_utf8(chunk).unwrap();
     let content = text.split_once("\r\n").unwrap().1.strip_suffix("\r\n").unwrap();
     if let Some((_, data)) = content.split_once("data: ") {
@@ -173,7 +173,7 @@ fn comment_item(chunk: &[u8], sent: &[Sent]) -> Item {
     }
 }
 
-fn frame_item(frame: &[u8], sent: &[Sent]) -> Item {
+fn frame_item(frame: &[u8], sent: &[PublishedEvent]) -> Item {
     let head = match frame[1] {
         126 => 4,
         127 => 10,

@@ -63,11 +63,11 @@ fn run(seed: u64) -> u64 {
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         world.run(STEPS);
         if seed.is_multiple_of(7) {
-            return world.say_goodbye();
+            return world.close_for_shutdown();
         }
         world.rest();
         world.check();
-        world.part_from_all();
+        world.disconnect_all();
         world.machine.cores.iter().for_each(|core| core.protocol.check_empty());
         let shared = world.shared();
         assert_eq!(shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed), 0, "judgements left");
@@ -83,7 +83,7 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn consumers_are_told_what_the_contract_promises() {
+fn consumers_receive_what_the_protocol_guarantees() {
     match std::env::var("AEP_SIMULATION_SEED") {
         Ok(seed) => _ = run(seed.parse().unwrap()),
         Err(_) => (0..SEEDS).for_each(|seed| _ = run(seed)),
@@ -92,7 +92,7 @@ fn consumers_are_told_what_the_contract_promises() {
 
 /// Without determinism, a failing seed could not be reproduced.
 #[test]
-fn one_seed_is_one_run_byte_for_byte() {
+fn a_seed_reproduces_its_run_byte_for_byte() {
     let differ: Vec<u64> = (0..SEEDS / 2).filter(|seed| run(*seed) != run(*seed)).collect();
     assert_eq!(differ, [0_u64; 0]);
 }
@@ -106,9 +106,9 @@ fn a_drain_in_the_midst_of_commands_and_evictions_loses_nothing() {
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
         let mut world = World::crowded(seed, cores);
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            world.stir(120);
+            world.run_without_failures(120);
             if seed.is_multiple_of(2) {
-                world.command_out_of_rest();
+                world.send_commands_when_idle();
             }
             world.drain();
             world.check_witness();
@@ -147,7 +147,7 @@ fn the_session_cap_evicts_exactly_the_least_recently_written() {
 
 /// A connection's start time is the wall-clock time of its iteration, even if the clock has jumped.
 #[test]
-fn a_connection_began_when_the_wall_clock_of_its_turn_says() {
+fn a_connection_start_time_follows_the_wall_clock() {
     let mut machine = relays(1, &Limits::default(), &mut Random(0));
     for (seconds, since) in [(784_111_777, "1994-11-06T08:49:37Z"), (951_782_400, "2000-02-29T00:00:00Z")] {
         machine.cores[0].out.time_of_day = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
@@ -159,7 +159,7 @@ fn a_connection_began_when_the_wall_clock_of_its_turn_says() {
 
 /// One connection's claim changes apply in order, even within a single iteration.
 #[test]
-fn a_claim_that_lapses_and_is_made_again_in_one_turn_stands() {
+fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
     for seed in 0..20 {
         let cores = 1 + usize::try_from(seed % 2).unwrap();
         let mut random = Random(seed);
@@ -183,11 +183,11 @@ fn a_claim_that_lapses_and_is_made_again_in_one_turn_stands() {
         send(&mut machine, emitter, &claims);
         let commands = [event("c1", "control.cancel", "s1", ""), event("c2", "control.cancel", "s2", "")];
         send(&mut machine, sender, &[vec![hello.into()], commands.to_vec()].concat());
-        let heard = |machine: &mut Machine<Relay>, at| {
+        let received = |machine: &mut Machine<Relay>, at| {
             String::from_utf8_lossy(&machine.socket(at).unwrap().received).into_owned()
         };
-        assert!(heard(&mut machine, emitter).contains(r#""id":"c1""#), "seed {seed}: s1 is claimed");
-        let refused = heard(&mut machine, sender);
+        assert!(received(&mut machine, emitter).contains(r#""id":"c1""#), "seed {seed}: s1 is claimed");
+        let refused = received(&mut machine, sender);
         assert!(
             refused.contains(r#""cause":"c2","code":"no-route""#) && !refused.contains(r#""c1""#),
             "seed {seed}: {refused}"

@@ -24,7 +24,7 @@ fn publish_events(machine: &mut Machine<Relay>, core: usize) {
 }
 
 #[test]
-fn a_replay_waits_for_its_socket_whatever_else_its_client_asks() {
+fn other_requests_do_not_advance_a_blocked_replay() {
     for (seed, cores) in (0..30).zip([1, 2, 4].into_iter().cycle()) {
         let mut random = Random(seed);
         let mut machine = relays(cores, &Limits::default(), &mut random);

@@ -27,7 +27,7 @@ fn send(machine: &mut Machine<Relay>, at: At, texts: impl IntoIterator<Item = St
 }
 
 /// Returns the text received since the last call.
-fn heard(machine: &mut Machine<Relay>, at: At) -> String {
+fn received(machine: &mut Machine<Relay>, at: At) -> String {
     String::from_utf8_lossy(&std::mem::take(&mut machine.socket(at).unwrap().received)).into_owned()
 }
 
@@ -48,7 +48,7 @@ fn assert_all_in_order(received: &[usize]) {
 }
 
 #[test]
-fn one_connection_with_many_subscriptions_leaves_turns_to_the_others() {
+fn a_client_with_many_subscriptions_does_not_block_others() {
     for (seed, cores) in (0..30).zip([1, 2, 4].into_iter().cycle()) {
         let mut random = Random(seed);
         let mut machine = relays(cores, &Limits::default(), &mut random);
@@ -63,7 +63,7 @@ fn one_connection_with_many_subscriptions_leaves_turns_to_the_others() {
         send(&mut machine, many, same.chain(other));
         send(&mut machine, one, [r#"{"type":"subscribe","id":"a"}"#.into()]);
         machine.rest(&mut random);
-        let _hellos = (heard(&mut machine, many), heard(&mut machine, one), heard(&mut machine, bystander));
+        let _hellos = (received(&mut machine, many), received(&mut machine, one), received(&mut machine, bystander));
 
         let body = (0..EVENTS).map(event).collect::<Vec<_>>().join("\n").into_bytes();
         let publisher = machine.connect(cores - 1, publish(body));
@@ -74,18 +74,18 @@ fn one_connection_with_many_subscriptions_leaves_turns_to_the_others() {
             for core in 0..cores {
                 machine.turn(core, &mut random);
             }
-            let new = events(&heard(&mut machine, one));
+            let new = events(&received(&mut machine, one));
             // At most one event when the message arrives, and one in each of up to two calls of `on_turn`.
             assert!(new.len() <= 3, "seed {seed}, {cores} cores: {} events in one turn", new.len());
             to_one.extend(new);
-            to_many.extend(events(&heard(&mut machine, many)));
+            to_many.extend(events(&received(&mut machine, many)));
         }
         machine.rest(&mut random);
-        to_many.extend(events(&heard(&mut machine, many)));
+        to_many.extend(events(&received(&mut machine, many)));
         assert_all_in_order(&to_one);
         assert_all_in_order(&to_many);
         assert!(machine.socket(publisher).unwrap().answers.front().is_some_and(|response| response.status == 202));
-        assert!(heard(&mut machine, bystander).contains("pong"));
+        assert!(received(&mut machine, bystander).contains("pong"));
         machine.cores.iter().for_each(|core| assert!(core.protocol.is_quiescent()));
     }
 }

@@ -4,7 +4,7 @@ mod consumers;
 mod drain;
 mod publishers;
 
-use super::client::{Client, Sent, Start, Want};
+use super::client::{Client, ModelFilter, PublishedEvent, Start};
 use super::relays;
 use crate::engine::service::Admits;
 use crate::limits::Limits;
@@ -35,7 +35,7 @@ pub(super) struct World {
     pub(super) machine: Machine<Relay>,
     pub(super) random: Random,
     pub(super) step: usize,
-    pub(super) sent: Vec<Sent>,
+    pub(super) sent: Vec<PublishedEvent>,
     pub(super) sessions: Vec<Session>,
     pub(super) clients: Vec<Client>,
     posts: Vec<Post>,
@@ -95,7 +95,7 @@ impl World {
             roomy,
             cramped,
         };
-        let witness = world.open_stream(0, Want::Everything, Start::Now, true);
+        let witness = world.open_stream(0, ModelFilter::Everything, Start::Now, true);
         assert_eq!(witness, WITNESS);
         world.machine.socket(world.clients[WITNESS].at).unwrap().unbounded = true;
         world.rest();
@@ -133,7 +133,7 @@ impl World {
                     self.machine.check_invariants();
                 }
             }
-            self.hear();
+            self.receive();
         }
     }
 
@@ -150,26 +150,26 @@ impl World {
     pub(super) fn rest(&mut self) {
         for _ in 0..4 {
             self.machine.rest(&mut self.random);
-            self.hear();
+            self.receive();
         }
     }
 
     /// Lets the clients read their input, and disconnects those that the relay has closed.
-    fn hear(&mut self) {
+    fn receive(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
             let Some(socket) = self.machine.socket(client.at) else { continue };
             let bytes = std::mem::take(&mut socket.received);
             let over = socket.is_closing() && socket.queued == 0;
-            client.hear(&bytes, self.step, &self.sent);
+            client.receive(&bytes, self.step, &self.sent);
             if over {
-                part(client, &mut self.machine, &mut self.sent);
+                disconnect_client(client, &mut self.machine, &mut self.sent);
             }
         }
-        self.hear_answers();
+        self.receive_responses();
     }
 
     /// Checks and records the responses to POSTs.
-    fn hear_answers(&mut self) {
+    fn receive_responses(&mut self) {
         let step = self.step;
         let (machine, sent, sessions) = (&mut self.machine, &mut self.sent, &mut self.sessions);
         self.posts.retain(|post| {
@@ -192,14 +192,14 @@ impl World {
 }
 
 /// Disconnects a client. Messages that the relay has not read count as never published.
-fn part(client: &mut Client, machine: &mut Machine<Relay>, sent: &mut [Sent]) {
+fn disconnect_client(client: &mut Client, machine: &mut Machine<Relay>, sent: &mut [PublishedEvent]) {
     client.alive = false;
     forget_unread(client, machine, sent);
     let _unseen = machine.disconnect(client.at);
 }
 
 /// Discards the messages that the relay has not read from a client, and counts them as never published.
-fn forget_unread(client: &Client, machine: &mut Machine<Relay>, sent: &mut [Sent]) {
+fn forget_unread(client: &Client, machine: &mut Machine<Relay>, sent: &mut [PublishedEvent]) {
     let Some(socket) = machine.socket(client.at) else { return };
     let unread: Vec<Vec<u8>> = socket.inbox.drain(..).collect();
     for text in unread {

@@ -37,13 +37,13 @@ const SCRATCH_KEPT_BYTES: usize = 256 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
     slot: u32,
-    born: u64,
+    generation: u64,
 }
 
 impl SessionId {
     /// Returns a number that no other session of this directory has or had.
     pub(crate) fn generation(self) -> u64 {
-        self.born
+        self.generation
     }
 }
 
@@ -78,7 +78,7 @@ pub struct Evicted {
 
 #[derive(Debug)]
 struct Session {
-    born: u64,
+    generation: u64,
     name: Arc<str>,
     buffer: SessionBuffer,
 }
@@ -93,7 +93,7 @@ pub struct Directory {
     vacant: Vec<u32>,
     /// The entries of `names` in sorted order, for replays. Writes use the faster hash map.
     by_name: BTreeMap<Arc<str>, SessionId>,
-    born: u64,
+    generation: u64,
     recency: Recency,
     /// The sessions by their last arrival number, duplicates included. After a restore, a number may be too high.
     changes: Recency,
@@ -117,7 +117,7 @@ impl Directory {
             slots: Vec::new(),
             vacant: Vec::new(),
             by_name: BTreeMap::new(),
-            born: 0,
+            generation: 0,
             recency: Recency::default(),
             tombstones: Tombstones::new(TOMBSTONES_MAX.div_ceil(cores), tombstone_bytes_max),
             changes: Recency::default(),
@@ -175,7 +175,7 @@ impl Directory {
         let mut buffer = SessionBuffer::new(self.tombstone(name).copied().unwrap_or_default());
         let admission = buffer.admit_unkept(event);
         let marks = buffer.close(&mut self.pool);
-        self.tombstones.lay(&mut self.pool, name.into(), marks);
+        self.tombstones.insert(&mut self.pool, name.into(), marks);
         Written { session: None, created: false, admission }
     }
 
@@ -225,7 +225,7 @@ impl Directory {
         let session = self.take(id)?;
         let evicted = Evicted { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
-        self.tombstones.lay(&mut self.pool, session.name, marks);
+        self.tombstones.insert(&mut self.pool, session.name, marks);
         Some(evicted)
     }
 
@@ -275,7 +275,7 @@ impl Directory {
     /// Adds a tombstone, unless the session exists. The session inherits the marks when it is next written.
     pub fn remember(&mut self, name: &str, marks: Marks) {
         if self.session(name).is_none() {
-            self.tombstones.lay(&mut self.pool, name.into(), marks);
+            self.tombstones.insert(&mut self.pool, name.into(), marks);
         }
     }
 
@@ -371,11 +371,11 @@ impl Directory {
 
     /// Returns the id of the session in an occupied slot.
     fn id(&self, slot: u32) -> SessionId {
-        SessionId { slot, born: self.slots[slot as usize].as_ref().map_or(0, |session| session.born) }
+        SessionId { slot, generation: self.slots[slot as usize].as_ref().map_or(0, |session| session.generation) }
     }
 
     fn find(&self, id: SessionId) -> Option<&Session> {
-        self.slots.get(id.slot as usize)?.as_ref().filter(|session| session.born == id.born)
+        self.slots.get(id.slot as usize)?.as_ref().filter(|session| session.generation == id.generation)
     }
 
     /// Creates an empty session that inherits its tombstone's marks. The tombstone stays until the write succeeds.
@@ -388,9 +388,9 @@ impl Directory {
             // Every session is charged to the memory budget, which cannot hold 2³² of them.
             (self.slots.len() - 1) as u32
         });
-        self.born += 1;
-        let id = SessionId { slot, born: self.born };
-        self.slots[slot as usize] = Some(Session { born: id.born, name: name.clone(), buffer });
+        self.generation += 1;
+        let id = SessionId { slot, generation: self.generation };
+        self.slots[slot as usize] = Some(Session { generation: id.generation, name: name.clone(), buffer });
         self.by_name.insert(name.clone(), id);
         self.names.insert(name, id);
         self.recency.insert(slot, tick);
@@ -400,7 +400,7 @@ impl Directory {
 
     fn on_written(&mut self, id: SessionId, name: &str, created: bool, admission: Admission, tick: u64) {
         if created {
-            self.tombstones.lift(&mut self.pool, name);
+            self.tombstones.remove(&mut self.pool, name);
         }
         if matches!(admission, Admission::Placed { .. }) {
             self.recency.touch(id.slot, tick);
@@ -410,7 +410,7 @@ impl Directory {
     /// Removes a session from all indexes. The caller must close its buffer.
     fn take(&mut self, id: SessionId) -> Option<Session> {
         let slot = self.slots.get_mut(id.slot as usize)?;
-        let session = slot.take_if(|session| session.born == id.born)?;
+        let session = slot.take_if(|session| session.generation == id.generation)?;
         self.vacant.push(id.slot);
         self.by_name.remove(&session.name);
         self.recency.remove(id.slot);
@@ -446,7 +446,7 @@ impl Directory {
 
 /// Looks up a session, borrowing only the slots so that the caller can also borrow the pool.
 fn occupied(slots: &mut [Option<Session>], id: SessionId) -> Option<&mut Session> {
-    slots.get_mut(id.slot as usize)?.as_mut().filter(|session| session.born == id.born)
+    slots.get_mut(id.slot as usize)?.as_mut().filter(|session| session.generation == id.generation)
 }
 
 fn bytes_of(name: &str) -> usize {

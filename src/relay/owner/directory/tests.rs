@@ -77,7 +77,7 @@ fn duplicates_and_late_ticks_do_not_refresh() {
 }
 
 #[test]
-fn a_session_comes_back_with_its_marks_and_under_another_id() {
+fn a_recreated_session_keeps_its_marks_and_gets_a_new_id() {
     let (mut directory, mut emitter) = (directory(1 << 20), Emitter::default());
     let before = id(directory.write("a", &emitter.next(b"{}"), 1));
     assert_eq!(directory.evict(before).unwrap().events, 1);
@@ -93,7 +93,7 @@ fn a_session_comes_back_with_its_marks_and_under_another_id() {
 }
 
 #[test]
-fn an_evicted_session_gives_everything_back() {
+fn evicting_a_session_frees_all_but_its_tombstone() {
     let (mut directory, mut emitter) = (directory(8 << 20), Emitter::default());
     let raw = vec![b'x'; 100_000];
     for _ in 0..EVENTS_MAX {
@@ -146,7 +146,7 @@ fn no_publish_fails_whatever_the_budget() {
 }
 
 #[test]
-fn a_walk_meets_every_name_once_held_or_gone() {
+fn a_walk_visits_each_session_once_despite_evictions() {
     let (mut directory, mut emitter) = (directory(8 << 20), Emitter::default());
     let names: Vec<String> = (0..40).map(|number| format!("session-{number}")).collect();
     for name in &names {

@@ -18,7 +18,7 @@ const TOMBSTONE_BYTES: usize = AgedMap::<Marks>::ENTRY_BYTES + 2 * size_of::<usi
 
 #[derive(Debug)]
 pub(super) struct Tombstones {
-    laid: AgedMap<Marks>,
+    entries: AgedMap<Marks>,
     bytes: usize,
     count_max: usize,
     bytes_max: usize,
@@ -30,7 +30,7 @@ pub(super) struct Tombstones {
 
 impl Tombstones {
     pub(super) fn new(count_max: usize, bytes_max: usize) -> Self {
-        Self { laid: AgedMap::default(), bytes: 0, count_max, bytes_max, evicted_arrival: 0, forgotten_arrival: 0 }
+        Self { entries: AgedMap::default(), bytes: 0, count_max, bytes_max, evicted_arrival: 0, forgotten_arrival: 0 }
     }
 
     pub(super) fn evicted_arrival(&self) -> u64 {
@@ -48,49 +48,49 @@ impl Tombstones {
 
     /// Returns the tombstones in name order, starting at `name`.
     pub(super) fn from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Marks)> {
-        self.laid.names_from(name)
+        self.entries.names_from(name)
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&Marks> {
-        self.laid.get(name)
+        self.entries.get(name)
     }
 
     /// Adds a tombstone, dropping the oldest ones if a limit requires it.
-    pub(super) fn lay(&mut self, pool: &mut SegmentPool, name: Arc<str>, marks: Marks) {
-        self.lift(pool, &name);
+    pub(super) fn insert(&mut self, pool: &mut SegmentPool, name: Arc<str>, marks: Marks) {
+        self.remove(pool, &name);
         let bytes = bytes_of(&name);
         self.evicted_arrival = self.evicted_arrival.max(marks.evicted_arrival());
         if bytes > self.bytes_max || self.count_max == 0 {
             return self.forget(marks.evicted_arrival());
         }
-        while self.laid.len() >= self.count_max || self.bytes + bytes > self.bytes_max {
-            self.lift_oldest(pool);
+        while self.entries.len() >= self.count_max || self.bytes + bytes > self.bytes_max {
+            self.remove_oldest(pool);
         }
         while pool.charge(bytes).is_err() {
-            if !self.lift_oldest(pool) {
+            if !self.remove_oldest(pool) {
                 return self.forget(marks.evicted_arrival());
             }
         }
         self.bytes += bytes;
-        self.laid.insert(name, marks);
+        self.entries.insert(name, marks);
     }
 
     /// Removes a session's tombstone, if any.
-    pub(super) fn lift(&mut self, pool: &mut SegmentPool, name: &str) {
-        if self.laid.remove(name).is_some() {
-            self.give_back(pool, name);
+    pub(super) fn remove(&mut self, pool: &mut SegmentPool, name: &str) {
+        if self.entries.remove(name).is_some() {
+            self.release(pool, name);
         }
     }
 
-    fn lift_oldest(&mut self, pool: &mut SegmentPool) -> bool {
-        let oldest = self.laid.ages_from(0).next().and_then(|(_, name)| self.laid.get(name));
+    fn remove_oldest(&mut self, pool: &mut SegmentPool) -> bool {
+        let oldest = self.entries.ages_from(0).next().and_then(|(_, name)| self.entries.get(name));
         self.forget(oldest.map_or(0, Marks::evicted_arrival));
-        let Some(name) = self.laid.pop_oldest() else { return false };
-        self.give_back(pool, &name);
+        let Some(name) = self.entries.pop_oldest() else { return false };
+        self.release(pool, &name);
         true
     }
 
-    fn give_back(&mut self, pool: &mut SegmentPool, name: &str) {
+    fn release(&mut self, pool: &mut SegmentPool, name: &str) {
         self.bytes -= bytes_of(name);
         pool.release(bytes_of(name));
     }
@@ -102,7 +102,7 @@ impl Tombstones {
 
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
-        assert!(self.bytes <= self.bytes_max && self.laid.len() <= self.count_max);
+        assert!(self.bytes <= self.bytes_max && self.entries.len() <= self.count_max);
         assert_eq!(self.bytes, self.from(Bound::Unbounded).map(|(name, _)| bytes_of(name)).sum::<usize>());
     }
 }

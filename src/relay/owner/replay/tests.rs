@@ -8,7 +8,7 @@ use crate::relay::event::Outline;
 use crate::relay::mail::SubRef;
 
 /// Limits each page to one event.
-const ROOM: PageRoom = PageRoom { said: 2, scanned: 4 << 10 };
+const LIMITS: PageLimits = PageLimits { output: 2, scanned: 4 << 10 };
 
 /// A directory and the cursor of a reader that is catching up with it.
 struct CatchingUp {
@@ -47,7 +47,7 @@ impl CatchingUp {
         let cursor = self.cursor.take().unwrap();
         let request = PageRequest { sub, filter, cursor, memory: PageMemory::default() };
         let mut parser = Parser::new(Fingerprinter::new());
-        let mut page = read(&mut self.directory, &mut parser, self.arrival, ROOM, request);
+        let mut page = read(&mut self.directory, &mut parser, self.arrival, LIMITS, request);
         self.cursor = page.next.take();
         let mut name = "";
         let mut told = Vec::new();
@@ -74,7 +74,7 @@ impl CatchingUp {
 }
 
 #[test]
-fn a_session_that_goes_once_it_was_served_leaves_no_gap() {
+fn a_session_evicted_after_its_replay_causes_no_gap() {
     let mut catching_up = CatchingUp::with(&["a", "b", "c"]);
     assert_eq!(catching_up.page(), "a1");
     catching_up.evict("a");
@@ -85,7 +85,7 @@ fn a_session_that_goes_once_it_was_served_leaves_no_gap() {
 }
 
 #[test]
-fn a_session_that_goes_before_it_was_served_leaves_one() {
+fn a_session_evicted_before_its_replay_causes_a_gap() {
     let mut catching_up = CatchingUp::with(&["a", "b", "c", "d"]);
     assert_eq!(catching_up.page(), "a1");
     catching_up.evict("b");
@@ -95,7 +95,7 @@ fn a_session_that_goes_before_it_was_served_leaves_one() {
 }
 
 #[test]
-fn a_session_that_goes_when_half_of_it_was_served_leaves_one() {
+fn a_session_evicted_during_its_replay_causes_a_gap() {
     for comes_back in [false, true] {
         let mut catching_up = CatchingUp::with(&["b", "b", "c"]);
         assert_eq!(catching_up.page(), "b1");
@@ -109,7 +109,7 @@ fn a_session_that_goes_when_half_of_it_was_served_leaves_one() {
 }
 
 #[test]
-fn what_came_behind_a_round_and_went_before_the_next_is_a_gap_of_that_one() {
+fn an_event_evicted_between_rounds_causes_a_gap_in_the_next() {
     let mut catching_up = CatchingUp::with(&["a", "b"]);
     assert_eq!(catching_up.page(), "a1");
     catching_up.write("a");

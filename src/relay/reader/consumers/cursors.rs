@@ -10,7 +10,7 @@ use crate::protocol::binding::Binding;
 use crate::relay::cursor::{GapReason, LiveCursor};
 use crate::relay::frames::{self, cursor};
 use crate::relay::mail::SubRef;
-use crate::relay::reader::class::{ClassId, Seat};
+use crate::relay::reader::class::{ClassId, ClassMembership};
 use crate::relay::reader::consumers::Consumers;
 
 impl Consumers {
@@ -32,7 +32,7 @@ impl Consumers {
     pub(crate) fn shared_bytes(&self, conn: ConnId) -> Option<u64> {
         let subscription = self.subscriptions.get(*self.subscriptions.of(conn).first()?)?;
         let class = self.classes.class(subscription.class())?;
-        matches!(subscription.seat(), Seat::Member { .. }).then(|| class.pushed())
+        matches!(subscription.membership(), ClassMembership::Member { .. }).then(|| class.pushed())
     }
 
     /// Records that a WebSocket class has matched an event, so that a cursor frame follows in this iteration.
@@ -43,7 +43,7 @@ impl Consumers {
     }
 
     /// Queues the owed cursor frames, together with the pending events of their classes.
-    pub(super) fn settle_cursors(&mut self, out: &mut dyn Outbox) {
+    pub(super) fn flush_cursors(&mut self, out: &mut dyn Outbox) {
         let mut owed = std::mem::take(&mut self.owed_cursors);
         owed.sort_unstable();
         owed.dedup();
@@ -51,14 +51,14 @@ impl Consumers {
         let (mut runs, mut singles) = ([None; frames::CEILINGS], Vec::new());
         for id in owed {
             let Some(class) = self.classes.class(id) else { continue };
-            singles.extend(class.others().iter().filter_map(|sub| Some(self.subscriptions.get(*sub)?.conn())));
+            singles.extend(class.individuals().iter().filter_map(|sub| Some(self.subscriptions.get(*sub)?.conn())));
             if !class.members().is_empty() {
                 // In the lane of the class's events, the frame usually joins them in one queue entry.
                 let ceiling = class.key().ceiling;
                 let run = *runs[ceiling as usize]
                     .get_or_insert_with(|| out.write_run(frames::lane(Binding::WebSocket, ceiling), &frame));
                 self.classes.add(id, run, Room::Unreserved, None);
-                self.settle_class(out, id, true);
+                self.flush_class_frames(out, id, true);
             }
         }
         singles.sort_unstable();
@@ -103,7 +103,7 @@ impl Consumers {
         let Some(consumer) = self.subscriptions.consumer_mut(conn).filter(|consumer| !consumer.has_ended()) else {
             return;
         };
-        if consumer.owes_announcement() {
+        if consumer.has_unreported_drops() {
             consumer.announce_dropped(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
         let frame = encode(consumer.binding(), id.as_deref().unwrap_or_default());

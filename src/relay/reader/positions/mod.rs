@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Each write queue entry is marked with its end offset in the class's stream or, with [`OWN_MARK`], in the consumer's
-//! own stream. The unsent entries therefore show how much of each stream was sent ([`HandedTo`]), and [`Delivered`]
+//! own stream. The unsent entries therefore show how much of each stream was sent ([`SentOffsets`]), and [`LastSentPositions`]
 //! merges the logs up to those offsets.
 //!
 //! Invariant: the last position sent is reported for each session, whichever log has it.
@@ -31,7 +31,7 @@ use crate::engine::service::{ConnId, Outbox, Unsent};
 use crate::relay::event::Position;
 use crate::relay::frames::message;
 use crate::relay::mail::SubRef;
-use log::When;
+use log::LogOrder;
 
 pub use log::PositionLog;
 pub use own::OwnPositions;
@@ -45,14 +45,14 @@ type PositionKey = (SubRef, Arc<str>);
 /// The stream offsets up to which a consumer's bytes have been written to its socket. An offset is `u64::MAX` if none
 /// of that stream's bytes are queued.
 #[derive(Debug, Clone, Copy)]
-pub struct HandedTo {
+pub struct SentOffsets {
     /// The offset in the class's stream.
     class: u64,
     /// The offset in the consumer's own stream.
     own: u64,
 }
 
-impl HandedTo {
+impl SentOffsets {
     /// Treats all queued bytes as sent.
     pub const EVERYTHING: Self = Self { class: u64::MAX, own: u64::MAX };
 
@@ -74,7 +74,7 @@ impl HandedTo {
 
 /// The log that a position comes from. Positions from a later variant were sent later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum PositionSource {
     /// The consumer's own log, from before it last stopped being a member.
     Before,
     /// The class's frames that were still queued when it stopped being a member.
@@ -87,41 +87,41 @@ enum Rank {
 
 /// A position that was written to a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Handed {
+struct SentPosition {
     /// The order in which positions were sent.
-    order: (Rank, When),
+    order: (PositionSource, LogOrder),
     position: Position,
 }
 
 /// The latest positions that one consumer was sent.
 #[derive(Debug)]
-pub struct Delivered {
-    to: HandedTo,
-    newest: HashMap<PositionKey, Handed>,
+pub struct LastSentPositions {
+    to: SentOffsets,
+    newest: HashMap<PositionKey, SentPosition>,
 }
 
-impl Delivered {
+impl LastSentPositions {
     /// Creates an empty set that counts frames up to the offsets `to` as sent.
     #[must_use]
-    pub fn new(to: HandedTo) -> Self {
+    pub fn new(to: SentOffsets) -> Self {
         Self { to, newest: HashMap::new() }
     }
 
     /// Adds the positions from the consumer's own log.
     pub fn add_own(&mut self, positions: &OwnPositions) {
-        positions.handed(self.to, &mut |key, rank, at| self.note(key, rank, at));
+        positions.sent_positions(self.to, &mut |key, rank, at| self.note(key, rank, at));
     }
 
     /// Adds the positions from a class's log, within the offsets `pushed` during which `sub` was a member.
     pub fn add_class(&mut self, sub: SubRef, log: &PositionLog<Arc<str>>, pushed: Range<u64>) {
-        for (session, at) in log.handed(pushed.start, self.to.class.min(pushed.end)) {
-            self.note((sub, session), Rank::Class, at);
+        for (session, at) in log.sent_positions(pushed.start, self.to.class.min(pushed.end)) {
+            self.note((sub, session), PositionSource::Class, at);
         }
     }
 
     /// Records a position, unless a later one is known for the key.
-    fn note(&mut self, key: PositionKey, rank: Rank, (when, position): (When, Position)) {
-        let handed = Handed { order: (rank, when), position };
+    fn note(&mut self, key: PositionKey, rank: PositionSource, (when, position): (LogOrder, Position)) {
+        let handed = SentPosition { order: (rank, when), position };
         self.newest.entry(key).and_modify(|known| *known = (*known).max(handed)).or_insert(handed);
     }
 
@@ -135,7 +135,7 @@ impl Delivered {
         sessions_max: usize,
         id_of: impl Fn(SubRef) -> Option<&'a str>,
     ) -> Vec<u8> {
-        let mut latest: Vec<(&PositionKey, &Handed)> = self.newest.iter().collect();
+        let mut latest: Vec<(&PositionKey, &SentPosition)> = self.newest.iter().collect();
         // One event may count for several subscriptions. Breaking ties by key keeps the order deterministic.
         latest.sort_unstable_by(|(key, handed), (other, then)| {
             then.order.cmp(&handed.order).then_with(|| key.cmp(other))

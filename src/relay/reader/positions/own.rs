@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use crate::relay::event::Position;
 use crate::relay::mail::SubRef;
+use crate::relay::reader::positions::log::LogOrder;
 use crate::relay::reader::positions::log::PositionLog;
-use crate::relay::reader::positions::log::When;
-use crate::relay::reader::positions::{HandedTo, OWN_MARK, PositionKey, Rank};
+use crate::relay::reader::positions::{OWN_MARK, PositionKey, PositionSource, SentOffsets};
 
 /// The positions pushed to one consumer individually, and those copied from its class.
 #[derive(Debug)]
@@ -56,10 +56,10 @@ impl OwnPositions {
 
     /// Compacts the log if that is due. All logged frames must have been pushed, and at most `queued` bytes be unsent.
     /// Returns the memory used before and after.
-    pub fn settle(&mut self, queued: impl FnOnce() -> usize) -> (usize, usize) {
-        if self.log.is_long() {
+    pub fn compact(&mut self, queued: impl FnOnce() -> usize) -> (usize, usize) {
+        if self.log.needs_compaction() {
             // Queued bytes from other sources only make the log keep more records than needed.
-            self.log.settle(self.pushed.saturating_sub(queued() as u64));
+            self.log.compact(self.pushed.saturating_sub(queued() as u64));
         }
         let now = self.log.footprint() + self.carried.footprint();
         (std::mem::replace(&mut self.counted, now), now)
@@ -73,16 +73,16 @@ impl OwnPositions {
 
     /// Copies the positions of `sub`, which was a member from the offset `joined` to `before`, from its class's log.
     /// `sent` separates the sent frames from the queued ones.
-    pub fn carry(&mut self, sub: SubRef, class: &PositionLog<Arc<str>>, joined: u64, before: u64, sent: HandedTo) {
-        let handed = before.min(sent.class);
+    pub fn carry(&mut self, sub: SubRef, class: &PositionLog<Arc<str>>, joined: u64, before: u64, sent: SentOffsets) {
+        let sent_to = before.min(sent.class);
         // Adopt before any own frames that are still queued, or the sent positions would count as unsent.
         let adopted_at = self.pushed.min(sent.own);
         self.fold_carried();
-        let of_class = class.handed(joined, handed).into_iter();
+        let of_class = class.sent_positions(joined, sent_to).into_iter();
         self.log.adopt(adopted_at, of_class.map(|(session, at)| ((sub, session), at)));
         self.carried_at = self.pushed;
-        // Queued frames from an earlier membership may put `handed` below `joined`.
-        let queued = class.beyond(handed.max(joined)).take_while(|(frame, ..)| frame.end <= before);
+        // Queued frames from an earlier membership may put `sent_to` below `joined`.
+        let queued = class.beyond(sent_to.max(joined)).take_while(|(frame, ..)| frame.end <= before);
         for (frame, session, position) in queued {
             self.carried.push(frame, (sub, Arc::clone(session)), position);
         }
@@ -91,19 +91,23 @@ impl OwnPositions {
     /// Merges `carried` into `log`. The consumer has been a member since, so both are fully sent and older than what
     /// follows.
     fn fold_carried(&mut self) {
-        self.log.settle(u64::MAX);
+        self.log.compact(u64::MAX);
         let carried = std::mem::replace(&mut self.carried, PositionLog::new(self.sessions_max));
-        self.log.adopt(self.carried_at, carried.handed(0, u64::MAX));
+        self.log.adopt(self.carried_at, carried.sent_positions(0, u64::MAX));
     }
 
-    /// Passes the latest positions sent up to the offsets `to` to `tell`.
-    pub(super) fn handed(&self, to: HandedTo, tell: &mut dyn FnMut(PositionKey, Rank, (When, Position))) {
-        for (key, at) in self.log.handed(0, to.own) {
-            let rank = if at.0.end <= self.carried_at { Rank::Before } else { Rank::Own };
-            tell(key, rank, at);
+    /// Passes the latest positions sent up to the offsets `to` to `visit`.
+    pub(super) fn sent_positions(
+        &self,
+        to: SentOffsets,
+        visit: &mut dyn FnMut(PositionKey, PositionSource, (LogOrder, Position)),
+    ) {
+        for (key, at) in self.log.sent_positions(0, to.own) {
+            let rank = if at.0.end <= self.carried_at { PositionSource::Before } else { PositionSource::Own };
+            visit(key, rank, at);
         }
-        for (key, at) in self.carried.handed(0, to.class) {
-            tell(key, Rank::Carried, at);
+        for (key, at) in self.carried.sent_positions(0, to.class) {
+            visit(key, PositionSource::Carried, at);
         }
     }
 }

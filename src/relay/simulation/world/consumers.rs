@@ -2,23 +2,23 @@
 
 use std::collections::HashSet;
 
-use super::{AGENTS, WITNESS, World, part};
+use super::{AGENTS, WITNESS, World, disconnect_client};
 use crate::engine::service::Work;
 use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::At;
 use crate::protocol::simulation::socket::Ask;
 use crate::protocol::simulation::socket::Kind;
-use crate::relay::simulation::client::{Client, Item, Start, Sub, Want};
+use crate::relay::simulation::client::{Client, Item, ModelFilter, Start, Sub};
 use crate::relay::simulation::query;
 
 impl World {
-    pub(super) fn want(&mut self) -> Want {
+    pub(super) fn want(&mut self) -> ModelFilter {
         match self.random.below(8) {
-            0..=2 => Want::Everything,
-            3 => Want::Agent(self.random.below(AGENTS)),
-            4 | 5 => Want::Session(self.random.index(self.sessions.len())),
-            6 => Want::Notices,
-            _ => Want::Progress,
+            0..=2 => ModelFilter::Everything,
+            3 => ModelFilter::Agent(self.random.below(AGENTS)),
+            4 | 5 => ModelFilter::Session(self.random.index(self.sessions.len())),
+            6 => ModelFilter::Notices,
+            _ => ModelFilter::Progress,
         }
     }
 
@@ -57,7 +57,7 @@ impl World {
     pub(in crate::relay::simulation) fn open_stream(
         &mut self,
         core: usize,
-        want: Want,
+        want: ModelFilter,
         start: Start,
         live: bool,
     ) -> usize {
@@ -95,7 +95,7 @@ impl World {
         self.ask(party, want, start);
     }
 
-    pub(super) fn ask(&mut self, party: usize, want: Want, start: Start) {
+    pub(super) fn ask(&mut self, party: usize, want: ModelFilter, start: Start) {
         if !self.is_open(party) || self.clients[party].subs.len() > 4 {
             return;
         }
@@ -143,7 +143,7 @@ impl World {
         let alive: Vec<usize> = (1..self.clients.len()).filter(|index| self.clients[*index].alive).collect();
         if !alive.is_empty() {
             let index = self.random.pick(&alive);
-            part(&mut self.clients[index], &mut self.machine, &mut self.sent);
+            disconnect_client(&mut self.clients[index], &mut self.machine, &mut self.sent);
         }
     }
 
@@ -217,7 +217,7 @@ impl World {
     }
 
     /// Closes all consumers for shutdown in the middle of a run, and checks their `closing` frames.
-    pub(in crate::relay::simulation) fn say_goodbye(&mut self) {
+    pub(in crate::relay::simulation) fn close_for_shutdown(&mut self) {
         for node in &mut self.machine.cores {
             while node.protocol.on_goodbye(&mut node.out) == Work::Left {}
         }
@@ -228,9 +228,9 @@ impl World {
     }
 
     /// Disconnects all clients.
-    pub(in crate::relay::simulation) fn part_from_all(&mut self) {
+    pub(in crate::relay::simulation) fn disconnect_all(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
-            part(client, &mut self.machine, &mut self.sent);
+            disconnect_client(client, &mut self.machine, &mut self.sent);
         }
         self.machine.rest(&mut self.random);
     }
@@ -238,7 +238,7 @@ impl World {
     /// Returns the buffered events, read through a stream with `live=0`.
     pub(in crate::relay::simulation) fn held(&mut self) -> HashSet<usize> {
         let core = self.core();
-        let index = self.open_stream(core, Want::Everything, Start::Now, false);
+        let index = self.open_stream(core, ModelFilter::Everything, Start::Now, false);
         self.machine.socket(self.clients[index].at).unwrap().unbounded = true;
         self.rest();
         assert_eq!(self.clients[index].log.last(), Some(&Item::Complete), "live=0 comes to its end");

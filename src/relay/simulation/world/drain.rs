@@ -5,7 +5,7 @@ use crate::protocol::simulation::machine::drain::Stage;
 
 impl World {
     /// Runs random steps in which no client disconnects or slows down.
-    pub(in crate::relay::simulation) fn stir(&mut self, steps: usize) {
+    pub(in crate::relay::simulation) fn run_without_failures(&mut self, steps: usize) {
         for _ in 0..steps {
             self.step += 1;
             match self.random.below(12) {
@@ -18,12 +18,12 @@ impl World {
                     self.machine.turn(core, &mut self.random);
                 }
             }
-            self.hear();
+            self.receive();
         }
     }
 
     /// Lets the relays become idle, then sends commands that no core has read yet.
-    pub(in crate::relay::simulation) fn command_out_of_rest(&mut self) {
+    pub(in crate::relay::simulation) fn send_commands_when_idle(&mut self) {
         self.rest();
         self.step += 1;
         for _ in 0..4 {
@@ -46,10 +46,10 @@ impl World {
             if let Some(socket) = self.machine.socket(client.at) {
                 while !socket.flush() {}
                 let bytes = std::mem::take(&mut socket.received);
-                client.hear(&bytes, self.step, &self.sent);
+                client.receive(&bytes, self.step, &self.sent);
             }
         }
-        self.hear_answers();
+        self.receive_responses();
         assert!(self.posts.is_empty(), "a POST was not answered");
     }
 }

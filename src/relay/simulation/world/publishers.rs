@@ -1,7 +1,7 @@
 //! Publisher actions: POSTs, WebSocket events and commands.
 
 use super::{AGENTS, Post, World};
-use crate::relay::simulation::client::Sent;
+use crate::relay::simulation::client::PublishedEvent;
 use crate::relay::simulation::publish;
 
 impl World {
@@ -27,7 +27,7 @@ impl World {
         raw.push('}');
         let droppable = matches!(severity, "debug" | "info");
         let command = kind.starts_with("control.");
-        self.sent.push(Sent {
+        self.sent.push(PublishedEvent {
             raw,
             kind,
             agent,

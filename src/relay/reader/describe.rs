@@ -24,7 +24,7 @@ pub fn first_filter(consumers: &Consumers, conn: ConnId) -> Option<String> {
 pub fn subscriptions(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
     let all = consumers.subscriptions();
     let subs = all.consumer(conn).map_or(&[][..], |consumer| consumer.subs());
-    let told = subs.iter().take(SUBSCRIPTIONS_SHOWN).filter_map(|&sub| {
+    let described = subs.iter().take(SUBSCRIPTIONS_SHOWN).filter_map(|&sub| {
         let subscription = all.get(sub)?;
         let mut members = ObjectWriter::with_capacity(128);
         members.optional("id", subscription.id().map(|id| shown_id(id)).as_deref());
@@ -33,7 +33,7 @@ pub fn subscriptions(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
         members.string("state", state(subscription));
         Some(members.finish())
     });
-    array(told)
+    array(described)
 }
 
 /// Returns a subscription's id for display: a string without its quotes, any other value as JSON.

@@ -17,21 +17,21 @@ use crate::relay::{Relay, RelayMail};
 
 impl Relay {
     /// Reports the bytes that wait for this core's owner and reader to the engine.
-    pub(in crate::relay) fn tell_undone(&self, out: &mut dyn Outbox) {
-        out.tell_undone(ACTIVITY.group, undone(&self.owner, self.ingest.live_bytes(), &self.inflow));
+    pub(in crate::relay) fn report_backlog(&self, out: &mut dyn Outbox) {
+        out.tell_undone(ACTIVITY.group, backlog(&self.owner, self.ingest.websocket_bytes(), &self.inflow));
     }
 
     /// Sends the batches of validated POSTs to their owners, as far as backpressure allows.
-    pub(in crate::relay) fn hand_over(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(in crate::relay) fn send_posts(&mut self, out: &mut dyn Post<RelayMail>) {
         if !self.ingest.has_ready() {
             return;
         }
         let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
-        let (now, live) = (out.out().now(), ingest.live_bytes());
-        ingest.hand_over(&mut |conn, to, batch| {
+        let (now, websocket_events) = (out.out().now(), ingest.websocket_bytes());
+        ingest.offer_batches(&mut |conn, to, batch| {
             let bytes = batch.batch.weight();
             let room = cluster.as_ref().map_or_else(|| out.ingest_room(to, ACTIVITY.group), |cluster| cluster.room());
-            if !allowances.passes(out.out().admits(ACTIVITY.group).min(room), conn, bytes, now) {
+            if !allowances.try_admit(out.out().admits(ACTIVITY.group).min(room), conn, bytes, now) {
                 return Some(batch);
             }
             if let Some(cluster) = cluster {
@@ -42,7 +42,7 @@ impl Relay {
             let input = OwnerInput::Events(batch);
             if to == *core {
                 owner.push(to, input);
-                out.outbox().tell_undone(ACTIVITY.group, undone(owner, live, inflow));
+                out.outbox().tell_undone(ACTIVITY.group, backlog(owner, websocket_events, inflow));
             } else {
                 out.mail_ingest(to, RelayMail::Owner(input));
             }
@@ -51,7 +51,7 @@ impl Relay {
     }
 
     /// Returns which WebSockets may publish. Their next events may be for any owner, so the fullest queue decides.
-    pub(in crate::relay) fn room(&self, out: &dyn Post<RelayMail>) -> Admits {
+    pub(in crate::relay) fn websocket_capacity(&self, out: &dyn Post<RelayMail>) -> Admits {
         if let Some(cluster) = &self.cluster {
             return cluster.room().min(out.out().admits(ACTIVITY.group));
         }
@@ -60,25 +60,25 @@ impl Relay {
     }
 
     /// Resumes the parked WebSockets that may publish again.
-    pub(in crate::relay) fn release(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(in crate::relay) fn resume_parked(&mut self, out: &mut dyn Post<RelayMail>) {
         if self.parked.is_empty() {
             return;
         }
-        let room = self.room(out);
+        let room = self.websocket_capacity(out);
         let (allowances, now) = (&mut self.allowances, out.out().now());
         // The first connection resumed may use all capacity, so rotate the order.
         self.parked.rotate_left(1);
         self.parked.retain(|conn| {
-            let goes_on = allowances.may_publish(room, *conn, now);
-            if goes_on {
+            let may_resume = allowances.may_publish(room, *conn, now);
+            if may_resume {
                 out.outbox().resume(*conn);
             }
-            !goes_on
+            !may_resume
         });
     }
 }
 
-/// Returns the backlog of the owner, plus `live_bytes` of unsent WebSocket events, and the backlog of the reader.
-fn undone(owner: &Owner, live_bytes: usize, inflow: &Inflow<RelayMail>) -> Undone {
-    Undone { ingest: owner.undone_bytes() + live_bytes, fanout: inflow.bytes() }
+/// Returns the backlog of the owner, plus `websocket_bytes` of unsent WebSocket events, and the backlog of the reader.
+fn backlog(owner: &Owner, websocket_bytes: usize, inflow: &Inflow<RelayMail>) -> Undone {
+    Undone { ingest: owner.undone_bytes() + websocket_bytes, fanout: inflow.bytes() }
 }

@@ -10,14 +10,14 @@ use crate::relay::owner::directory::Directory;
 /// Maximum claimants listed for one session.
 const CLAIMANTS_SHOWN: usize = 64;
 
-/// Passes up to `looks` sessions to `take`, most recently written first, until it returns false.
+/// Passes up to `count_max` sessions to `take`, most recently written first, until it returns false.
 pub(super) fn sessions(
     core: CoreId,
     directory: &Directory,
-    looks: usize,
+    count_max: usize,
     take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool,
 ) {
-    for (tick, name, buffer) in directory.newest().take(looks) {
+    for (tick, name, buffer) in directory.newest().take(count_max) {
         if !take(tick, name, members(core, name, Some(buffer)).finish()) {
             break;
         }
