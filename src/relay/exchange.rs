@@ -26,7 +26,7 @@ impl Relay {
     pub(super) fn send_outgoing(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((to, mut mail)) = self.sent.pop_front() {
             if self.cluster.is_some() {
-                let Some(local) = cluster::intercept(self, to, mail) else { continue };
+                let Some(local) = self.intercept_for_cluster(to, mail) else { continue };
                 mail = local;
             }
             match &mail {
@@ -134,7 +134,7 @@ impl Relay {
             RelayMail::EvictAnswered { cause: EvictionCause::Sessions, done } => {
                 self.session_cap.evicted(&self.shared, done);
             }
-            RelayMail::Cluster(mail) => cluster::on_mail(self, out.outbox(), *mail),
+            RelayMail::Cluster(mail) => self.on_cluster_mail(out.outbox(), *mail),
             RelayMail::Gather(ask) => self.lists.on_request(from, ask),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {

@@ -178,48 +178,50 @@ impl Relay {
             out.respond(conn, response);
         }
     }
-}
 
-/// Handles a request. Without a principal, the client has full access.
-fn serve(
-    relay: &mut Relay,
-    out: &mut dyn Post<RelayMail>,
-    conn: ConnId,
-    endpoint: ActivityEndpoint,
-    request: &Request<'_>,
-    principal: Option<&Principal>,
-) -> Verdict {
-    match endpoint {
-        ActivityEndpoint::Discovery => {
-            let document = discovery::document(relay.shared.limits.buffer_events_max);
-            Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
-        }
-        ActivityEndpoint::Publish => endpoints::publish(relay.shared.limits.body_bytes_max, request.head),
-        // The response begins once every owner has registered the subscription.
-        ActivityEndpoint::Stream => match endpoints::subscription(&relay.shared, out.out().now(), request, principal) {
-            Ok(spec) => {
-                relay.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
-                cluster::subscribe(relay, out.outbox(), conn, spec);
+    /// Handles a request. Without a principal, the client has full access.
+    fn serve(
+        &mut self,
+        out: &mut dyn Post<RelayMail>,
+        conn: ConnId,
+        endpoint: ActivityEndpoint,
+        request: &Request<'_>,
+        principal: Option<&Principal>,
+    ) -> Verdict {
+        match endpoint {
+            ActivityEndpoint::Discovery => {
+                let document = discovery::document(self.shared.limits.buffer_events_max);
+                Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
+            }
+            ActivityEndpoint::Publish => endpoints::publish(self.shared.limits.body_bytes_max, request.head),
+            // The response begins once every owner has registered the subscription.
+            ActivityEndpoint::Stream => {
+                match endpoints::subscription(&self.shared, out.out().now(), request, principal) {
+                    Ok(spec) => {
+                        self.reader.add_consumer(conn, Binding::Stream(StreamFraming::of(request.head.version)));
+                        self.subscribe(out.outbox(), conn, spec);
+                        Verdict::Later
+                    }
+                    Err(response) => Verdict::Respond(response),
+                }
+            }
+            ActivityEndpoint::Socket if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
+                Verdict::Respond(cluster::unavailable())
+            }
+            ActivityEndpoint::Socket => match endpoints::upgrade(&self.websocket_rules, request) {
+                Ok(upgrade) => {
+                    self.parties.open(conn, out.out().time_of_day());
+                    let hello_due = out.out().now().after(self.shared.limits.hello_time);
+                    out.outbox().arm(conn, hello_due);
+                    Verdict::Upgrade(upgrade)
+                }
+                Err(response) => Verdict::Respond(response),
+            },
+            // The response is sent once every core has listed its connections.
+            ActivityEndpoint::Connections => {
+                self.lists.ask(conn, ListRequest::Connections, None);
                 Verdict::Later
             }
-            Err(response) => Verdict::Respond(response),
-        },
-        ActivityEndpoint::Socket if relay.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
-            Verdict::Respond(cluster::unavailable())
-        }
-        ActivityEndpoint::Socket => match endpoints::upgrade(&relay.websocket_rules, request) {
-            Ok(upgrade) => {
-                relay.parties.open(conn, out.out().time_of_day());
-                let hello_due = out.out().now().after(relay.shared.limits.hello_time);
-                out.outbox().arm(conn, hello_due);
-                Verdict::Upgrade(upgrade)
-            }
-            Err(response) => Verdict::Respond(response),
-        },
-        // The response is sent once every core has listed its connections.
-        ActivityEndpoint::Connections => {
-            relay.lists.ask(conn, ListRequest::Connections, None);
-            Verdict::Later
         }
     }
 }
@@ -242,7 +244,7 @@ impl Protocol for Relay {
         request: &Request<'_>,
     ) -> Verdict {
         self.principals.remove(conn);
-        serve(self, out, conn, endpoint, request, None)
+        self.serve(out, conn, endpoint, request, None)
     }
 
     fn on_scoped_request(
@@ -257,7 +259,7 @@ impl Protocol for Relay {
             return Verdict::Respond(self.access_refusal(refused));
         }
         self.principals.insert(conn, Arc::clone(principal));
-        serve(self, out, conn, endpoint, request, Some(principal))
+        self.serve(out, conn, endpoint, request, Some(principal))
     }
 
     fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
@@ -280,7 +282,7 @@ impl Protocol for Relay {
             principal.map(Arc::as_ref),
         ) {
             Ok(request) => {
-                cluster::ask_history(self, conn, request);
+                self.request_history(conn, request);
                 Verdict::Later
             }
             Err(response) => Verdict::Respond(response),
@@ -320,7 +322,7 @@ impl Protocol for Relay {
     }
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, lapse: TokenLapse) {
-        reader::end_access(&mut self.reader, out.outbox(), conn, lapse);
+        self.reader.end_access(out.outbox(), conn, lapse);
     }
 
     fn group(&self) -> Group {
@@ -378,7 +380,7 @@ impl Protocol for Relay {
         self.on_client_disconnected(out, conn);
         self.parties.on_gone(conn);
         if self.throttled.remove(&conn).is_some() {
-            socket::report_unpublished(self, conn);
+            self.report_unpublished(conn);
         }
         self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {
@@ -407,7 +409,7 @@ impl Protocol for Relay {
 
     fn on_turn(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         self.allowances.begin_turn();
-        let feeds_on = self.cluster.is_some() && cluster::on_turn(self, out) == Work::Left;
+        let feeds_on = self.cluster.is_some() && self.poll_cluster(out) == Work::Left;
         self.process_reader_queue(out);
         if !self.inflow.had_large() {
             self.parse_deferred_message(out);

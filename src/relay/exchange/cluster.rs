@@ -28,7 +28,7 @@ use crate::relay::mail::cluster::{
 };
 use crate::relay::mail::list::List;
 use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
-use crate::relay::owner::{self, cold};
+use crate::relay::owner;
 use crate::relay::party::parties::Parties;
 use crate::relay::reader::consumers::SubscriptionSpec;
 use crate::relay::reader::subscription;
@@ -130,7 +130,7 @@ pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Ar
             recheck_at: None,
             was_short: Cell::new(false),
         }));
-        cold::attach(&mut relay.owner, Arc::clone(link));
+        relay.owner.attach_cluster(Arc::clone(link));
         relay.ingest.limit_event_bytes(link.event_bytes_max.load(Ordering::Relaxed));
     }
     Some(shared)
@@ -142,34 +142,258 @@ pub(in crate::relay) fn unavailable() -> Response {
     Refusal::new(HttpCode::Busy, detail).response(refusal::come_back_later())
 }
 
-/// Takes the outgoing messages that the cluster handles. Returns any other message.
-#[inline(never)]
-pub(super) fn intercept(relay: &mut Relay, to: CoreId, mail: RelayMail) -> Option<RelayMail> {
-    let Some(cluster) = &mut relay.cluster else { return Some(mail) };
-    match mail {
-        RelayMail::Owner(OwnerInput::Events(batch)) => {
-            let mut details = HashMap::new();
-            for note in batch.claims.iter().filter(|note| note.begins.is_some()) {
-                details.entry(note.conn).or_insert_with(|| claim_details(&relay.parties, note.conn));
+impl Relay {
+    /// Takes the outgoing messages that the cluster handles. Returns any other message.
+    #[inline(never)]
+    pub(super) fn intercept_for_cluster(&mut self, to: CoreId, mail: RelayMail) -> Option<RelayMail> {
+        let Some(cluster) = &mut self.cluster else { return Some(mail) };
+        match mail {
+            RelayMail::Owner(OwnerInput::Events(batch)) => {
+                let mut details = HashMap::new();
+                for note in batch.claims.iter().filter(|note| note.begins.is_some()) {
+                    details.entry(note.conn).or_insert_with(|| claim_details(&self.parties, note.conn));
+                }
+                cluster.publish(self.core, to, batch, details);
             }
-            cluster.publish(relay.core, to, batch, details);
-        }
-        RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }) => {
-            (cluster.link.send)(relay.core, ClusterRequest::Unclaim { conn, sessions });
-        }
-        RelayMail::Owner(OwnerInput::Command(command)) => {
-            cluster.unanswered += 1;
-            (cluster.link.send)(relay.core, ClusterRequest::Command(command));
-        }
-        // Events from the stream have no publishing core, so their owner enforces the session limit.
-        RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
-            if owed > 0 {
-                relay.session_cap.push(OwedEvictions { owed, answer: None });
+            RelayMail::Owner(OwnerInput::Unclaim { conn, sessions }) => {
+                (cluster.link.send)(self.core, ClusterRequest::Unclaim { conn, sessions });
             }
+            RelayMail::Owner(OwnerInput::Command(command)) => {
+                cluster.unanswered += 1;
+                (cluster.link.send)(self.core, ClusterRequest::Command(command));
+            }
+            // Events from the stream have no publishing core, so their owner enforces the session limit.
+            RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
+                if owed > 0 {
+                    self.session_cap.push(OwedEvictions { owed, answer: None });
+                }
+            }
+            other => return Some(other),
         }
-        other => return Some(other),
+        None
     }
-    None
+
+    /// Announces the claims that were restored to a connection.
+    pub(in crate::relay) fn announce_restored_claims(&self, conn: ConnId, sessions: Vec<Arc<str>>) {
+        let Some(cluster) = &self.cluster else { return };
+        let details = claim_details(&self.parties, conn);
+        (cluster.link.send)(self.core, ClusterRequest::Restore { conn, details, sessions });
+    }
+
+    /// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.
+    pub(in crate::relay) fn subscribe(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
+        // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It waits
+        // only on a relay that is behind, which would deliver old events as live ones.
+        let is_live_only = spec.live && spec.from == subscription::SubscriptionStart::Now;
+        let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Relaxed);
+        if self.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {
+            self.fence(conn, FencedRequest::Subscription(spec));
+        } else {
+            self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline());
+        }
+    }
+
+    /// Queues a `/history` request. In a cluster, it first waits for every event that any relay has accepted.
+    pub(in crate::relay) fn request_history(&mut self, conn: ConnId, request: HistoryRequest) {
+        if self.cluster.is_some() {
+            self.fence(conn, FencedRequest::History(request));
+        } else {
+            self.histories.push(conn, request);
+        }
+    }
+
+    /// Holds a request back until every core has caught up with the stream.
+    fn fence(&mut self, conn: ConnId, request: FencedRequest) {
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.fences += 1;
+        cluster.subscribing.insert(conn, (cluster.fences, request));
+        // During an outage the fence bypasses the thread, so that refused requests do not pile up there.
+        let is_broken = !cluster.is_available();
+        let fence = ReadFence { core: self.core, conn, number: cluster.fences, is_broken: AtomicBool::new(is_broken) };
+        if is_broken {
+            self.sent.push_back((self.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
+        } else {
+            (cluster.link.send)(self.core, ClusterRequest::Sync(fence));
+        }
+    }
+
+    /// Requests the cluster's roster for a client, limited to the claims that `filter` passes.
+    pub(in crate::relay) fn request_cluster_roster(&mut self, conn: ConnId, id: Box<str>, filter: RosterFilter) {
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.unanswered += 1;
+        let bytes_max = self.shared.limits.listing_bytes_max();
+        (cluster.link.send)(self.core, ClusterRequest::Roster(RosterQuery { conn, id, bytes_max, filter }));
+    }
+
+    #[inline(never)]
+    pub(super) fn on_cluster_mail(&mut self, out: &mut dyn Outbox, mail: ClusterMail) {
+        let Some(cluster) = &mut self.cluster else { return };
+        match mail {
+            ClusterMail::Feed(mut items, charge) => {
+                let last = items.pop().map(|item| (item, Some(charge)));
+                cluster.feed.extend(items.into_iter().map(|item| (item, None)).chain(last));
+            }
+            ClusterMail::Synced(ReadFence { conn, number, is_broken, .. }) => {
+                let is_awaited = cluster.subscribing.get(&conn).is_some_and(|(awaited, _)| *awaited == number);
+                match is_awaited.then(|| cluster.subscribing.remove(&conn)).flatten() {
+                    Some((_, request)) if is_broken.into_inner() || !cluster.is_available() => {
+                        let is_draining = cluster.is_draining;
+                        self.refuse_fenced(out, conn, &request, is_draining);
+                    }
+                    Some((_, FencedRequest::Subscription(spec))) => {
+                        self.reader.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline());
+                    }
+                    Some((_, FencedRequest::History(request))) => self.histories.push(conn, request),
+                    None => {}
+                }
+            }
+            ClusterMail::Handover(id, conn, command) => {
+                let link = Arc::clone(&cluster.link);
+                // A draining relay no longer reads the claimant's reply.
+                let result = if cluster.is_draining {
+                    HandoverResult::Disconnected
+                } else {
+                    self.deliver_cluster_command(out, conn, &command.event(0))
+                };
+                (link.send)(self.core, ClusterRequest::HandedOver(id, result));
+            }
+            ClusterMail::Answer(conn, frame) => {
+                cluster.unanswered -= 1;
+                if let Some(frame) = frame {
+                    self.reader.push_frame(out, conn, &frame);
+                }
+                self.resume_after_reply(out, conn);
+            }
+            ClusterMail::ColdPage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
+            ClusterMail::ColdMiss(request) => self.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
+            ClusterMail::ColdFailed(query) if query.is_history() => {
+                if let Some(conn) = self.histories.abandon(query) {
+                    out.respond(conn, unavailable());
+                }
+            }
+            ClusterMail::ColdFailed(sub) => {
+                if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
+                    self.reader.dismiss(out, conn);
+                }
+            }
+            // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
+            ClusterMail::Unavailable => {
+                let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
+                for (_, post, _charge) in posts.extract_if(.., |(core, ..)| *core == self.core) {
+                    let Some(conn) = self.ingest.abandon_post(post) else { continue };
+                    let refusal = event_too_large(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+                    self.metrics.rejected.increment(refusal.code.into());
+                    out.respond(conn, refusal.response(Vec::new()));
+                }
+            }
+            ClusterMail::DismissAll(charge) => cluster.dismissing = Some(charge),
+        }
+    }
+
+    fn deliver_cluster_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> HandoverResult {
+        match self.parties.get(conn).and_then(|party| party.hello.as_ref()) {
+            Some(hello) if !hello.control.accepts(command.kind()) => HandoverResult::Unsupported,
+            Some(_) if self.reader.push_command(out, conn, command) => HandoverResult::Delivered,
+            _ => HandoverResult::Disconnected,
+        }
+    }
+
+    /// Refuses a request that cannot wait for the stream any longer.
+    fn refuse_fenced(&mut self, out: &mut dyn Outbox, conn: ConnId, request: &FencedRequest, is_draining: bool) {
+        if self.parties.get(conn).is_some() {
+            self.reader.dismiss(out, conn);
+            self.resume_after_reply(out, conn);
+        } else {
+            self.reader.remove_consumer(out, &mut self.sent, conn);
+            let uses_cursors = matches!(request, FencedRequest::Subscription(spec) if spec.uses_cursors());
+            out.respond(conn, if uses_cursors { stream::retry_later(is_draining) } else { unavailable() });
+        }
+    }
+
+    /// Refuses waiting requests if the cluster is unavailable, and passes events from the stream to the owner.
+    #[inline(never)]
+    pub(in crate::relay) fn poll_cluster(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
+        let Some(mut cluster) = self.cluster.take() else { return Work::Idle };
+        self.ingest.limit_event_bytes(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+        let is_available = cluster.is_available();
+        if !is_available {
+            for conn in self.ingest.abandon_posts() {
+                out.outbox().respond(conn, unavailable());
+            }
+        }
+        if !is_available || cluster.is_draining {
+            for (conn, (_, request)) in std::mem::take(&mut cluster.subscribing) {
+                self.refuse_fenced(out.outbox(), conn, &request, cluster.is_draining);
+            }
+        }
+        cluster.dismissing.take_if(|_| self.dismiss_some(out.outbox()) == Work::Idle);
+        let work = self.apply_feed(&mut cluster, out);
+        let work = if cluster.dismissing.is_some() { Work::Left } else { work };
+        let may_wait =
+            self.ingest.has_jobs() || self.ingest.has_ready() || !self.parked.is_empty() || !self.deferred.is_empty();
+        cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
+        cluster.was_short.set(false);
+        self.cluster = Some(cluster);
+        work
+    }
+
+    /// Closes a limited number of streams and WebSockets, telling them to reconnect.
+    fn dismiss_some(&mut self, out: &mut dyn Outbox) -> Work {
+        self.reader.flush_classes(out);
+        let all = self.reader.subscriptions();
+        let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
+        let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
+        // An SSE stream can only be ended after its response has begun.
+        let is_registered = |sub| all.get(sub).is_some_and(|subscription| subscription.is_registered());
+        let begun = open.filter(|(_, consumer)| {
+            consumer.binding() == Binding::WebSocket || consumer.subs().iter().copied().any(is_registered)
+        });
+        let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(self.shared.budgets.goodbyes).collect();
+        for conn in conns {
+            self.reader.dismiss(out, conn);
+        }
+        work
+    }
+
+    /// Passes items from the stream to the owner, under the same backpressure as a high-volume publisher.
+    fn apply_feed(&mut self, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
+        while let Some((item, _)) = cluster.feed.front() {
+            match item {
+                FeedItem::Events(_) if cluster.is_draining => {}
+                // The engine wakes this core when consumers have caught up.
+                FeedItem::Events(_) if out.out().admits(ACTIVITY.group) != Admits::Everything => return Work::Idle,
+                FeedItem::Events(_) if self.owner.undone_bytes() > self.shared.limits.stage_bytes() / 4 => {
+                    return Work::Left;
+                }
+                FeedItem::Clear if !self.owner.is_idle() => return Work::Left,
+                _ => {}
+            }
+            let Some((item, _charge)) = cluster.feed.pop_front() else { break };
+            match item {
+                // Cursors must not move past the events that a draining relay skips.
+                FeedItem::Events(_) | FeedItem::Progress(_) if cluster.is_draining => {}
+                FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
+                FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
+                FeedItem::Events(batch) => {
+                    out.outbox().admitted(ACTIVITY.group, batch.batch.weight());
+                    self.owner.push(CoreId::OUTSIDE, OwnerInput::Events(batch));
+                }
+                // An empty batch makes the owner acknowledge after it has fanned out the events before it.
+                FeedItem::Stored(publisher, receipt) => {
+                    let empty = OwnedBatch { acknowledge: Some(receipt), ..OwnedBatch::default() };
+                    self.owner.push(publisher, OwnerInput::Events(Box::new(empty)));
+                }
+                FeedItem::Fence(fence) => {
+                    fence.is_broken.fetch_or(cluster.is_draining, Ordering::Relaxed);
+                    if let Some(fence) = Arc::into_inner(fence) {
+                        self.sent.push_back((fence.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
+                    }
+                }
+                FeedItem::Clear => self.owner.forget_history(),
+            }
+        }
+        Work::Idle
+    }
 }
 
 fn claim_details(parties: &Parties, conn: ConnId) -> ClaimDetails {
@@ -180,226 +404,4 @@ fn claim_details(parties: &Parties, conn: ConnId) -> ClaimDetails {
         members: format!("{{{}", String::from_utf8_lossy(members.unwrap_or(b"}"))).into(),
         client: party.and_then(|party| party.hello.as_ref()?.client()).cloned(),
     }
-}
-
-/// Announces the claims that were restored to a connection.
-pub(in crate::relay) fn restore_claims(relay: &Relay, conn: ConnId, sessions: Vec<Arc<str>>) {
-    let Some(cluster) = &relay.cluster else { return };
-    let details = claim_details(&relay.parties, conn);
-    (cluster.link.send)(relay.core, ClusterRequest::Restore { conn, details, sessions });
-}
-
-/// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.
-pub(in crate::relay) fn subscribe(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
-    // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It waits
-    // only on a relay that is behind, which would deliver old events as live ones.
-    let is_live_only = spec.live && spec.from == subscription::SubscriptionStart::Now;
-    let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Relaxed);
-    if relay.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {
-        fence(relay, conn, FencedRequest::Subscription(spec));
-    } else {
-        relay.reader.subscribe(out, &mut relay.sent, conn, spec, relay.owner.timeline());
-    }
-}
-
-/// Queues a `/history` request. In a cluster, it first waits for every event that any relay has accepted.
-pub(in crate::relay) fn ask_history(relay: &mut Relay, conn: ConnId, request: HistoryRequest) {
-    if relay.cluster.is_some() {
-        fence(relay, conn, FencedRequest::History(request));
-    } else {
-        relay.histories.push(conn, request);
-    }
-}
-
-/// Holds a request back until every core has caught up with the stream.
-fn fence(relay: &mut Relay, conn: ConnId, request: FencedRequest) {
-    let Some(cluster) = &mut relay.cluster else { return };
-    cluster.fences += 1;
-    cluster.subscribing.insert(conn, (cluster.fences, request));
-    // During an outage the fence bypasses the thread, so that refused requests do not pile up there.
-    let is_broken = !cluster.is_available();
-    let fence = ReadFence { core: relay.core, conn, number: cluster.fences, is_broken: AtomicBool::new(is_broken) };
-    if is_broken {
-        relay.sent.push_back((relay.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
-    } else {
-        (cluster.link.send)(relay.core, ClusterRequest::Sync(fence));
-    }
-}
-
-/// Requests the cluster's roster for a client, limited to the claims that `filter` passes.
-pub(in crate::relay) fn ask_roster(relay: &mut Relay, conn: ConnId, id: Box<str>, filter: RosterFilter) {
-    let Some(cluster) = &mut relay.cluster else { return };
-    cluster.unanswered += 1;
-    let bytes_max = relay.shared.limits.listing_bytes_max();
-    (cluster.link.send)(relay.core, ClusterRequest::Roster(RosterQuery { conn, id, bytes_max, filter }));
-}
-
-#[inline(never)]
-pub(super) fn on_mail(relay: &mut Relay, out: &mut dyn Outbox, mail: ClusterMail) {
-    let Some(cluster) = &mut relay.cluster else { return };
-    match mail {
-        ClusterMail::Feed(mut items, charge) => {
-            let last = items.pop().map(|item| (item, Some(charge)));
-            cluster.feed.extend(items.into_iter().map(|item| (item, None)).chain(last));
-        }
-        ClusterMail::Synced(ReadFence { conn, number, is_broken, .. }) => {
-            let is_awaited = cluster.subscribing.get(&conn).is_some_and(|(awaited, _)| *awaited == number);
-            match is_awaited.then(|| cluster.subscribing.remove(&conn)).flatten() {
-                Some((_, request)) if is_broken.into_inner() || !cluster.is_available() => {
-                    let is_draining = cluster.is_draining;
-                    refuse(relay, out, conn, &request, is_draining);
-                }
-                Some((_, FencedRequest::Subscription(spec))) => {
-                    relay.reader.subscribe(out, &mut relay.sent, conn, spec, relay.owner.timeline());
-                }
-                Some((_, FencedRequest::History(request))) => relay.histories.push(conn, request),
-                None => {}
-            }
-        }
-        ClusterMail::Handover(id, conn, command) => {
-            let link = Arc::clone(&cluster.link);
-            // A draining relay no longer reads the claimant's reply.
-            let result = if cluster.is_draining {
-                HandoverResult::Disconnected
-            } else {
-                hand_over(relay, out, conn, &command.event(0))
-            };
-            (link.send)(relay.core, ClusterRequest::HandedOver(id, result));
-        }
-        ClusterMail::Answer(conn, frame) => {
-            cluster.unanswered -= 1;
-            if let Some(frame) = frame {
-                relay.reader.push_frame(out, conn, &frame);
-            }
-            relay.resume_after_reply(out, conn);
-        }
-        ClusterMail::ColdPage(reader, page) => owner::send_page(&relay.shared, &mut relay.sent, reader, page),
-        ClusterMail::ColdMiss(request) => relay.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
-        ClusterMail::ColdFailed(query) if query.is_history() => {
-            if let Some(conn) = relay.histories.abandon(query) {
-                out.respond(conn, unavailable());
-            }
-        }
-        ClusterMail::ColdFailed(sub) => {
-            if let Some(conn) = relay.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
-                relay.reader.dismiss(out, conn);
-            }
-        }
-        // This message also wakes the core, whose next iteration refuses all waiting requests during an outage.
-        ClusterMail::Unavailable => {
-            let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
-            for (_, post, _charge) in posts.extract_if(.., |(core, ..)| *core == relay.core) {
-                let Some(conn) = relay.ingest.abandon_post(post) else { continue };
-                let refusal = event_too_large(cluster.link.event_bytes_max.load(Ordering::Relaxed));
-                relay.metrics.rejected.increment(refusal.code.into());
-                out.respond(conn, refusal.response(Vec::new()));
-            }
-        }
-        ClusterMail::DismissAll(charge) => cluster.dismissing = Some(charge),
-    }
-}
-
-fn hand_over(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> HandoverResult {
-    match relay.parties.get(conn).and_then(|party| party.hello.as_ref()) {
-        Some(hello) if !hello.control.accepts(command.kind()) => HandoverResult::Unsupported,
-        Some(_) if relay.reader.push_command(out, conn, command) => HandoverResult::Delivered,
-        _ => HandoverResult::Disconnected,
-    }
-}
-
-/// Refuses a request that cannot wait for the stream any longer.
-fn refuse(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, request: &FencedRequest, is_draining: bool) {
-    if relay.parties.get(conn).is_some() {
-        relay.reader.dismiss(out, conn);
-        relay.resume_after_reply(out, conn);
-    } else {
-        relay.reader.remove_consumer(out, &mut relay.sent, conn);
-        let uses_cursors = matches!(request, FencedRequest::Subscription(spec) if spec.uses_cursors());
-        out.respond(conn, if uses_cursors { stream::retry_later(is_draining) } else { unavailable() });
-    }
-}
-
-/// Refuses waiting requests if the cluster is unavailable, and passes events from the stream to the owner.
-#[inline(never)]
-pub(in crate::relay) fn on_turn(relay: &mut Relay, out: &mut dyn Post<RelayMail>) -> Work {
-    let Some(mut cluster) = relay.cluster.take() else { return Work::Idle };
-    relay.ingest.limit_event_bytes(cluster.link.event_bytes_max.load(Ordering::Relaxed));
-    let is_available = cluster.is_available();
-    if !is_available {
-        for conn in relay.ingest.abandon_posts() {
-            out.outbox().respond(conn, unavailable());
-        }
-    }
-    if !is_available || cluster.is_draining {
-        for (conn, (_, request)) in std::mem::take(&mut cluster.subscribing) {
-            refuse(relay, out.outbox(), conn, &request, cluster.is_draining);
-        }
-    }
-    cluster.dismissing.take_if(|_| dismiss_some(relay, out.outbox()) == Work::Idle);
-    let work = apply_feed(relay, &mut cluster, out);
-    let work = if cluster.dismissing.is_some() { Work::Left } else { work };
-    let may_wait =
-        relay.ingest.has_jobs() || relay.ingest.has_ready() || !relay.parked.is_empty() || !relay.deferred.is_empty();
-    cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
-    cluster.was_short.set(false);
-    relay.cluster = Some(cluster);
-    work
-}
-
-/// Closes a limited number of streams and WebSockets, telling them to reconnect.
-fn dismiss_some(relay: &mut Relay, out: &mut dyn Outbox) -> Work {
-    relay.reader.flush_classes(out);
-    let all = relay.reader.subscriptions();
-    let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
-    let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
-    // An SSE stream can only be ended after its response has begun.
-    let is_registered = |sub| all.get(sub).is_some_and(|subscription| subscription.is_registered());
-    let begun = open.filter(|(_, consumer)| {
-        consumer.binding() == Binding::WebSocket || consumer.subs().iter().copied().any(is_registered)
-    });
-    let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(relay.shared.budgets.goodbyes).collect();
-    for conn in conns {
-        relay.reader.dismiss(out, conn);
-    }
-    work
-}
-
-/// Passes items from the stream to the owner, under the same backpressure as a high-volume publisher.
-fn apply_feed(relay: &mut Relay, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
-    while let Some((item, _)) = cluster.feed.front() {
-        match item {
-            FeedItem::Events(_) if cluster.is_draining => {}
-            // The engine wakes this core when consumers have caught up.
-            FeedItem::Events(_) if out.out().admits(ACTIVITY.group) != Admits::Everything => return Work::Idle,
-            FeedItem::Events(_) if relay.owner.undone_bytes() > relay.shared.limits.stage_bytes() / 4 => {
-                return Work::Left;
-            }
-            FeedItem::Clear if !relay.owner.is_idle() => return Work::Left,
-            _ => {}
-        }
-        let Some((item, _charge)) = cluster.feed.pop_front() else { break };
-        match item {
-            // Cursors must not move past the events that a draining relay skips.
-            FeedItem::Events(_) | FeedItem::Progress(_) if cluster.is_draining => {}
-            FeedItem::Progress(arrival) => relay.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
-            FeedItem::Timeline(timeline) => relay.owner.set_timeline(timeline),
-            FeedItem::Events(batch) => {
-                out.outbox().admitted(ACTIVITY.group, batch.batch.weight());
-                relay.owner.push(CoreId::OUTSIDE, OwnerInput::Events(batch));
-            }
-            // An empty batch makes the owner acknowledge after it has fanned out the events before it.
-            FeedItem::Stored(publisher, receipt) => {
-                let empty = OwnedBatch { acknowledge: Some(receipt), ..OwnedBatch::default() };
-                relay.owner.push(publisher, OwnerInput::Events(Box::new(empty)));
-            }
-            FeedItem::Fence(fence) => {
-                fence.is_broken.fetch_or(cluster.is_draining, Ordering::Relaxed);
-                if let Some(fence) = Arc::into_inner(fence) {
-                    relay.sent.push_back((fence.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
-                }
-            }
-            FeedItem::Clear => cold::forget_history(&mut relay.owner),
-        }
-    }
-    Work::Idle
 }

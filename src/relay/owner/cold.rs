@@ -28,86 +28,103 @@ use crate::relay::shared::Shared;
 /// Maximum number of sessions checked for one page.
 const SESSIONS_PER_PAGE: usize = 256;
 
-pub(in crate::relay) fn attach(owner: &mut Owner, link: Arc<ClusterLink>) {
-    owner.cluster = Some(link);
-}
-
-/// Drops every session and tombstone, so that resumes are checked against the stream alone.
-pub(in crate::relay) fn forget_history(owner: &mut Owner) {
-    while let Some((_, session)) = owner.directory.oldest() {
-        owner.evict(session, EvictionCause::Bytes);
+impl Owner {
+    pub(in crate::relay) fn attach_cluster(&mut self, link: Arc<ClusterLink>) {
+        self.cluster = Some(link);
     }
-    let Shared { replay_budget, limits, owners, .. } = &*owner.shared;
-    owner.directory =
-        Directory::new(SegmentPool::new(Arc::clone(replay_budget)), limits.buffer_events_max, owners.cores());
-    owner.publish_state();
-}
 
-/// Reads a page from memory. Returns `None` if it passed the request to the cluster thread instead.
-pub(super) fn read(owner: &mut Owner, parser: &mut Parser, reader: CoreId, request: PageRequest) -> Option<Page> {
-    let Owner { directory, shared, cluster, .. } = owner;
-    let Some(link) = cluster.as_ref().filter(|_| !matches!(request.cursor.phase, ReplayPhase::Everything(_))) else {
-        return Some(replay::read(directory, parser, owner.arrival, page_limits(shared), request));
-    };
-    if let Some(session) = missing_session(directory, &request.cursor).cloned() {
-        let held = buffer(directory, &session).and_then(|buffer| Some((buffer.earliest()?, *buffer.marks())));
-        let request = ColdRequest { reader, session, page: Box::new(request), held };
-        (link.send)(owner.core, ClusterRequest::ReadCold(request));
-        return None;
-    }
-    Some(match &request.cursor.phase {
-        ReplayPhase::Positions { asked, .. } if !asked.is_empty() => {
-            let more = asked.iter().skip(1).take(SESSIONS_PER_PAGE).take_while(|asked| holds(directory, asked)).count();
-            read_sessions(directory, parser, shared, request, 1 + more)
+    /// Drops every session and tombstone, so that resumes are checked against the stream alone.
+    pub(in crate::relay) fn forget_history(&mut self) {
+        while let Some((_, session)) = self.directory.oldest() {
+            self.evict(session, EvictionCause::Bytes);
         }
-        _ => catch_up(directory, parser, shared, request, owner.arrival),
-    })
-}
-
-/// Continues a `/history` query: in memory first, and in the stream once a session's buffer is used up. Returns `None`
-/// if it passed the request to the cluster thread.
-pub(super) fn read_history(owner: &Owner, parser: &mut Parser, reader: CoreId, request: PageRequest) -> Option<Page> {
-    if let (ReplayPhase::History(query), HistorySource::Stream(_)) = (&request.cursor.phase, request.cursor.source)
-        && let (HistoryTarget::Events(listing), Some(link)) = (&query.target, &owner.cluster)
-    {
-        let session = Arc::clone(&listing.session);
-        let request = ColdRequest { reader, session, page: Box::new(request), held: None };
-        (link.send)(owner.core, ClusterRequest::ReadCold(request));
-        return None;
+        let Shared { replay_budget, limits, owners, .. } = &*self.shared;
+        self.directory =
+            Directory::new(SegmentPool::new(Arc::clone(replay_budget)), limits.buffer_events_max, owners.cores());
+        self.publish_state();
     }
-    let mut page = history::read_page(&owner.directory, parser, &owner.shared, request, SessionRanking::Arrival);
-    if let Some(Cursor { phase: ReplayPhase::History(query), source, snapshot, .. }) = &mut page.next
-        && let Some(needed) = continue_in_stream(owner, query)
-    {
-        (*source, *snapshot) = (HistorySource::Stream(None), needed);
-    }
-    Some(page)
-}
 
-/// Reopens a finished query if the stream may have older events of its session. Returns the arrival number up to which
-/// the session must be loaded.
-fn continue_in_stream(owner: &Owner, query: &mut HistoryQuery) -> Option<u64> {
-    let HistoryQuery { target: HistoryTarget::Events(listing), found, limit, until, .. } = query else { return None };
-    let marks = marks(&owner.directory, &listing.session);
-    let may_lack_start = owner.timeline.has_unseen_events() || owner.directory.forgotten_arrival() > 0;
-    let needs_stream = match marks {
-        _ if !found.is_finished || found.has_more => false,
-        None => may_lack_start,
-        Some(marks) if *limit == 0 => marks.highest_admitted().is_none(),
-        Some(marks) => {
-            marks.has_evicted() || (may_lack_start && marks.lowest_admitted() != Some(Position { epoch: 0, seq: 0 }))
+    /// Reads a page from memory. Returns `None` if it passed the request to the cluster thread instead.
+    pub(super) fn read_replay_page(
+        &mut self,
+        parser: &mut Parser,
+        reader: CoreId,
+        request: PageRequest,
+    ) -> Option<Page> {
+        let Self { directory, shared, cluster, .. } = self;
+        let Some(link) = cluster.as_ref().filter(|_| !matches!(request.cursor.phase, ReplayPhase::Everything(_)))
+        else {
+            return Some(replay::read(directory, parser, self.arrival, page_limits(shared), request));
+        };
+        if let Some(session) = missing_session(directory, &request.cursor).cloned() {
+            let held = buffer(directory, &session).and_then(|buffer| Some((buffer.earliest()?, *buffer.marks())));
+            let request = ColdRequest { reader, session, page: Box::new(request), held };
+            (link.send)(self.core, ClusterRequest::ReadCold(request));
+            return None;
         }
-    };
-    if !needs_stream {
-        return None;
+        Some(match &request.cursor.phase {
+            ReplayPhase::Positions { asked, .. } if !asked.is_empty() => {
+                let more =
+                    asked.iter().skip(1).take(SESSIONS_PER_PAGE).take_while(|asked| holds(directory, asked)).count();
+                read_sessions(directory, parser, shared, request, 1 + more)
+            }
+            _ => catch_up(directory, parser, shared, request, self.arrival),
+        })
     }
-    if *limit > 0 && found.items.len() >= *limit {
-        (found.has_more, listing.evicted) = (true, false);
-        return None;
+
+    /// Continues a `/history` query: in memory first, and in the stream once a session's buffer is used up. Returns `None`
+    /// if it passed the request to the cluster thread.
+    pub(super) fn read_cluster_history(
+        &self,
+        parser: &mut Parser,
+        reader: CoreId,
+        request: PageRequest,
+    ) -> Option<Page> {
+        if let (ReplayPhase::History(query), HistorySource::Stream(_)) = (&request.cursor.phase, request.cursor.source)
+            && let (HistoryTarget::Events(listing), Some(link)) = (&query.target, &self.cluster)
+        {
+            let session = Arc::clone(&listing.session);
+            let request = ColdRequest { reader, session, page: Box::new(request), held: None };
+            (link.send)(self.core, ClusterRequest::ReadCold(request));
+            return None;
+        }
+        let mut page = history::read_page(&self.directory, parser, &self.shared, request, SessionRanking::Arrival);
+        if let Some(Cursor { phase: ReplayPhase::History(query), source, snapshot, .. }) = &mut page.next
+            && let Some(needed) = self.continue_in_stream(query)
+        {
+            (*source, *snapshot) = (HistorySource::Stream(None), needed);
+        }
+        Some(page)
     }
-    found.is_finished = false;
-    // Later pages can use the copy that was loaded for an earlier one.
-    Some(until.unwrap_or(0).min(listing.asked_before.map_or(u64::MAX, |before| before.arrival())))
+
+    /// Reopens a finished query if the stream may have older events of its session. Returns the arrival number up to which
+    /// the session must be loaded.
+    fn continue_in_stream(&self, query: &mut HistoryQuery) -> Option<u64> {
+        let HistoryQuery { target: HistoryTarget::Events(listing), found, limit, until, .. } = query else {
+            return None;
+        };
+        let marks = marks(&self.directory, &listing.session);
+        let may_lack_start = self.timeline.has_unseen_events() || self.directory.forgotten_arrival() > 0;
+        let needs_stream = match marks {
+            _ if !found.is_finished || found.has_more => false,
+            None => may_lack_start,
+            Some(marks) if *limit == 0 => marks.highest_admitted().is_none(),
+            Some(marks) => {
+                marks.has_evicted()
+                    || (may_lack_start && marks.lowest_admitted() != Some(Position { epoch: 0, seq: 0 }))
+            }
+        };
+        if !needs_stream {
+            return None;
+        }
+        if *limit > 0 && found.items.len() >= *limit {
+            (found.has_more, listing.evicted) = (true, false);
+            return None;
+        }
+        found.is_finished = false;
+        // Later pages can use the copy that was loaded for an earlier one.
+        Some(until.unwrap_or(0).min(listing.asked_before.map_or(u64::MAX, |before| before.arrival())))
+    }
 }
 
 /// Returns the cursor's current session if it must be read from the stream.

@@ -329,11 +329,11 @@ impl Owner {
                     query.until = Some(self.arrival);
                 }
                 if self.cluster.is_some() {
-                    return cold::read_history(self, parser, from, request);
+                    return self.read_cluster_history(parser, from, request);
                 }
                 Some(history::read_page(&self.directory, parser, &self.shared, request, SessionRanking::Tick))
             }
-            _ => cold::read(self, parser, from, request),
+            _ => self.read_replay_page(parser, from, request),
         }
     }
 

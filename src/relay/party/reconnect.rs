@@ -9,7 +9,6 @@ use crate::engine::service::extra::{ExtraLane, ExtraMail};
 use crate::engine::service::{ConnId, CoreId, Post};
 use crate::protocol::moment::milliseconds;
 use crate::relay::Relay;
-use crate::relay::exchange::cluster;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::lapsed_claims::ClaimOffer;
 use crate::relay::mail::RelayMail;
@@ -61,7 +60,7 @@ impl Relay {
             return;
         }
         if self.cluster.is_some() {
-            return cluster::restore_claims(self, conn, sessions);
+            return self.announce_restored_claims(conn, sessions);
         }
         let mut by_owner: Vec<Vec<Arc<str>>> = vec![Vec::new(); self.shared.owners.cores()];
         for session in sessions {

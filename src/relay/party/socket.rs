@@ -26,7 +26,6 @@ use crate::relay::Relay;
 use crate::relay::error::Code;
 use crate::relay::event::Batch;
 use crate::relay::event::{Event, EventFault, Scope, SlicedParse};
-use crate::relay::exchange::cluster;
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
 use crate::relay::ingest::{PARSE_BYTES_PER_TURN, event_too_large};
@@ -135,7 +134,7 @@ impl Relay {
             }
             Ok(event) => {
                 if let Some(at) = principal.and_then(|principal| principal.rate.as_ref()?.charge(out.out().now())) {
-                    return throttle(self, out.outbox(), conn, text, at);
+                    return self.throttle(out.outbox(), conn, text, at);
                 }
                 let claim = self.parties.publish(conn, &event);
                 let bytes = event.raw().len();
@@ -243,7 +242,7 @@ impl Relay {
             FrameRequest::Subscribe(spec) => {
                 self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
-                cluster::subscribe(self, out.outbox(), conn, spec);
+                self.subscribe(out.outbox(), conn, spec);
             }
             FrameRequest::Unsubscribe(subs, answer) => {
                 for sub in subs {
@@ -258,7 +257,7 @@ impl Relay {
                 let reveals = move |session: &str, agent: Option<&str>| {
                     grants.as_ref().is_none_or(|grants| grants.reveals(session, agent))
                 };
-                cluster::ask_roster(self, conn, id, Box::new(reveals));
+                self.request_cluster_roster(conn, id, Box::new(reveals));
             }
             FrameRequest::Roster(id) => {
                 self.parties.await_answer(conn);
@@ -266,31 +265,31 @@ impl Relay {
             }
         }
     }
-}
 
-/// Holds back a permitted event, and its connection, until the principal's rate allows the event.
-#[cold]
-fn throttle(relay: &mut Relay, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
-    if relay.parties.get(conn).is_some() {
-        // It has been checked and charged, so it needs no principal any more.
-        relay.throttled.insert(
-            conn,
-            DeferredMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None },
-        );
-        out.arm(conn, until);
-    } else {
-        report_unpublished(relay, conn);
+    /// Holds back a permitted event, and its connection, until the principal's rate allows the event.
+    #[cold]
+    fn throttle(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
+        if self.parties.get(conn).is_some() {
+            // It has been checked and charged, so it needs no principal any more.
+            self.throttled.insert(
+                conn,
+                DeferredMessage { conn, text: text.to_vec(), parse: SlicedParse::default(), principal: None },
+            );
+            out.arm(conn, until);
+        } else {
+            self.report_unpublished(conn);
+        }
+        Flow::Park
     }
-    Flow::Park
-}
 
-/// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate by
-/// reconnecting, and keeping it would take memory that no connection accounts for.
-#[cold]
-pub(in crate::relay) fn report_unpublished(relay: &Relay, conn: ConnId) {
-    relay.metrics.rejected.increment(RejectionCode::RateLimited);
-    let conn = ConnName(relay.core, conn);
-    warn!(%conn, "event not published: the publisher disconnected while being rate-limited by AEP_PRINCIPAL_RATE");
+    /// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate by
+    /// reconnecting, and keeping it would take memory that no connection accounts for.
+    #[cold]
+    pub(in crate::relay) fn report_unpublished(&self, conn: ConnId) {
+        self.metrics.rejected.increment(RejectionCode::RateLimited);
+        let conn = ConnName(self.core, conn);
+        warn!(%conn, "event not published: the publisher disconnected while being rate-limited by AEP_PRINCIPAL_RATE");
+    }
 }
 
 /// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.

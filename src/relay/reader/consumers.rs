@@ -386,7 +386,7 @@ impl Consumers {
         self.disconnected.push(conn);
         let last = match binding {
             // Unsent frames will be discarded, so their positions are not reported.
-            Binding::WebSocket => closing(self, conn, REASON_SLOW, None, SentOffsets::of(out, conn)),
+            Binding::WebSocket => self.closing_frame(conn, REASON_SLOW, None, SentOffsets::of(out, conn)),
             Binding::Stream(_) => Vec::new(),
         };
         let close = WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: REASON_SLOW };
@@ -410,7 +410,7 @@ impl Consumers {
                 out.end_event_stream(conn, format!("{retry}: shutting-down\n\n").as_bytes());
             }
             Binding::WebSocket => {
-                let closing = closing(self, conn, REASON_SHUTDOWN, retry_ms, SentOffsets::EVERYTHING);
+                let closing = self.closing_frame(conn, REASON_SHUTDOWN, retry_ms, SentOffsets::EVERYTHING);
                 out.push_always(conn, &closing, 0);
                 let close = WebSocketClose { code: CloseCode::GOING_AWAY.value(), reason: REASON_SHUTDOWN };
                 out.close_websocket(conn, close);
@@ -468,6 +468,57 @@ impl Consumers {
         }
     }
 
+    /// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
+    pub(super) fn end_access(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
+        self.flush_classes(out);
+        let consumer = self.subscriptions.consumer_mut(conn);
+        if consumer.as_ref().is_some_and(|consumer| consumer.uses_cursors() && consumer.binding() != Binding::WebSocket)
+        {
+            consumer.map(Consumer::end);
+            return out.end_event_stream(conn, &cursor::closing(lapse.word(), None));
+        }
+        if consumer.is_some_and(|consumer| consumer.end() && consumer.binding() == Binding::WebSocket) {
+            out.push_always(conn, &self.closing_frame(conn, lapse.word(), None, SentOffsets::EVERYTHING), 0);
+            // Its claims end now, so that they do not compete with those of its next connection.
+            self.disconnected.push(conn);
+        }
+        lapse.close(out, conn);
+    }
+
+    /// Holds back a gap notice until the subscription receives an event of the session.
+    /// If the notice exceeds a memory limit, the consumer is disconnected, so that it resumes and misses no gap.
+    pub(super) fn defer_gap(&mut self, out: &mut dyn Outbox, sub: SubRef, session: &str, earliest: Position) {
+        let Self { subscriptions, shared, metrics, .. } = self;
+        let Some(conn) = subscriptions.get(sub).map(Subscription::conn) else { return };
+        let is_open = subscriptions.consumer(conn).is_some_and(|consumer| !consumer.has_ended());
+        let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
+        if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
+            shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
+            shared.remember(metrics, 0, waiting.charge_gap(session));
+            if shared.remembers_too_much(0) || waiting.weight().own > shared.limits.connection_remembered_bytes_max() {
+                self.disconnect_slow(out, conn);
+            }
+        }
+    }
+
+    /// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
+    fn closing_frame(&self, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: SentOffsets) -> Vec<u8> {
+        let mut delivered = LastSentPositions::new(to);
+        if let Some(positions) = self.subscriptions.consumer(conn).and_then(|consumer| consumer.positions()) {
+            delivered.add_own(positions);
+        }
+        for &sub in self.subscriptions.of(conn) {
+            let Some(subscription) = self.subscriptions.get(sub) else { continue };
+            let Some(class) = self.classes.class(subscription.class()) else { continue };
+            if let (ClassMembership::Member { joined, .. }, Some(log)) = (subscription.membership(), class.log()) {
+                // Pending frames have not been sent to any member.
+                delivered.add_class(sub, log, joined..class.pushed());
+            }
+        }
+        let id_of = |sub| self.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
+        delivered.closing(reason, retry_ms, self.shared.limits.sessions_max, id_of)
+    }
+
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         for (sub, subscription) in self.subscriptions.iter() {
@@ -492,62 +543,6 @@ impl Consumers {
         assert_eq!((self.subscriptions.consumers().count(), self.subscriptions.iter().count()), (0, 0));
         self.classes.check_empty();
     }
-}
-
-/// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
-pub(super) fn end_access(consumers: &mut Consumers, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
-    consumers.flush_classes(out);
-    let consumer = consumers.subscriptions.consumer_mut(conn);
-    if consumer.as_ref().is_some_and(|consumer| consumer.uses_cursors() && consumer.binding() != Binding::WebSocket) {
-        consumer.map(Consumer::end);
-        return out.end_event_stream(conn, &cursor::closing(lapse.word(), None));
-    }
-    if consumer.is_some_and(|consumer| consumer.end() && consumer.binding() == Binding::WebSocket) {
-        out.push_always(conn, &closing(consumers, conn, lapse.word(), None, SentOffsets::EVERYTHING), 0);
-        // Its claims end now, so that they do not compete with those of its next connection.
-        consumers.disconnected.push(conn);
-    }
-    lapse.close(out, conn);
-}
-
-/// Holds back a gap notice until the subscription receives an event of the session.
-/// If the notice exceeds a memory limit, the consumer is disconnected, so that it resumes and misses no gap.
-pub(super) fn defer_gap(
-    consumers: &mut Consumers,
-    out: &mut dyn Outbox,
-    sub: SubRef,
-    session: &str,
-    earliest: Position,
-) {
-    let Consumers { subscriptions, shared, metrics, .. } = consumers;
-    let Some(conn) = subscriptions.get(sub).map(Subscription::conn) else { return };
-    let is_open = subscriptions.consumer(conn).is_some_and(|consumer| !consumer.has_ended());
-    let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
-    if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
-        shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
-        shared.remember(metrics, 0, subscription::charge_gap(waiting, session));
-        if shared.remembers_too_much(0) || waiting.weight().own > shared.limits.connection_remembered_bytes_max() {
-            consumers.disconnect_slow(out, conn);
-        }
-    }
-}
-
-/// Builds a WebSocket's `closing` frame, with the last positions that were sent up to the offsets `to` (§6.6).
-fn closing(consumers: &Consumers, conn: ConnId, reason: &str, retry_ms: Option<u64>, to: SentOffsets) -> Vec<u8> {
-    let mut delivered = LastSentPositions::new(to);
-    if let Some(positions) = consumers.subscriptions.consumer(conn).and_then(|consumer| consumer.positions()) {
-        delivered.add_own(positions);
-    }
-    for &sub in consumers.subscriptions.of(conn) {
-        let Some(subscription) = consumers.subscriptions.get(sub) else { continue };
-        let Some(class) = consumers.classes.class(subscription.class()) else { continue };
-        if let (ClassMembership::Member { joined, .. }, Some(log)) = (subscription.membership(), class.log()) {
-            // Pending frames have not been sent to any member.
-            delivered.add_class(sub, log, joined..class.pushed());
-        }
-    }
-    let id_of = |sub| consumers.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
-    delivered.closing(reason, retry_ms, consumers.shared.limits.sessions_max, id_of)
 }
 
 /// Interns the session names in position logs.

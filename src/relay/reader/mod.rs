@@ -365,6 +365,11 @@ impl Reader {
         work
     }
 
+    /// Ends a connection whose token has lapsed.
+    pub(super) fn end_access(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
+        self.consumers.end_access(out, conn, lapse);
+    }
+
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         self.consumers.check_invariants();
@@ -375,9 +380,4 @@ impl Reader {
         assert!(self.registered.is_empty());
         self.consumers.check_empty();
     }
-}
-
-/// Ends a connection whose token has lapsed.
-pub(super) fn end_access(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
-    consumers::end_access(&mut reader.consumers, out, conn, lapse);
 }

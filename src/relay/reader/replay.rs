@@ -20,7 +20,7 @@ use crate::relay::mail::page::{Cursor, Page, PageItem, PageMemory, PageRequest, 
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::owner::visibility;
 use crate::relay::reader::consumer::Consumer;
-use crate::relay::reader::consumers::{Consumers, defer_gap};
+use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::coverage::{Coverage, StoredAt};
 use crate::relay::reader::subscription::{PendingGap, Subscription};
 use crate::relay::shared::Shared;
@@ -345,7 +345,7 @@ impl<'a> PageDelivery<'a> {
         if self.grants.as_ref().is_none_or(|grants| visibility::reveals(grants, session, self.note.agent)) {
             self.consumers.announce_exhausted(self.out, sub, session, earliest);
         } else {
-            defer_gap(self.consumers, self.out, sub, session, earliest);
+            self.consumers.defer_gap(self.out, sub, session, earliest);
         }
     }
 

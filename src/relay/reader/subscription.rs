@@ -445,6 +445,13 @@ impl Subscription {
     pub fn covered(&self) -> Option<&CoveredEvents> {
         self.covered.as_deref()
     }
+
+    /// Adds a deferred gap notice to a subscription's weight, for as long as the subscription lasts. Returns its size.
+    pub(super) fn charge_gap(&mut self, session: &str) -> usize {
+        let bytes = footprint::table_entry::<(Arc<str>, PendingGap)>() + footprint::text(session.len());
+        self.weight.own += bytes;
+        bytes
+    }
 }
 
 /// Records that the subscription delivers an owner's events after `arrival`.
@@ -490,11 +497,4 @@ pub fn own_footprint(id: Option<&str>, from: &SubscriptionStart, live: bool, cor
         _ => footprint::allocation(size_of::<Replay>()) + Paging::<Cursor>::footprint(cores),
     };
     FIXED + named + positions + replay
-}
-
-/// Adds a deferred gap notice to a subscription's weight, for as long as the subscription lasts. Returns its size.
-pub(super) fn charge_gap(subscription: &mut Subscription, session: &str) -> usize {
-    let bytes = footprint::table_entry::<(Arc<str>, PendingGap)>() + footprint::text(session.len());
-    subscription.weight.own += bytes;
-    bytes
 }
