@@ -71,9 +71,9 @@ use crate::relay::ingest::allowance::Allowances;
 use crate::relay::ingest::session_cap::{OwedEvictions, SessionCap};
 use crate::relay::ingest::{Ingest, PostParseOutcome};
 pub use crate::relay::mail::RelayMail;
-// Exported for `benches/buffer.rs`.
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::owner::Owner;
+// Exported for `benches/buffer.rs`.
 #[doc(hidden)]
 pub use crate::relay::owner::directory::Directory;
 use crate::relay::party::parties::Parties;
@@ -223,6 +223,85 @@ impl Relay {
                 Verdict::Later
             }
         }
+    }
+}
+
+/// The phases of `on_turn`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an iteration
+/// has handled one, it skips the remaining parsing and buffering.
+impl Relay {
+    /// Continues parsing deferred WebSocket messages and POST bodies.
+    fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
+        if !self.inflow.had_large() {
+            self.parse_deferred_message(out);
+        }
+        if !self.inflow.had_large() {
+            self.parse_posts(out.outbox());
+        }
+    }
+
+    /// Sends subscriptions, events, commands and queries to the cores that handle them.
+    fn send_requests(&mut self, out: &mut dyn Post<RelayMail>) {
+        // Subscriptions must reach the owners before events that were read after them.
+        self.send_outgoing(out);
+        self.send_posts(out);
+        self.flush_websocket_events(out);
+        // Commands follow the events, because an event may make the claim that routes a command.
+        self.sent.append(&mut self.commands);
+        let subscriptions =
+            |conn| self.reader.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subs().len());
+        self.lists.advance(&mut self.sent, &self.parties, &subscriptions);
+        if self.histories.can_start() {
+            self.histories.start(out.outbox(), &mut self.sent, &self.shared.owners, self.owner.timeline());
+        }
+        self.send_outgoing(out);
+    }
+
+    /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's reader.
+    fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
+        if !self.inflow.had_large() {
+            let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
+            self.inflow.deal(largest);
+        }
+        self.send_outgoing(out);
+    }
+
+    /// Queues the classes' pending frames, and then the heartbeats, whose cursors must not overtake those frames.
+    fn flush_consumers(&mut self, out: &mut dyn Post<RelayMail>) {
+        self.reader.flush_classes(out.outbox());
+        self.reader.send_heartbeats(out.outbox(), &mut self.sent);
+    }
+
+    /// Withdraws the claims of disconnected clients, and enforces the session limit.
+    fn end_claims_and_evict(&mut self, out: &mut dyn Post<RelayMail>) {
+        while let Some(conn) = self.reader.take_disconnected() {
+            self.on_client_disconnected(out, conn);
+            self.parties.on_disconnecting(conn);
+        }
+        // A withdrawal must not overtake the event that made the claim.
+        self.flush_websocket_events(out);
+        self.parties.end_claims(&mut self.sent);
+        self.enforce_session_limit(out);
+        self.send_outgoing(out);
+    }
+
+    /// Renews the work budget, reports the backlog, and resumes the WebSockets that this backlog lets publish.
+    fn prepare_next_turn(&mut self, out: &mut dyn Post<RelayMail>) {
+        // The budget is renewed here because `on_mail` already spends from it before the next `on_turn`.
+        self.inflow.begin_turn();
+        self.report_backlog(out.outbox());
+        self.resume_parked(out);
+    }
+
+    /// Returns whether another iteration can make progress without new input.
+    fn can_continue(&self, out: &dyn Post<RelayMail>) -> bool {
+        let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_jobs();
+        let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start();
+        if has_input || has_work || self.lists.has_work() || !self.parties.is_idle() {
+            return true;
+        }
+        // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
+        let is_blocked = self.ingest.has_ready() || !self.parked.is_empty();
+        is_blocked && self.websocket_capacity(out) == Admits::Everything
     }
 }
 
@@ -407,54 +486,25 @@ impl Protocol for Relay {
         }
     }
 
+    /// Runs the phases of one event loop iteration. They follow the path of an event, so that a small event whose owner
+    /// is this core is parsed, buffered, delivered and acknowledged within one iteration.
     fn on_turn(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         self.allowances.begin_turn();
-        let feeds_on = self.cluster.is_some() && self.poll_cluster(out) == Work::Left;
+        // First, so that an outage refuses waiting POSTs before more of their batches are sent.
+        let cluster_has_work = self.cluster.is_some() && self.poll_cluster(out) == Work::Left;
+        // Queued deliveries get the budget before new input does, because a large one can start only on a full budget.
         self.process_reader_queue(out);
-        if !self.inflow.had_large() {
-            self.parse_deferred_message(out);
-        }
-        if !self.inflow.had_large() {
-            self.parse_posts(out.outbox());
-        }
-        // Subscriptions must reach the owners before events that were read after them.
-        self.send_outgoing(out);
-        self.send_posts(out);
-        self.flush_websocket_events(out);
-        self.sent.append(&mut self.commands);
-        let subscriptions =
-            |conn| self.reader.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subs().len());
-        self.lists.advance(&mut self.sent, &self.parties, &subscriptions);
-        if self.histories.can_start() {
-            self.histories.start(out.outbox(), &mut self.sent, &self.shared.owners, self.owner.timeline());
-        }
-        self.send_outgoing(out);
-        if !self.inflow.had_large() {
-            let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
-            self.inflow.deal(largest);
-        }
-        self.send_outgoing(out);
-        self.reader.flush_classes(out.outbox());
-        self.reader.send_heartbeats(out.outbox(), &mut self.sent);
-        while let Some(conn) = self.reader.take_disconnected() {
-            self.on_client_disconnected(out, conn);
-            self.parties.on_disconnecting(conn);
-        }
-        self.flush_websocket_events(out);
-        self.parties.end_claims(&mut self.sent);
-        self.enforce_session_limit(out);
-        self.send_outgoing(out);
-        self.inflow.begin_turn();
-        self.report_backlog(out.outbox());
-        self.resume_parked(out);
-        let reads_on = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_jobs();
-        let roles_go_on = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start();
-        if feeds_on || reads_on || roles_go_on || self.lists.has_work() || !self.parties.is_idle() {
-            return Work::Left;
-        }
-        // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
-        let waits = self.ingest.has_ready() || !self.parked.is_empty();
-        if waits && self.websocket_capacity(out) == Admits::Everything { Work::Left } else { Work::Idle }
+        self.parse_input(out);
+        // Before the owner runs, so that it handles this core's own requests in this iteration.
+        self.send_requests(out);
+        self.run_owner(out);
+        // After the last fan-out of this iteration, so that each class member gets its frames in one push.
+        self.flush_consumers(out);
+        // After the flush, which may disconnect slow consumers, and after the owner has acknowledged its batches.
+        self.end_claims_and_evict(out);
+        // Last, because the backlog and the backpressure depend on all the work above.
+        self.prepare_next_turn(out);
+        if cluster_has_work || self.can_continue(out) { Work::Left } else { Work::Idle }
     }
 
     fn who(&self, conn: ConnId) -> Who {
