@@ -37,6 +37,7 @@ mod simulation;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
@@ -120,6 +121,11 @@ pub struct Relay {
     /// `None` outside a cluster.
     cluster: Option<Box<CoreCluster>>,
 }
+
+// Trait objects hide these auto traits from the compiler: a principal's grants, which are immutable, and the function
+// that sends to the cluster thread's channel. A panic can leave neither in an inconsistent state.
+impl UnwindSafe for Relay {}
+impl RefUnwindSafe for Relay {}
 
 impl Relay {
     /// Creates the relay for `core`.
@@ -562,5 +568,16 @@ impl Relay {
         assert!(self.parties.all().is_empty() && self.parked.is_empty(), "connections left");
         self.owner.check_empty();
         self.reader.check_empty();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_relay_keeps_its_auto_traits() {
+        const fn assert_auto_traits<T: Send + Sync + UnwindSafe + RefUnwindSafe>() {}
+        assert_auto_traits::<Relay>();
     }
 }

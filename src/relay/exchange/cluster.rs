@@ -6,7 +6,6 @@
 
 #![cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread attaches a core"))]
 
-use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -64,14 +63,17 @@ pub(in crate::relay) struct CoreCluster {
     is_draining: bool,
     recheck_at: Option<Deadline>,
     /// Whether the queue caused backpressure in this iteration. Otherwise no timer is needed for `recheck_at`.
-    was_short: Cell<bool>,
+    /// Only this core uses the flag. It is atomic so that `Relay` stays `Sync`.
+    was_short: AtomicBool,
 }
 
 impl CoreCluster {
     /// Returns which publishers the cluster's queue has capacity for.
     pub(in crate::relay) fn room(&self) -> Admits {
         let room = Admits::of(self.link.queued.get(), self.link.queued_bytes_max);
-        self.was_short.set(self.was_short.get() || room != Admits::Everything);
+        if room != Admits::Everything {
+            self.was_short.store(true, Ordering::Relaxed);
+        }
         room
     }
 
@@ -84,7 +86,7 @@ impl CoreCluster {
     }
 
     pub(in crate::relay) fn next_deadline(&self) -> Option<Deadline> {
-        self.recheck_at.filter(|_| self.was_short.get())
+        self.recheck_at.filter(|_| self.was_short.load(Ordering::Relaxed))
     }
 
     /// Stops buffering events from the stream. Other relays keep publishing, so the drain would otherwise never end.
@@ -128,7 +130,7 @@ pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Ar
             dismissing: None,
             is_draining: false,
             recheck_at: None,
-            was_short: Cell::new(false),
+            was_short: AtomicBool::new(false),
         }));
         relay.owner.attach_cluster(Arc::clone(link));
         relay.ingest.limit_event_bytes(link.event_bytes_max.load(Ordering::Relaxed));
@@ -332,7 +334,7 @@ impl Relay {
         let may_wait =
             self.ingest.has_jobs() || self.ingest.has_ready() || !self.parked.is_empty() || !self.deferred.is_empty();
         cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
-        cluster.was_short.set(false);
+        cluster.was_short.store(false, Ordering::Relaxed);
         self.cluster = Some(cluster);
         work
     }
