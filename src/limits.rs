@@ -419,14 +419,14 @@ impl Limits {
     pub fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let largest = self.largest_message_bytes();
         let lent = largest.saturating_mul(BORROWERS_MAX);
-        let on_their_way = self.stage_bytes().max(largest).saturating_mul(STAGES);
+        let in_flight = self.stage_bytes().max(largest).saturating_mul(STAGES);
         let mut budget = MemoryBudget {
             items: vec![
                 ("replay buffers", self.replay_bytes_max),
                 ("events being delivered", self.delivery_bytes_max.saturating_mul(cores)),
                 ("backlogs of slow consumers", self.backlog_bytes_max),
                 ("receive buffers", self.receiving_bytes_max.saturating_add(lent)),
-                ("queues between threads", on_their_way.saturating_mul(cores)),
+                ("queues between threads", in_flight.saturating_mul(cores)),
                 ("connections", (CONNECTION_BYTES + RECEIVE_BYTES_FREE).saturating_mul(self.connections_max)),
                 ("subscriptions and routing tables", self.remembered_bytes_max),
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
@@ -492,7 +492,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_keep_the_relations_between_bounds() {
+    fn the_default_limits_are_consistent() {
         let limits = Limits::default();
         let largest = limits.largest_message_bytes() + FRAMING_BYTES;
         assert!(largest <= limits.write_queue_bytes_max);
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bodies_that_the_least_bounds_hold_are_all_that_depends_on_their_size() {
+    fn the_minimum_budget_grows_by_bodies_min_per_body_byte() {
         let least = |body_bytes_max: usize, cores| {
             let limits = Limits {
                 body_bytes_max,

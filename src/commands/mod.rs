@@ -3,7 +3,6 @@
 //! [`crate::ops::config`] parses the command line, and [`dispatch`] executes the chosen subcommand.
 
 mod accounts;
-mod agent;
 mod backup;
 mod check_config;
 #[cfg(feature = "client")]
@@ -13,6 +12,7 @@ mod dead_letters;
 mod demo;
 #[cfg(feature = "client")]
 mod generate;
+mod http;
 mod jwt;
 #[cfg(feature = "client")]
 mod operator;

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_stand_under_each_other_and_nothing_in_them_moves_the_cursor() {
+    fn columns_are_aligned_and_control_characters_are_escaped() {
         let mut table = TextTable::new(["ID", "NAME", "ERROR"]);
         let mut page = |rows: &[[&str; 3]]| table.page(rows.iter().map(|row| row.map(str::to_owned)));
         assert_eq!(

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_token_everybody_may_read_and_nobody_may_control() {
+    fn without_a_token_access_is_open_and_control_is_disabled() {
         let open = Access::new(None);
         assert!(open.permits(None, None));
         assert!(open.permits(Some(b"Bearer whatever"), None));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn near_misses_are_misses() {
+    fn similar_tokens_are_refused() {
         let access = access("abcdefgh1");
         for presented in ["abcdefgh", "abcdefgh1\0", "\0abcdefgh1", "abcdefgh2", "Abcdefgh1", "abcdefgh1abcdefgh1"] {
             assert!(!access.permits(None, Some(presented)), "{presented:?}");
@@ -253,7 +253,7 @@ mod tests {
         }
 
         #[test]
-        fn who_presents_a_token_as_it_says_is_let_in(token in "[!-~]{1,40}") {
+        fn a_tokens_own_authorization_header_is_accepted(token in "[!-~]{1,40}") {
             let field = Token::parse(token.as_bytes()).unwrap().authorization();
             prop_assert!(access(&token).permits(Some(field.as_bytes()), None));
         }

@@ -75,8 +75,8 @@ use crate::ops::tls::{TlsIdentity, TlsSettings};
 use command::scope::SettingScope;
 use files::{FileReader, ReadFiles};
 use setting::{Setting, Settings};
-use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_bounds, rows};
-use unknown::Unknown;
+use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_limit_rows, rows};
+use unknown::UnknownVariables;
 
 const PORT_DEFAULT: u16 = 8787;
 /// The resolution at which defaults are scaled down to fit the memory budget.
@@ -156,7 +156,7 @@ pub struct Config {
     /// Whether defaults were reduced to fit `memory`.
     is_scaled: bool,
     machine: Machine,
-    unknown: Unknown,
+    unknown: UnknownVariables,
     /// An embedded relay's settings, which a reload starts from.
     embedded: Option<EmbeddedSettings>,
 }
@@ -252,11 +252,10 @@ impl Config {
     /// # Errors
     /// `--help` or `--version` was given, or a setting is invalid.
     pub fn from_process() -> Result<Self, Stop> {
-        let written = CommandLine::parse(std::env::args_os()).map_err(|error| {
+        let args = CommandLine::parse(std::env::args_os()).map_err(|error| {
             if error.use_stderr() { Stop::Refusal(ConfigError::usage(&error)) } else { Stop::Answer(error.to_string()) }
         })?;
-        let config =
-            Self::resolve(&written, &|name| std::env::var_os(name), Machine::probe()).map_err(Stop::Refusal)?;
+        let config = Self::resolve(&args, &|name| std::env::var_os(name), Machine::probe()).map_err(Stop::Refusal)?;
         Ok(Self { unknown: Self::unknown(), ..config })
     }
 
@@ -266,45 +265,45 @@ impl Config {
     /// A setting is invalid, or needs a restart.
     pub fn read_anew(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let (config, changed) = if let Some(given) = &self.embedded {
-            self.resolve_anew(&given.command_line().map_err(ReloadError::Wrong)?, &|name| given.secret(name))?
+            self.resolve_reload(&given.command_line().map_err(ReloadError::Wrong)?, &|name| given.secret(name))?
         } else {
-            let written = CommandLine::parse(std::env::args_os())
+            let args = CommandLine::parse(std::env::args_os())
                 .map_err(|error| ReloadError::Wrong(ConfigError::usage(&error)))?;
-            self.resolve_anew(&written, &|name| std::env::var_os(name))?
+            self.resolve_reload(&args, &|name| std::env::var_os(name))?
         };
         Ok((Self { unknown: self.unknown.clone(), embedded: self.embedded.clone(), ..config }, changed))
     }
 
-    fn unknown() -> Unknown {
+    fn unknown() -> UnknownVariables {
         let given = std::env::vars_os().filter(|(_, value)| !value.is_empty());
-        Unknown::among(given.map(|(name, _)| name.to_string_lossy().into_owned()))
+        UnknownVariables::among(given.map(|(name, _)| name.to_string_lossy().into_owned()))
     }
 
     /// Resolves a command line, with `variable` as the environment.
     ///
     /// # Errors
     /// The first invalid setting.
-    pub fn resolve(written: &CommandLine, variable: Variables<'_>, machine: Machine) -> Result<Self, ConfigError> {
-        Self::resolve_beside(written, variable, machine, HashMap::new(), &ReadFiles::default())
+    pub fn resolve(args: &CommandLine, variable: Variables<'_>, machine: Machine) -> Result<Self, ConfigError> {
+        Self::resolve_with_running(args, variable, machine, HashMap::new(), &ReadFiles::default())
     }
 
     /// Resolves a command line. The values in `running` replace the defaults of their settings.
-    fn resolve_beside(
-        written: &CommandLine,
+    fn resolve_with_running(
+        args: &CommandLine,
         variable: Variables<'_>,
         machine: Machine,
         running: HashMap<&'static str, Setting>,
         earlier_files: &ReadFiles,
     ) -> Result<Self, ConfigError> {
-        let flag = |flag: &str| written.flag(flag).map(str::to_owned);
+        let flag = |flag: &str| args.flag(flag).map(str::to_owned);
         let settings =
-            Settings::new(&flag, variable).within(written.scope).with_files(FileReader::after(earlier_files));
+            Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::after(earlier_files));
         let (file, auth) = file::read(&settings)?;
-        let settings = settings.before(running.into_iter().chain(file).collect());
+        let settings = settings.with_fallback(running.into_iter().chain(file).collect());
         let cores = settings.count("cores", machine.cores, 1..=limits::CORES_MAX)?;
-        let (socket, host) = place(&settings)?;
+        let (socket, host) = listen_address(&settings)?;
         let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
-        let port = settings.port("port", if written.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
+        let port = settings.port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let (limits, memory, is_scaled) = resolve_limits(&settings, cores, machine)?;
@@ -314,8 +313,8 @@ impl Config {
         let secrets = [("token", token.is_some(), token_source), admin_secret, database::listed(database_url.as_ref())];
         Ok(Self {
             listed: listed::list(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
-            command: resolve_command(written, &settings)?,
-            arguments: written.extra(&settings)?,
+            command: resolve_command(args, &settings)?,
+            arguments: args.extra(&settings)?,
             host,
             port,
             socket,
@@ -348,7 +347,7 @@ impl Config {
             machine,
             // Must come after every setting that reads a file.
             files: settings.files_read(),
-            unknown: Unknown::default(),
+            unknown: UnknownVariables::default(),
             embedded: None,
         })
     }
@@ -388,7 +387,7 @@ impl Config {
             warnings.push(format!(
                 "listening on {} without AEP_TOKEN: anyone who can reach this port can publish and read all events{}",
                 self.host,
-                self.open_to_pages()
+                self.browser_exposure()
             ));
         }
         warnings.extend(self.auth.iter().flat_map(AuthSettings::warnings));
@@ -449,9 +448,9 @@ impl Config {
             "data-dir" if !sessions && !devices => "without --sessions or --devices",
             "data-dir" | "sessions" | "devices" => return None,
             flag if flag.starts_with("admin-") && self.admin.is_none() => "without --admin",
-            _ if row.chapter == table::cluster::CLUSTER && self.cluster.is_none() => "without --cluster-url",
-            _ if row.chapter == SESSIONS && !sessions => "without --sessions",
-            _ if row.chapter == DEVICES && !devices => "without --devices",
+            _ if row.heading == table::cluster::CLUSTER && self.cluster.is_none() => "without --cluster-url",
+            _ if row.heading == SESSIONS && !sessions => "without --sessions",
+            _ if row.heading == DEVICES && !devices => "without --devices",
             _ => return None,
         };
         Some(format!("--{} has no effect {condition}", row.flag))
@@ -473,7 +472,7 @@ impl Config {
         let open = (self.address().is_local() && self.full_access().is_none()).then(|| {
             format!(
                 "without AEP_TOKEN, every program on this machine can publish and read all events{}",
-                self.open_to_pages()
+                self.browser_exposure()
             )
         });
         let memory = (self.is_scaled && self.budget().total_bytes() <= self.memory).then(|| {
@@ -487,7 +486,7 @@ impl Config {
     }
 
     /// Returns a suffix for the no-token message that says what websites can do.
-    fn open_to_pages(&self) -> &'static str {
+    fn browser_exposure(&self) -> &'static str {
         match (&self.origins, &self.hosts) {
             // Browsers cannot reach a Unix socket.
             _ if self.socket.is_some() => "",
@@ -504,14 +503,14 @@ impl Config {
 }
 
 /// Completes the subcommand's arguments that depend on the environment or on settings.
-fn resolve_command(written: &CommandLine, settings: &Settings<'_>) -> Result<Option<CliCommand>, ConfigError> {
-    let Some(mut command) = written.command().cloned() else { return Ok(None) };
+fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option<CliCommand>, ConfigError> {
+    let Some(mut command) = args.command().cloned() else { return Ok(None) };
     if let CliCommand::Backup(directory) = &mut command {
         let value = directory.to_string_lossy().into_owned();
         *directory = settings.path_of(&Setting { name: "DIR".to_owned(), source: Source::Flag, value })?;
     }
     #[cfg(feature = "client")]
-    let command = command::target::apply(command, written.url_source, &settings.without_environment())?;
+    let command = command::target::apply(command, args.url_source, &settings.without_environment())?;
     Ok(Some(command))
 }
 
@@ -526,13 +525,13 @@ fn resolve_limits(
     let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
     let memory = settings.bytes("memory", available, 1..=BYTES_MAX, "")?;
     let bounds = |share| bounds(settings, [sessions, devices], cores, machine, memory, share);
-    let (mut limits, is_scaled) = fitting(memory, cores, bounds)?;
+    let (mut limits, is_scaled) = fit_to_memory(memory, cores, bounds)?;
     limits.strict_validation = settings.either("validate", "compatible", "strict")?;
     Ok((limits, memory, is_scaled))
 }
 
 /// Reads the Unix socket, if one is set, and the host.
-fn place(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
+fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
     let socket = settings.parsed("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
     let host = settings.parsed("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
     Ok((socket, host.unwrap_or(Host::DEFAULT)))
@@ -569,7 +568,7 @@ fn bundle_id(text: &str) -> Option<String> {
 
 /// Finds the largest share of the defaults that fits `memory`, or share 0 if none fits. Returns its limits, and whether
 /// they are scaled down.
-fn fitting(
+fn fit_to_memory(
     memory: usize,
     cores: usize,
     bounds: impl Fn(usize) -> Result<AllLimits, ConfigError>,
@@ -600,7 +599,7 @@ fn bounds(
     // A write queue default of 0 is raised to its minimum, whatever the share.
     let devices = DeviceLimits { on: devices, ..defaults.devices };
     let defaults = Limits { sessions, devices, body_bytes_max, connections_max, write_queue_bytes_max: 0, ..defaults };
-    resolve_bounds(settings, AllLimits { released: defaults, extra: ExtraLimits::default() }, cores, scaled)
+    resolve_limit_rows(settings, AllLimits { released: defaults, extra: ExtraLimits::default() }, cores, scaled)
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_one_of_the_list_or_the_address_bound() {
+    fn only_listed_hosts_and_the_listen_address_are_allowed() {
         let hosts = Hosts::parse("relay.example, localhost,::1").unwrap().and("127.0.0.1");
         for own in [
             "relay.example",
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_no_request_can_name_are_refused() {
+    fn malformed_host_lists_are_refused() {
         for text in ["", ",", "a,", "http://a", "a:80", "[::1", "[a]", "*", "*.example", "a b", "a/b", "[::1]:80"] {
             assert_eq!(Hosts::parse(text), None, "{text}");
         }

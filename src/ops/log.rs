@@ -6,9 +6,9 @@
 //!
 //! Logging never blocks on the reader ([`Lines`]), so call [`flush`] before exiting.
 
-mod allowance;
 mod format;
 mod lines;
+mod rate_limit;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::Display;
@@ -81,7 +81,7 @@ pub fn start(filter: &str, format: LogFormat) -> io::Result<()> {
     let _first = format::FORMAT.set(format);
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(Stderr)
+        .with_writer(QueuedStderr)
         // A failed write would be reported on the stream that just failed, and panic there.
         .log_internal_errors(false);
     // Colours are the default, unless `NO_COLOR` is set.
@@ -128,30 +128,30 @@ pub fn flush() {
 /// Returns the number of lines dropped by the queue or the rate limit.
 #[must_use]
 pub fn left_out() -> u64 {
-    LINES.get().map_or(0, Lines::left_out) + allowance::left_out()
+    LINES.get().map_or(0, Lines::left_out) + rate_limit::left_out()
 }
 
-struct Stderr;
+struct QueuedStderr;
 
 /// Receives one whole line per `write`. Holds the line's level, and whether it has the audit target.
-struct Line(Level, bool);
+struct LogLineWriter(Level, bool);
 
-impl<'a> MakeWriter<'a> for Stderr {
-    type Writer = Line;
+impl<'a> MakeWriter<'a> for QueuedStderr {
+    type Writer = LogLineWriter;
 
-    fn make_writer(&'a self) -> Line {
-        Line(Level::INFO, false)
+    fn make_writer(&'a self) -> LogLineWriter {
+        LogLineWriter(Level::INFO, false)
     }
 
-    fn make_writer_for(&'a self, meta: &Metadata<'_>) -> Line {
-        Line(*meta.level(), meta.target() == super::auth::AUDIT_TARGET)
+    fn make_writer_for(&'a self, meta: &Metadata<'_>) -> LogLineWriter {
+        LogLineWriter(*meta.level(), meta.target() == super::auth::AUDIT_TARGET)
     }
 }
 
-impl io::Write for Line {
+impl io::Write for LogLineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(lines) = LINES.get()
-            && let Some(gap) = allowance::of(self.0, self.1).admit(line.len(), allowance::now())
+            && let Some(gap) = rate_limit::of(self.0, self.1).admit(line.len(), rate_limit::now())
         {
             if gap > 0 {
                 let notice =

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_room_for_the_process_and_its_cores() {
+    fn connections_exclude_the_reserved_descriptors() {
         let machine = Machine { cores: 2, descriptors: 20_000, memory: 0 };
         assert_eq!(machine.connections(2), 20_000 - 64 - 32);
         assert_eq!(machine.connections(64), 20_000 - 64 - 1024);
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_answers_within_the_bounds() {
+    fn a_probe_returns_plausible_values() {
         let machine = Machine::probe();
         assert!((1..=CORES_MAX).contains(&machine.cores));
         assert!(machine.descriptors > 0);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_of_a_group_and_those_above_counts() {
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let limit = |groups: &str, files: &[(&str, &str)]| {
             group_limit(groups, |file| {
                 let (_, text) = files.iter().find(|(path, _)| Path::new(path) == file)?;

@@ -33,10 +33,10 @@ macro_rules! table {
     };
 }
 
-mod bounds;
 mod exposition;
 mod extra;
 mod labels;
+mod limit_usage;
 mod process;
 mod value;
 
@@ -53,7 +53,7 @@ pub use labels::{
 pub use value::{Counter, Counters, Gauge, Gauges, Histogram};
 
 use crate::limits::Limits;
-use bounds::LimitRow;
+use limit_usage::LimitRow;
 use value::{MetricValue, Sample};
 
 table! {
@@ -248,7 +248,7 @@ pub struct Metrics {
     extra_sets: Arc<[Arc<ExtraMetrics>]>,
     cores: usize,
     threads: Arc<[&'static str]>,
-    bounds: Arc<[LimitRow]>,
+    limit_rows: Arc<[LimitRow]>,
 }
 
 impl Metrics {
@@ -263,13 +263,13 @@ impl Metrics {
     pub fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
         let sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
         let extra_sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
-        Self { sets, extra_sets, cores, threads: threads.into(), bounds: Arc::default() }
+        Self { sets, extra_sets, cores, threads: threads.into(), limit_rows: Arc::default() }
     }
 
     /// Also reports the usage of `limits`.
     #[must_use]
     pub fn within(self, limits: &Limits) -> Self {
-        Self { bounds: bounds::bounds(limits, self.cores).into(), ..self }
+        Self { limit_rows: limit_usage::limit_rows(limits, self.cores).into(), ..self }
     }
 
     /// Returns a named thread's set. The values of an unknown thread are not reported.
@@ -304,18 +304,18 @@ impl Metrics {
 
     /// Updates the reported limits after a reload.
     pub fn relimit(&self, limits: &Limits) {
-        let new = bounds::bounds(limits, self.cores);
-        for (bound, new) in self.bounds.iter().zip(new) {
-            bound.max.store(new.max.into_inner(), Ordering::Relaxed);
+        let new = limit_usage::limit_rows(limits, self.cores);
+        for (row, new) in self.limit_rows.iter().zip(new) {
+            row.max.store(new.max.into_inner(), Ordering::Relaxed);
         }
     }
 
     /// Returns the usage of each limit given to [`Self::within`].
     pub fn levels(&self) -> impl Iterator<Item = BoundLevel> {
-        self.bounds.iter().map(|bound| BoundLevel {
-            what: bound.what,
-            used: self.sum(bound.used),
-            max: bound.max.load(Ordering::Relaxed) as u64,
+        self.limit_rows.iter().map(|row| BoundLevel {
+            what: row.what,
+            used: self.sum(row.used),
+            max: row.max.load(Ordering::Relaxed) as u64,
         })
     }
 
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_all_cores_are_added_up_and_connections_told_apart() {
+    fn counts_are_summed_and_connections_are_reported_per_core() {
         let metrics = Metrics::new(2);
         let (first, second) = (metrics.core(0), metrics.core(1));
         first.events_in.add(3);
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn how_much_of_a_limit_is_used_is_one_division() {
+    fn a_limit_and_its_usage_have_the_same_label() {
         let limits = Limits { connections_max: 4, delivery_bytes_max: 10, ..Limits::default() };
         let metrics = Metrics::new(2).within(&limits);
         metrics.core(0).connections.raise(ConnectionKind::WebSocket);
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_new_name_is_served_under_both() {
+    fn a_renamed_metric_is_served_under_both_names() {
         let metrics = Metrics::new(1);
         metrics.core(0).bytes_in.add(5);
         let text = own(&metrics);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_does_not_exist_counts_where_nobody_looks() {
+    fn an_unknown_core_is_not_reported() {
         let metrics = Metrics::new(1);
         let before = own(&metrics);
         metrics.core(1).turns.increment();
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_has_a_set_of_its_own_which_is_added_up_and_no_core() {
+    fn a_named_thread_is_summed_but_not_listed_as_a_core() {
         let metrics = Metrics::with_threads(1, &["first", "second"]);
         let lines = own(&Metrics::new(1));
         assert_eq!(own(&metrics), lines);

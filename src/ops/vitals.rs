@@ -1,12 +1,12 @@
 //! The relay's liveness and readiness, and the watchdog that detects stuck cores.
 //!
-//! A core is stuck if it starts no event-loop iteration for [`HANGS_AFTER`] checks, although each check wakes it. The
+//! A core is stuck if it starts no event-loop iteration for [`STUCK_AFTER_CHECKS`] checks, although each check wakes it. The
 //! state clears when the core runs again. This module only reports it.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-const HANGS_AFTER: u32 = 5;
+const STUCK_AFTER_CHECKS: u32 = 5;
 
 /// The relay's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,11 +155,11 @@ impl Watchdog {
     /// iteration count, or `None` if it has exited.
     pub fn look(&mut self, vitals: &Vitals, turns_of: impl Fn(usize) -> Option<u64>) -> Vec<usize> {
         let mut hanging = 0;
-        for (index, (turns, looks)) in self.seen.iter_mut().enumerate() {
+        for (index, (turns, checks)) in self.seen.iter_mut().enumerate() {
             let now = turns_of(index);
-            *looks = if now == Some(*turns) { *looks + 1 } else { 0 };
+            *checks = if now == Some(*turns) { *checks + 1 } else { 0 };
             *turns = now.unwrap_or(0);
-            hanging |= u64::from(*looks >= HANGS_AFTER) << index;
+            hanging |= u64::from(*checks >= STUCK_AFTER_CHECKS) << index;
         }
         let before = vitals.hanging.swap(hanging, Ordering::Relaxed);
         (0..self.seen.len()).filter(|core| (hanging & !before) >> core & 1 == 1).collect()
@@ -171,12 +171,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_core_hangs_that_has_no_new_turn_for_long() {
+    fn a_core_without_new_iterations_is_reported_as_stuck() {
         let (vitals, mut watchdog) = (Vitals::default(), Watchdog::new(2));
         vitals.enter(LifePhase::Serving);
         // Core 0 has exited.
         let mut look = |turns| watchdog.look(&vitals, |core| (core == 1).then_some(turns));
-        for _ in 0..=HANGS_AFTER - 1 {
+        for _ in 0..=STUCK_AFTER_CHECKS - 1 {
             assert!(look(9).is_empty() && vitals.is_ready());
         }
         assert_eq!(look(9), [1]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_ready_while_it_serves_and_clients_are_wanted() {
+    fn the_relay_is_ready_only_while_serving_and_marked_ready() {
         let vitals = Vitals::default();
         assert!(!vitals.is_ready() && vitals.is_live());
         vitals.enter(LifePhase::Serving);

@@ -21,8 +21,8 @@ impl Backoff {
         let whole = LONGEST.min(FIRST * (1 << self.tries.min(16)));
         self.tries += 1;
         // The jitter is 50 to 100 % of the delay, or 50 % without randomness.
-        let chance = getrandom::u32().unwrap_or(0) % 1000;
-        let wait = whole / 2 + whole * chance / 2000;
+        let jitter = getrandom::u32().unwrap_or(0) % 1000;
+        let wait = whole / 2 + whole * jitter / 2000;
         thread::sleep(asked.map_or(wait, |asked| asked + wait));
     }
 }

@@ -9,13 +9,13 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::attributes::EventAttributes;
 use super::compose;
-use super::facts::EventFacts;
-use super::fault::LinkFault;
+use super::error::LinkError;
 use super::feed::Feed;
-use super::feed::said::Said;
-use super::link::{RelayLink, encoded};
-use crate::commands::agent::PATIENCE;
+use super::feed::message::ServerMessage;
+use super::link::{RelayLink, percent_encode};
+use crate::commands::http::DEFAULT_TIMEOUT;
 use crate::commands::terminal::printable;
 use crate::wire::json::{ObjectWriter, value_at};
 
@@ -23,24 +23,24 @@ const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
 const VERDICTS: [&str; 4] = ["OK", "WARNING", "CRITICAL", "UNKNOWN"];
 
-/// Runs the check. `bounds` holds the warning and critical thresholds for a step's duration.
+/// Runs the check. `thresholds` holds the warning and critical thresholds for a step's duration.
 pub(super) fn run(
     link: &RelayLink,
-    bounds: [Option<Duration>; 2],
+    thresholds: [Option<Duration>; 2],
     json: bool,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn std::error::Error>> {
-    let mut checkup = Checkup { steps: Vec::new() };
-    let status = match checkup.examine(link) {
-        Ok(()) => checkup.pace(bounds),
+    let mut check = CheckRun { steps: Vec::new() };
+    let status = match check.run_steps(link) {
+        Ok(()) => check.timing_status(thresholds),
         // Access was denied, so the relay's health is unknown.
-        Err(LinkFault::Refused(refusal)) if matches!(refusal.status, 401 | 403) => 3,
+        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 401 | 403) => 3,
         Err(_) => 2,
     };
     if json {
-        checkup.print_json(out)?
+        check.print_json(out)?
     } else {
-        checkup.print(status, bounds, out)?
+        check.print(status, thresholds, out)?
     }
     out.flush()?;
     Ok(status)
@@ -49,21 +49,21 @@ pub(super) fn run(
 struct CheckStep {
     name: &'static str,
     took: Duration,
-    fault: Option<String>,
+    error: Option<String>,
 }
 
-struct Checkup {
+struct CheckRun {
     steps: Vec<CheckStep>,
 }
 
-impl Checkup {
+impl CheckRun {
     /// Runs the steps, stopping at the first failure.
-    fn examine(&mut self, link: &RelayLink) -> Result<(), LinkFault> {
+    fn run_steps(&mut self, link: &RelayLink) -> Result<(), LinkError> {
         self.step("discovery", || {
             let discovery = link.get("/.well-known/aep")?;
             value_at(&discovery, 0)
                 .map(|_| ())
-                .ok_or_else(|| away("the response is not JSON; check that the URL points to an AEP relay"))
+                .ok_or_else(|| failed("the response is not JSON; check that the URL points to an AEP relay"))
         })?;
         // Using the time as seq places this check's events after those of earlier checks.
         let seq = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
@@ -77,60 +77,62 @@ impl Checkup {
         })?;
         let second = self.step("seen_by_stream", || {
             let second = publish(link, seq + 1)?;
-            see(&mut stream, &second).map(|()| second)
+            wait_for_event(&mut stream, &second).map(|()| second)
         })?;
-        self.step("seen_by_websocket", || see(&mut socket, &second))?;
-        self.step("resume", || see(&mut open(link, seq)?, &second))?;
+        self.step("seen_by_websocket", || wait_for_event(&mut socket, &second))?;
+        self.step("resume", || wait_for_event(&mut open(link, seq)?, &second))?;
         self.step("bad_event_refused", || match link.publish(br#"{"aep":"0.1"}"#, "application/json") {
-            Err(LinkFault::Refused(refusal)) if refusal.status == 400 => Ok(()),
-            Ok(_) => Err(away("the relay accepted an invalid test event (without an id) instead of refusing it")),
-            Err(fault) => Err(fault),
+            Err(LinkError::Refused(refusal)) if refusal.status == 400 => Ok(()),
+            Ok(_) => Err(failed("the relay accepted an invalid test event (without an id) instead of refusing it")),
+            Err(error) => Err(error),
         })
     }
 
-    fn step<T>(&mut self, name: &'static str, work: impl FnOnce() -> Result<T, LinkFault>) -> Result<T, LinkFault> {
+    fn step<T>(&mut self, name: &'static str, work: impl FnOnce() -> Result<T, LinkError>) -> Result<T, LinkError> {
         let begun = Instant::now();
         let done = work();
-        let fault = done.as_ref().err().map(|fault| printable(&fault.to_string()).into_owned());
-        self.steps.push(CheckStep { name, took: begun.elapsed(), fault });
+        let error = done.as_ref().err().map(|error| printable(&error.to_string()).into_owned());
+        self.steps.push(CheckStep { name, took: begun.elapsed(), error });
         done
     }
 
     /// Returns the exit status that the steps' durations call for.
-    fn pace(&self, [warn, critical]: [Option<Duration>; 2]) -> u8 {
-        let exceeds =
-            |bound: Option<Duration>| bound.is_some_and(|bound| self.steps.iter().any(|step| step.took > bound));
+    fn timing_status(&self, [warn, critical]: [Option<Duration>; 2]) -> u8 {
+        let exceeds = |threshold: Option<Duration>| {
+            threshold.is_some_and(|threshold| self.steps.iter().any(|step| step.took > threshold))
+        };
         if exceeds(critical) { 2 } else { u8::from(exceeds(warn)) }
     }
 
-    fn print(&self, status: u8, bounds: [Option<Duration>; 2], out: &mut dyn Write) -> io::Result<()> {
-        let [warn, critical] = bounds.map(|bound| bound.map(|bound| bound.as_millis().to_string()).unwrap_or_default());
+    fn print(&self, status: u8, thresholds: [Option<Duration>; 2], out: &mut dyn Write) -> io::Result<()> {
+        let [warn, critical] = thresholds
+            .map(|threshold| threshold.map(|threshold| threshold.as_millis().to_string()).unwrap_or_default());
         let whole: Duration = self.steps.iter().map(|step| step.took).sum();
         let failed =
-            self.steps.iter().find_map(|step| Some(format!("step {} failed: {}", step.name, step.fault.as_ref()?)));
+            self.steps.iter().find_map(|step| Some(format!("step {} failed: {}", step.name, step.error.as_ref()?)));
         let slowest = self.steps.iter().max_by_key(|step| step.took).filter(|_| status != 0);
         let slow = slowest.map(|step| format!("step {} was too slow: {:.1} ms", step.name, ms(step.took)));
-        let told = failed.or(slow).unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), ms(whole)));
-        let times = self.steps.iter().filter(|step| step.fault.is_none());
+        let summary = failed.or(slow).unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), ms(whole)));
+        let times = self.steps.iter().filter(|step| step.error.is_none());
         let times: Vec<String> =
             times.map(|step| format!("{}={:.1}ms;{warn};{critical}", step.name, ms(step.took))).collect();
         // In plugin output, the first `|` ends the message.
         let times = if times.is_empty() { String::new() } else { format!(" | {}", times.join(" ")) };
-        writeln!(out, "AEP {}: {}{times}", VERDICTS[usize::from(status)], told.replace('|', "/"))?;
-        for CheckStep { name, took, fault } in &self.steps {
-            let sign = if fault.is_some() { "✕" } else { "✓" };
-            let fault = fault.as_deref().map(|fault| format!("  {fault}")).unwrap_or_default();
-            writeln!(out, "{sign} {name:<18} {:>7.1} ms{fault}", ms(*took))?;
+        writeln!(out, "AEP {}: {}{times}", VERDICTS[usize::from(status)], summary.replace('|', "/"))?;
+        for CheckStep { name, took, error } in &self.steps {
+            let sign = if error.is_some() { "✕" } else { "✓" };
+            let error = error.as_deref().map(|error| format!("  {error}")).unwrap_or_default();
+            writeln!(out, "{sign} {name:<18} {:>7.1} ms{error}", ms(*took))?;
         }
         Ok(())
     }
 
     fn print_json(&self, out: &mut dyn Write) -> io::Result<()> {
-        for CheckStep { name, took, fault } in &self.steps {
+        for CheckStep { name, took, error } in &self.steps {
             let mut line = ObjectWriter::default();
             line.string("step", name);
             line.raw("ms", format!("{:.1}", ms(*took)).as_bytes());
-            line.optional("fault", fault.as_deref());
+            line.optional("fault", error.as_deref());
             out.write_all(&[line.finish(), b"\n".to_vec()].concat())?;
         }
         Ok(())
@@ -141,20 +143,21 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-fn away(why: &str) -> LinkFault {
-    LinkFault::Away(why.to_owned())
+fn failed(why: &str) -> LinkError {
+    LinkError::Failed(why.to_owned())
 }
 
 /// Opens an event stream that resumes after `seq`, and waits for its first bytes.
-fn open(link: &RelayLink, seq: u64) -> Result<Feed, LinkFault> {
-    let from = encoded(&format!(r#"[{{"session":"{SESSION}","epoch":0,"seq":{seq}}}]"#));
-    let mut feed = Feed::Stream(link.stream(&format!("/stream?filter={}&from={from}", encoded(FILTER)), PATIENCE)?);
+fn open(link: &RelayLink, seq: u64) -> Result<Feed, LinkError> {
+    let from = percent_encode(&format!(r#"[{{"session":"{SESSION}","epoch":0,"seq":{seq}}}]"#));
+    let mut feed =
+        Feed::Stream(link.stream(&format!("/stream?filter={}&from={from}", percent_encode(FILTER)), DEFAULT_TIMEOUT)?);
     feed.wait()?;
     Ok(feed)
 }
 
 /// Publishes a test event and returns its id.
-fn publish(link: &RelayLink, seq: u64) -> Result<String, LinkFault> {
+fn publish(link: &RelayLink, seq: u64) -> Result<String, LinkError> {
     let (id, mut event) = compose::begin("x.aep-relay.check.canary", "aep-relay");
     event.string("session", SESSION);
     event.number("seq", seq);
@@ -162,17 +165,17 @@ fn publish(link: &RelayLink, seq: u64) -> Result<String, LinkFault> {
     link.publish(&event.finish(), "application/json").map(|_| id)
 }
 
-fn see(feed: &mut Feed, id: &str) -> Result<(), LinkFault> {
-    let end = Instant::now() + PATIENCE;
+fn wait_for_event(feed: &mut Feed, id: &str) -> Result<(), LinkError> {
+    let end = Instant::now() + DEFAULT_TIMEOUT;
     while Instant::now() < end {
-        while let Some((_, said)) = feed.next() {
-            if matches!(said, Said::Event(text) if EventFacts::read(&text).id == id) {
+        while let Some((_, parsed)) = feed.next() {
+            if matches!(parsed, ServerMessage::Event(text) if EventAttributes::read(&text).id == id) {
                 return Ok(());
             }
         }
         if !feed.wait()? {
-            return Err(away("the relay ended the stream"));
+            return Err(failed("the relay ended the stream"));
         }
     }
-    Err(away("the test event did not arrive; check whether a proxy buffers the stream"))
+    Err(failed("the test event did not arrive; check whether a proxy buffers the stream"))
 }

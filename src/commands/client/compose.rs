@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use uuid::Uuid;
 
-use super::facts::EventPlace;
+use super::attributes::EventPosition;
 use crate::base::text;
 use crate::wire::json::{Kind, ObjectWriter, Value, scan};
 
@@ -42,13 +42,13 @@ pub(super) fn object_argument<'a>(flag: &str, json: &'a str) -> Result<Value<'a>
 pub(super) fn finish(
     mut event: ObjectWriter,
     attributes: &[(&str, String)],
-    place: Option<EventPlace>,
+    position: Option<EventPosition>,
     data: Option<&str>,
 ) -> Result<String, Box<dyn Error>> {
     for (name, value) in attributes {
         event.string(name, value);
     }
-    if let Some(EventPlace { epoch, seq }) = place {
+    if let Some(EventPosition { epoch, seq }) = position {
         if epoch > 0 {
             event.number("epoch", epoch);
         }

@@ -15,11 +15,11 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
-static WHOLE: Mutex<()> = Mutex::new(());
+static EXIT_LOCK: Mutex<()> = Mutex::new(());
 
 /// Delays the exit for a first signal or closed output until the guard is dropped.
-pub(in crate::commands) fn hold() -> MutexGuard<'static, ()> {
-    WHOLE.lock().unwrap_or_else(PoisonError::into_inner)
+pub(in crate::commands) fn defer_exit() -> MutexGuard<'static, ()> {
+    EXIT_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Exits as soon as the reader of standard output is gone. A command that waits for events would otherwise notice
@@ -31,7 +31,7 @@ pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
         let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
         let polled = retry_on_intr(|| poll(&mut watched, None));
         if polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
-            let _whole = hold();
+            let _deferred = defer_exit();
             process::exit(0);
         }
     })?;
@@ -48,7 +48,7 @@ pub(in crate::commands) fn install() -> io::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         if let Some(signal) = signals.forever().next() {
-            let _whole = hold();
+            let _deferred = defer_exit();
             process::exit(128 + signal);
         }
     })?;

@@ -10,18 +10,18 @@ use rustls::pki_types::CertificateDer;
 use ureq::http::{Request, Response};
 use ureq::{Agent, AsSendBody, Body, BodyReader};
 
-use super::fault::{LinkFault, RelayRefusal};
+use super::error::{LinkError, RelayRefusal};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
-use super::stream::{EventFeed, MESSAGE_BYTES_MAX};
+use super::stream::{MESSAGE_BYTES_MAX, SseReader};
 use crate::base::text;
-use crate::commands::agent::{self, PATIENCE};
+use crate::commands::http::{self, DEFAULT_TIMEOUT};
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;
 
 /// The read timeout of a subscription. A relay sends something at least every 30 seconds.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(75);
+pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The rest of an error response is ignored.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
@@ -54,7 +54,7 @@ impl RelayLink {
             None => rustls_native_certs::load_native_certs().certs,
         };
         let tls = https::trusting(&roots);
-        let agent = agent::agent(agent::config().tls_config(tls).build(), url.socket());
+        let agent = http::agent(http::config().tls_config(tls).build(), url.socket());
         let authorization = Mutex::new(token.map(Token::authorization));
         Self { agent, url: url.clone(), authorization, token_file: None, roots }
     }
@@ -76,10 +76,10 @@ impl RelayLink {
     }
 
     /// Makes a request. If the relay refuses the token and the token file now holds another, repeats it with that one.
-    fn authorized<T>(&self, request: impl Fn(Option<&str>) -> Result<T, LinkFault>) -> Result<T, LinkFault> {
+    fn authorized<T>(&self, request: impl Fn(Option<&str>) -> Result<T, LinkError>) -> Result<T, LinkError> {
         let sent = self.authorization().clone();
         let result = request(sent.as_deref());
-        if !matches!(&result, Err(LinkFault::Refused(refusal)) if refusal.status == 401) {
+        if !matches!(&result, Err(LinkError::Refused(refusal)) if refusal.status == 401) {
             return result;
         }
         let Some(renewed) = self.read_token_file().filter(|renewed| Some(renewed) != sent.as_ref()) else {
@@ -95,37 +95,37 @@ impl RelayLink {
     }
 
     /// Sends a `GET` and returns the response body.
-    pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkFault> {
-        self.text(self.ask("GET", target, "", (), PATIENCE)?)
+    pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkError> {
+        self.text(self.ask("GET", target, "", (), DEFAULT_TIMEOUT)?)
     }
 
     /// Publishes one event or an NDJSON batch. `kind` is the media type.
-    pub(super) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkFault> {
+    pub(super) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkError> {
         self.post("/events", events, kind)
     }
 
     /// Sends a `POST` with the media type `kind` and returns the response body.
-    pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkFault> {
-        self.text(self.ask("POST", target, kind, body, PATIENCE * 6)?)
+    pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
+        self.text(self.ask("POST", target, kind, body, DEFAULT_TIMEOUT * 6)?)
     }
 
-    /// Opens an SSE stream with the read timeout `silence`.
+    /// Opens an SSE stream with the read timeout `read_timeout`.
     pub(in crate::commands) fn stream(
         &self,
         target: &str,
-        silence: Duration,
-    ) -> Result<EventFeed<BodyReader<'static>>, LinkFault> {
-        let answer = self.ask("GET", target, "", (), silence)?;
-        Ok(EventFeed::new(answer.into_body().into_reader()))
+        read_timeout: Duration,
+    ) -> Result<SseReader<BodyReader<'static>>, LinkError> {
+        let answer = self.ask("GET", target, "", (), read_timeout)?;
+        Ok(SseReader::new(answer.into_body().into_reader()))
     }
 
     /// Opens a WebSocket as a consumer.
-    pub(super) fn socket(&self) -> Result<RelaySocket, LinkFault> {
+    pub(super) fn socket(&self) -> Result<RelaySocket, LinkError> {
         self.socket_with(CONSUMER_HELLO)
     }
 
     /// Opens a WebSocket with the given `hello` frame.
-    pub(super) fn socket_with(&self, hello: &str) -> Result<RelaySocket, LinkFault> {
+    pub(super) fn socket_with(&self, hello: &str) -> Result<RelaySocket, LinkError> {
         self.authorized(|authorization| RelaySocket::connect(&self.url, &self.roots, authorization, hello))
     }
 
@@ -135,9 +135,9 @@ impl RelayLink {
         target: &str,
         kind: &str,
         body: impl AsSendBody + Copy,
-        silence: Duration,
-    ) -> Result<Response<Body>, LinkFault> {
-        self.authorized(|authorization| self.ask_as(authorization, method, target, kind, body, silence))
+        read_timeout: Duration,
+    ) -> Result<Response<Body>, LinkError> {
+        self.authorized(|authorization| self.ask_as(authorization, method, target, kind, body, read_timeout))
     }
 
     fn ask_as(
@@ -147,8 +147,8 @@ impl RelayLink {
         target: &str,
         kind: &str,
         body: impl AsSendBody,
-        silence: Duration,
-    ) -> Result<Response<Body>, LinkFault> {
+        read_timeout: Duration,
+    ) -> Result<Response<Body>, LinkError> {
         let mut request = Request::builder().method(method).uri(self.url.join(target));
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
@@ -157,8 +157,8 @@ impl RelayLink {
             // The reference relay refuses a POST without `AEP-Version`.
             request = request.header("content-type", kind).header("aep-version", "0.1");
         }
-        let request = request.body(body).map_err(|error| LinkFault::Away(error.to_string()))?;
-        let request = self.agent.configure_request(request).timeout_per_read(Some(silence)).build();
+        let request = request.body(body).map_err(|error| LinkError::Failed(error.to_string()))?;
+        let request = self.agent.configure_request(request).timeout_per_read(Some(read_timeout)).build();
         let mut answer = self.agent.run(request).map_err(|error| self.silent(&error))?;
         if answer.status().is_success() {
             return Ok(answer);
@@ -168,10 +168,10 @@ impl RelayLink {
         // After a read error, report the part that arrived.
         let _cut = answer.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
         let refusal = RelayRefusal::read(answer.status().as_u16(), &String::from_utf8_lossy(&text));
-        Err(LinkFault::Refused(RelayRefusal { retry_after: field.map(Duration::from_secs), ..refusal }))
+        Err(LinkError::Refused(RelayRefusal { retry_after: field.map(Duration::from_secs), ..refusal }))
     }
 
-    fn text(&self, mut answer: Response<Body>) -> Result<String, LinkFault> {
+    fn text(&self, mut answer: Response<Body>) -> Result<String, LinkError> {
         answer
             .body_mut()
             .with_config()
@@ -180,17 +180,17 @@ impl RelayLink {
             .map_err(|error| self.silent(&error))
     }
 
-    fn silent(&self, error: &ureq::Error) -> LinkFault {
+    fn silent(&self, error: &ureq::Error) -> LinkError {
         let why = match error {
             ureq::Error::Io(error) => error.to_string(),
             error => error.to_string(),
         };
-        LinkFault::unreachable(&self.url, &why)
+        LinkError::unreachable(&self.url, &why)
     }
 }
 
 /// Percent-encodes a query value or path segment.
-pub(in crate::commands) fn encoded(text: &str) -> String {
+pub(in crate::commands) fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.~:,".contains(&byte) {

@@ -1,17 +1,17 @@
 //! The client commands (`tail`, `pub`, `send`, `roster`, `check` and `hook`) and the simulated agents of `demo`.
 //!
 //! They use only the wire protocol in `docs/protocol-activity.md`, so they work with any AEP relay. `link.rs` and
-//! `socket.rs` connect over HTTP and WebSocket. `stream.rs` and `feed/` parse what arrives. `facts.rs` and `show.rs`
+//! `socket.rs` connect over HTTP and WebSocket. `stream.rs` and `feed/` parse what arrives. `attributes.rs` and `show.rs`
 //! format events. Each command has its own module.
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 
+mod attributes;
 mod backoff;
 mod check;
 mod compose;
 mod demo;
-mod facts;
-pub(super) mod fault;
+pub(super) mod error;
 mod feed;
 pub(super) mod hook;
 pub(super) mod interrupt;
@@ -32,20 +32,20 @@ use crate::ops::auth::Token;
 use crate::ops::config::{ClientAction, ClientCommand, Config};
 use crate::ops::relay_url::RelayUrl;
 use link::RelayLink;
-use show::Printing;
+use show::OutputFormat;
 
 /// Runs a client command and returns its exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install()?;
     let link = RelayLink::configured(&command.url, config);
-    let printing = Printing::to_stdout(command.json, command.colorless);
+    let format = OutputFormat::to_stdout(command.json, command.colorless);
     match &command.action {
-        ClientAction::Tail(wish) => tail::run(&link, wish, &config.arguments, printing, out),
+        ClientAction::Tail(args) => tail::run(&link, args, &config.arguments, format, out),
         ClientAction::Publish(publication) => {
-            publish::run(&link, publication, config.arguments.capture.as_deref(), printing, out)
+            publish::run(&link, publication, config.arguments.capture.as_deref(), format, out)
         }
-        ClientAction::Send(steering) => send::run(&link, steering, printing, out),
-        ClientAction::Roster => roster::run(&link, printing, out),
+        ClientAction::Send(steering) => send::run(&link, steering, format, out),
+        ClientAction::Roster => roster::run(&link, format, out),
         ClientAction::Check { warn, critical } => check::run(&link, [*warn, *critical], command.json, out),
     }
 }

@@ -5,21 +5,21 @@ use std::io::Write;
 
 use super::link::RelayLink;
 use super::notice;
-use super::show::Printing;
+use super::show::OutputFormat;
 use crate::commands::table::TextTable;
 use crate::wire::json::{Value, value_at};
 
 const HEAD: [&str; 4] = ["SESSION", "AGENT", "INSTANCE", "ACCEPTS"];
 
-pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
+pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let mut socket = link.socket()?;
     socket.send(r#"{"type":"roster","id":"roster"}"#)?;
-    let answer = socket.answer("roster")?;
+    let answer = socket.expect_frame("roster")?;
     let roster = value_at(&answer, 0).ok_or("the relay's list of agents is not valid JSON")?;
     let entries = || roster.member("entries").into_iter().flat_map(|entries| entries.elements());
-    let text = match printing {
-        Printing::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
-        Printing::Readable { .. } => TextTable::new(HEAD).page(entries().map(cells)),
+    let text = match format {
+        OutputFormat::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
+        OutputFormat::Readable { .. } => TextTable::new(HEAD).page(entries().map(cells)),
     };
     out.write_all(text.as_bytes())?;
     out.flush()?;

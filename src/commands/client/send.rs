@@ -4,11 +4,11 @@ use std::error::Error;
 use std::io::Write;
 use std::time::Instant;
 
+use super::attributes::EventAttributes;
 use super::compose;
-use super::facts::EventFacts;
-use super::fault::{LinkFault, RelayRefusal};
+use super::error::{LinkError, RelayRefusal};
 use super::link::RelayLink;
-use super::show::{Printing, span};
+use super::show::{OutputFormat, format_duration};
 use crate::ops::config::Steering;
 use crate::wire::json::{Kind, ObjectWriter, Value};
 
@@ -16,7 +16,7 @@ use crate::wire::json::{Kind, ObjectWriter, Value};
 pub(super) fn run(
     link: &RelayLink,
     steering: &Steering,
-    printing: Printing,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     let Steering { session, kind, attributes, wait, .. } = steering;
@@ -36,18 +36,18 @@ pub(super) fn run(
     socket.send(&command)?;
     let end = Instant::now() + *wait;
     while let Some(message) = socket.receive_until(end)? {
-        let facts = EventFacts::read(&message);
+        let attrs = EventAttributes::read(&message);
         // The command is the only request in flight, so any error frame refers to it.
-        if facts.kind == "error" {
-            return Err(LinkFault::Refused(RelayRefusal::read(0, &message)).into());
+        if attrs.kind == "error" {
+            return Err(LinkError::Refused(RelayRefusal::read(0, &message)).into());
         }
-        if facts.cause == id {
-            printing.event(out, &message, &facts)?;
+        if attrs.cause == id {
+            format.event(out, &message, &attrs)?;
             out.flush()?;
-            return Ok(u8::from(facts.kind != "control.accepted"));
+            return Ok(u8::from(attrs.kind != "control.accepted"));
         }
     }
-    let waited = span(wait.as_secs_f64() * 1000.0);
+    let waited = format_duration(wait.as_secs_f64() * 1000.0);
     Err(format!("{kind} was not acknowledged within {waited}; the agent may still act on it, so check with `tail`")
         .into())
 }

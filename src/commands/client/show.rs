@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
-use super::facts::{EventFacts, attribute_text};
+use super::attributes::{EventAttributes, attribute_text};
 use crate::commands::terminal::printable;
 use crate::wire::json::{Kind, Value, compact, has_line_break, unescape};
 
@@ -21,7 +21,7 @@ const SEVERITIES: [(&str, &str, &str); 6] = [
 
 /// The members of `data` that a summary shows, most informative first. Each row has alternative paths and a format, in
 /// which `{ms}` is a duration. `ARGS` stands for `args` and `args_redacted`, whose members each tool defines.
-const TELLING: &[(&str, &str)] = &[
+const SUMMARY_MEMBERS: &[(&str, &str)] = &[
     ("tool.name|client.name|agent_type|task.title|artifact.name|key|gen_ai.evaluation.name|name", "{}"),
     ("ARGS.command|ARGS.cmd|ARGS.file_path|ARGS.pattern|ARGS.path|ARGS.url|ARGS.query|ARGS", "{}"),
     ("prompt|message|summary|query|comment|label|cwd|text|content|title", "{}"),
@@ -43,27 +43,27 @@ const TELLING: &[(&str, &str)] = &[
 ];
 
 /// The most members in a summary, and the most characters of each.
-const TOLD_MAX: usize = 4;
+const SUMMARY_PARTS_MAX: usize = 4;
 const CHARS_MAX: usize = 300;
 
 const QUESTION: &str = "attention.requested";
 
 /// How events are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum Printing {
+pub(in crate::commands) enum OutputFormat {
     /// One line of JSON per event.
     Json,
     /// A text summary.
     Readable { is_colored: bool },
 }
 
-impl Printing {
+impl OutputFormat {
     /// Chooses text if standard output is a terminal, unless `json` is set.
     pub(in crate::commands) fn to_stdout(json: bool, colorless: bool) -> Self {
         if json || !io::stdout().is_terminal() { Self::Json } else { Self::Readable { is_colored: !colorless } }
     }
 
-    pub(super) fn event(self, out: &mut dyn Write, text: &str, facts: &EventFacts<'_>) -> io::Result<()> {
+    pub(super) fn event(self, out: &mut dyn Write, text: &str, attrs: &EventAttributes<'_>) -> io::Result<()> {
         let Self::Readable { is_colored } = self else {
             if !has_line_break(text.as_bytes()) {
                 return out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n"));
@@ -73,24 +73,24 @@ impl Printing {
             line.push(b'\n');
             return out.write_all(&line);
         };
-        let severity = SEVERITIES.iter().find(|(name, ..)| *name == facts.severity).unwrap_or(&SEVERITIES[1]);
+        let severity = SEVERITIES.iter().find(|(name, ..)| *name == attrs.severity).unwrap_or(&SEVERITIES[1]);
         let (_, sign, color) = severity;
         let paint = |color: &str, text: &str| {
             if is_colored { format!("\u{1b}[{color}m{text}\u{1b}[0m") } else { text.to_owned() }
         };
-        let [agent, kind, session] = [&facts.agent, &facts.kind, &facts.session].map(|text| printable(text));
+        let [agent, kind, session] = [&attrs.agent, &attrs.kind, &attrs.session].map(|text| printable(text));
         let what = paint(color, &format!("{sign} {kind:<22}"));
-        let line = format!("{} {agent:<10} {what} {}", paint("2", clock(&facts.time)), says(facts));
+        let line = format!("{} {agent:<10} {what} {}", paint("2", clock(&attrs.time)), summary(attrs));
         writeln!(out, "{}  {}", line.trim_end(), paint("2", &session))?;
-        if facts.kind == QUESTION { question(out, facts) } else { Ok(()) }
+        if attrs.kind == QUESTION { question(out, attrs) } else { Ok(()) }
     }
 }
 
 /// Prints what is needed to answer a question with `send`: its id, and its options or form fields.
-fn question(out: &mut dyn Write, facts: &EventFacts<'_>) -> io::Result<()> {
+fn question(out: &mut dyn Write, attrs: &EventAttributes<'_>) -> io::Result<()> {
     let mut line = |text: String| writeln!(out, "{:9}{}", "", printable(&text));
-    line(format!("question id: {}", facts.id))?;
-    let Some(data) = facts.data else { return Ok(()) };
+    line(format!("question id: {}", attrs.id))?;
+    let Some(data) = attrs.data else { return Ok(()) };
     if let Some(context) = data.present("context") {
         line(format!("context: {}", context.text))?;
     }
@@ -128,11 +128,11 @@ fn clock(time: &str) -> &str {
 }
 
 /// Summarizes an event's payload. A question is never shortened, because the reader may approve what it says.
-pub(super) fn says(facts: &EventFacts<'_>) -> String {
+pub(super) fn summary(attrs: &EventAttributes<'_>) -> String {
     let data =
-        facts.data.filter(|data| data.text != "null" && (data.kind != Kind::Object || data.members().next().is_some()));
-    let mut told: Vec<String> = Vec::new();
-    for (paths, wording) in TELLING {
+        attrs.data.filter(|data| data.text != "null" && (data.kind != Kind::Object || data.members().next().is_some()));
+    let mut parts: Vec<String> = Vec::new();
+    for (paths, wording) in SUMMARY_MEMBERS {
         let found = |path: &str| match path.strip_prefix("ARGS") {
             Some(rest) => {
                 let arguments = data?.member("args").or_else(|| data?.member("args_redacted"))?;
@@ -142,21 +142,21 @@ pub(super) fn says(facts: &EventFacts<'_>) -> String {
         };
         let Some(value) = paths.split('|').find_map(found) else { continue };
         let text = value.string().unwrap_or_else(|| value.text.into());
-        if text.is_empty() || told.len() == TOLD_MAX {
+        if text.is_empty() || parts.len() == SUMMARY_PARTS_MAX {
             continue;
         }
-        let shown = if facts.kind == QUESTION { Cow::from(&*text) } else { cut(&text) };
-        told.push(wording.replace("{ms}", &span(text.parse().unwrap_or(0.0))).replace("{}", &shown));
+        let shown = if attrs.kind == QUESTION { Cow::from(&*text) } else { truncate(&text) };
+        parts.push(wording.replace("{ms}", &format_duration(text.parse().unwrap_or(0.0))).replace("{}", &shown));
     }
     let words = match data {
-        Some(data) if told.is_empty() => cut(data.text),
-        _ if !told.is_empty() => told.join(" · ").into(),
-        _ => (&*facts.about).into(),
+        Some(data) if parts.is_empty() => truncate(data.text),
+        _ if !parts.is_empty() => parts.join(" · ").into(),
+        _ => (&*attrs.about).into(),
     };
     printable(&words).into_owned()
 }
 
-fn cut(text: &str) -> Cow<'_, str> {
+fn truncate(text: &str) -> Cow<'_, str> {
     match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]).into(),
         None => text.into(),
@@ -175,7 +175,7 @@ fn member<'a>(of: Value<'a>, path: &str) -> Option<Value<'a>> {
 }
 
 /// Formats milliseconds in a suitable unit.
-pub(in crate::commands) fn span(ms: f64) -> String {
+pub(in crate::commands) fn format_duration(ms: f64) -> String {
     let seconds = ms / 1000.0;
     match seconds {
         ..1.0 => format!("{ms:.0} ms"),
@@ -192,12 +192,12 @@ mod tests {
 
     fn line(event: &str, is_colored: bool) -> String {
         let mut out = Vec::new();
-        Printing::Readable { is_colored }.event(&mut out, event, &EventFacts::read(event)).unwrap();
+        OutputFormat::Readable { is_colored }.event(&mut out, event, &EventAttributes::read(event)).unwrap();
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn an_event_is_a_line_with_what_it_says() {
+    fn an_event_is_summarized_on_one_line() {
         let event = |rest: &str| format!(r#"{{"time":"2026-01-01T12:00:02Z","agent":"coder","session":"s1",{rest}}}"#);
         for (rest, expected) in [
             (
@@ -249,17 +249,18 @@ mod tests {
         let is_defined = |path: &str| {
             schemas.iter().filter_map(|text| crate::wire::json::value_at(text, 0)).any(|schema| defines(schema, path))
         };
-        let paths = TELLING.iter().flat_map(|(paths, _)| paths.split('|')).filter(|path| !path.starts_with("ARGS"));
+        let paths =
+            SUMMARY_MEMBERS.iter().flat_map(|(paths, _)| paths.split('|')).filter(|path| !path.starts_with("ARGS"));
         let missing: Vec<&str> = paths.chain(["args", "args_redacted"]).filter(|path| !is_defined(path)).collect();
         // These are for `message.*` and vendor types, which have no schema.
         assert_eq!(missing, ["text", "content", "title"]);
     }
 
     #[test]
-    fn a_program_gets_one_line_each() {
+    fn json_output_has_one_line_per_event() {
         let mut out = Vec::new();
         for text in ["{\"a\": 1.50}", "{\n  \"a\": 1.50\n}"] {
-            Printing::Json.event(&mut out, text, &EventFacts::default()).unwrap();
+            OutputFormat::Json.event(&mut out, text, &EventAttributes::default()).unwrap();
         }
         assert_eq!(String::from_utf8(out).unwrap(), "{\"a\": 1.50}\n{\"a\":1.50}\n");
     }

@@ -11,37 +11,37 @@ const READ_BYTES: usize = 256 << 10;
 
 /// A buffered reader of SSE messages.
 #[derive(Debug)]
-pub(in crate::commands) struct EventFeed<R> {
+pub(in crate::commands) struct SseReader<R> {
     body: R,
     bytes: Vec<u8>,
     /// Where the next message begins.
     begin: usize,
     /// Where the search for the message's end continues.
-    looked: usize,
+    scanned: usize,
 }
 
-impl<R: Read> EventFeed<R> {
+impl<R: Read> SseReader<R> {
     pub(super) fn new(body: R) -> Self {
-        Self { body, bytes: Vec::new(), begin: 0, looked: 0 }
+        Self { body, bytes: Vec::new(), begin: 0, scanned: 0 }
     }
 
     /// Returns the next complete message in the buffer, including its final blank line.
     pub(in crate::commands) fn message(&mut self) -> Option<&[u8]> {
         loop {
-            let end = self.looked + memchr(b'\n', &self.bytes[self.looked..])? + 1;
-            let behind = &self.bytes[end..];
-            let blank = match behind {
+            let end = self.scanned + memchr(b'\n', &self.bytes[self.scanned..])? + 1;
+            let rest = &self.bytes[end..];
+            let blank = match rest {
                 [b'\n', ..] => 1,
                 [b'\r', b'\n', ..] => 2,
                 // More input is needed to tell whether a blank line follows.
                 [] | [b'\r'] => return None,
                 _ => {
-                    self.looked = end;
+                    self.scanned = end;
                     continue;
                 }
             };
             let message = self.begin..end + blank;
-            (self.begin, self.looked) = (message.end, message.end);
+            (self.begin, self.scanned) = (message.end, message.end);
             return Some(&self.bytes[message]);
         }
     }
@@ -49,7 +49,7 @@ impl<R: Read> EventFeed<R> {
     /// Blocks until more input arrives. Returns false at the end of the stream.
     pub(in crate::commands) fn read(&mut self) -> io::Result<bool> {
         self.bytes.drain(..self.begin);
-        self.looked -= self.begin;
+        self.scanned -= self.begin;
         self.begin = 0;
         let held = self.bytes.len();
         if held > MESSAGE_BYTES_MAX {
@@ -83,7 +83,7 @@ mod tests {
     fn messages_are_whole_however_they_arrive() {
         let whole = b": open\n\nid: s:0:1\ndata: {}\n\ndata: 1\r\ndata: 2\r\n\r\n: cut";
         for at_once in 1..=whole.len() {
-            let mut feed = EventFeed::new(Slow(whole, at_once));
+            let mut feed = SseReader::new(Slow(whole, at_once));
             let mut found = Vec::new();
             while feed.read().unwrap() {
                 while let Some(message) = feed.message() {

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use super::{LetterFilter, LetterKeeper};
+use super::{DeadLetterSource, LetterFilter};
 use crate::sessions::admin::lists::{self, LIST_BYTES_MAX};
 use crate::store::{DeadLetterRow, Edit, Found, OpenStore, Question, SessionLetters, StoreQuery};
 
@@ -20,7 +20,7 @@ impl StoredLetters {
     }
 }
 
-impl LetterKeeper for StoredLetters {
+impl DeadLetterSource for StoredLetters {
     fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
         let (tenant, after) = (filter.tenant.map(str::to_owned), after.to_owned());
         let (limit, bytes_max) = (usize::try_from(limit)?, LIST_BYTES_MAX);

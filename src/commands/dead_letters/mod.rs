@@ -43,7 +43,7 @@ struct LetterFilter<'a> {
 }
 
 /// A running relay, or its database.
-trait LetterKeeper {
+trait DeadLetterSource {
     /// Returns up to `limit` records with ids above `after`, in the format of `GET /aep/api/dlq`.
     fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>>;
 
@@ -54,7 +54,7 @@ trait LetterKeeper {
 }
 
 pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let mut keeper: Box<dyn LetterKeeper> = match OpenStore::existing(&config.data_dir) {
+    let mut source: Box<dyn DeadLetterSource> = match OpenStore::existing(&config.data_dir) {
         Ok(store) => Box::new(StoredLetters(store)),
         Err(StoreError::Locked(_, address)) if !address.is_empty() => {
             Box::new(RunningRelay::new(&address, config.token.as_ref()))
@@ -66,29 +66,29 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
             let shown = if *json { None } else { Some(TextTable::new(LETTER_HEAD)) };
             let filter =
                 LetterFilter { tenant: tenant.as_deref(), session: config.arguments.listed_session.as_deref() };
-            list(&*keeper, filter, limit.unwrap_or(u64::MAX), shown, out)
+            list(&*source, filter, limit.unwrap_or(u64::MAX), shown, out)
         }
-        DeadLetterCommand::Show(id) => show(&*keeper, id, out),
-        DeadLetterCommand::Redrive(id) => keeper.redrive(id, false),
-        DeadLetterCommand::RedriveToAll(id) => keeper.redrive(id, true),
+        DeadLetterCommand::Show(id) => show(&*source, id, out),
+        DeadLetterCommand::Redrive(id) => source.redrive(id, false),
+        DeadLetterCommand::RedriveToAll(id) => source.redrive(id, true),
         DeadLetterCommand::RedriveSession { session, tenant, to_all } => {
-            let ids = ids_of(&*keeper, session, tenant.as_deref())?;
-            apply_to_each(&ids, "redriven", out, |id| keeper.redrive(id, *to_all))
+            let ids = ids_of(&*source, session, tenant.as_deref())?;
+            apply_to_each(&ids, "redriven", out, |id| source.redrive(id, *to_all))
         }
         DeadLetterCommand::DropSession { session, tenant } => {
-            let ids = ids_of(&*keeper, session, tenant.as_deref())?;
-            apply_to_each(&ids, "dropped", out, |id| keeper.delete(id))
+            let ids = ids_of(&*source, session, tenant.as_deref())?;
+            apply_to_each(&ids, "dropped", out, |id| source.delete(id))
         }
-        DeadLetterCommand::Drop(id) => keeper.delete(id),
+        DeadLetterCommand::Drop(id) => source.delete(id),
     }
 }
 
 /// Collects the ids of a session's dead letters. A redriven event may fail again, so the list is fixed beforehand.
-fn ids_of(keeper: &dyn LetterKeeper, session: &str, tenant: Option<&str>) -> Result<Vec<String>, Box<dyn Error>> {
+fn ids_of(source: &dyn DeadLetterSource, session: &str, tenant: Option<&str>) -> Result<Vec<String>, Box<dyn Error>> {
     let text = |value: Value<'_>, name: &str| Some(value.member(name)?.string()?.into_owned());
     let (mut ids, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
-        let page = keeper.page(LetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
+        let page = source.page(LetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
         let page = object(&page)?;
         let records = page.member("records").into_iter().flat_map(|list| list.elements());
         // An older relay ignores the session filter.
@@ -126,7 +126,7 @@ fn apply_to_each(
 
 /// Prints up to `limit` records, in `table` or else as JSON lines.
 fn list(
-    keeper: &dyn LetterKeeper,
+    source: &dyn DeadLetterSource,
     filter: LetterFilter<'_>,
     mut limit: u64,
     mut table: Option<LetterTable>,
@@ -134,7 +134,7 @@ fn list(
 ) -> Result<(), Box<dyn Error>> {
     let mut after = String::new();
     while limit > 0 {
-        let page = keeper.page(filter, &after, limit.min(PAGE_RECORDS_MAX))?;
+        let page = source.page(filter, &after, limit.min(PAGE_RECORDS_MAX))?;
         let page = object(&page)?;
         let records: Vec<Value<'_>> = page.member("records").into_iter().flat_map(|list| list.elements()).collect();
         let text = match &mut table {
@@ -167,13 +167,13 @@ fn cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
     ]
 }
 
-fn show(keeper: &dyn LetterKeeper, id: &str, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+fn show(source: &dyn DeadLetterSource, id: &str, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     // All ids have the same length, so the record is the first after `id` with its last character decremented.
     let mut before = id.to_owned();
     if let Some(last) = before.pop() {
         before.extend((char::MIN..last).next_back());
     }
-    let page = keeper.page(LetterFilter::default(), &before, 1)?;
+    let page = source.page(LetterFilter::default(), &before, 1)?;
     let record = object(&page)?.member("records").and_then(|records| records.elements().next());
     let record = record.filter(|record| record.member("id").and_then(Value::string).is_some_and(|found| found == id));
     writeln!(out, "{}", record.ok_or("no such dead letter")?.text)?;
@@ -193,13 +193,13 @@ mod tests {
     /// Serves these ids in pages of two.
     struct Letters(&'static [&'static str]);
 
-    impl LetterKeeper for Letters {
+    impl DeadLetterSource for Letters {
         fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
             assert!(filter.tenant.is_none() && (1..=PAGE_RECORDS_MAX).contains(&limit));
-            let mut behind = self.0.iter().filter(|id| **id > after);
-            let page: Vec<&&str> = behind.by_ref().take(usize::try_from(limit.min(2))?).collect();
+            let mut rest = self.0.iter().filter(|id| **id > after);
+            let page: Vec<&&str> = rest.by_ref().take(usize::try_from(limit.min(2))?).collect();
             let records: Vec<String> = page.iter().map(|id| format!("{{\"id\":\"{id}\"}}")).collect();
-            let next = behind.next().and(page.last()).map(|last| format!(",\"next\":\"{last}\"")).unwrap_or_default();
+            let next = rest.next().and(page.last()).map(|last| format!(",\"next\":\"{last}\"")).unwrap_or_default();
             Ok(format!("{{\"records\":[{}]{next}}}", records.join(",")).into_bytes())
         }
 
@@ -215,7 +215,7 @@ mod tests {
     const LETTERS: Letters = Letters(&["dl_09", "dl_0a", "dl_0b", "dl_10", "dl_1f"]);
 
     #[test]
-    fn a_list_goes_on_to_its_end_or_its_limit() {
+    fn list_reads_pages_until_the_end_or_the_limit() {
         let listed = |letters: &Letters, limit| {
             let mut out = Vec::new();
             list(letters, LetterFilter::default(), limit, None, &mut out).unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_shown_by_its_id_and_no_other() {
+    fn show_needs_the_exact_id() {
         let shown = |id: &str| {
             let mut out = Vec::new();
             show(&LETTERS, id, &mut out).map(|()| String::from_utf8(out).unwrap()).map_err(|error| error.to_string())

@@ -5,8 +5,8 @@ use std::error::Error;
 use ureq::Agent;
 use ureq::http::Request;
 
-use super::{LetterFilter, LetterKeeper, LetterRefused};
-use crate::commands::agent;
+use super::{DeadLetterSource, LetterFilter, LetterRefused};
+use crate::commands::http;
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
@@ -23,8 +23,8 @@ impl RunningRelay {
     pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
         let secure = address.strip_prefix("https://");
         let url = RelayUrl::of_listener(secure.unwrap_or(address)).with_tls(secure.is_some());
-        let tls = secure.map(agent::tls_for_lock_holder).unwrap_or_default();
-        let agent = agent::agent(agent::config().tls_config(tls).build(), url.socket());
+        let tls = secure.map(http::tls_for_lock_holder).unwrap_or_default();
+        let agent = http::agent(http::config().tls_config(tls).build(), url.socket());
         Self { agent, url, authorization: token.map(Token::authorization).unwrap_or_default() }
     }
 
@@ -47,12 +47,12 @@ impl RunningRelay {
     }
 }
 
-impl LetterKeeper for RunningRelay {
+impl DeadLetterSource for RunningRelay {
     fn page(&self, filter: LetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
-        let parameter = |name, value: Option<&str>| value.map(|value| format!("&{name}={}", encoded(value)));
+        let parameter = |name, value: Option<&str>| value.map(|value| format!("&{name}={}", percent_encode(value)));
         let tenant = parameter("tenant_id", filter.tenant).unwrap_or_default();
         let session = parameter("session_id", filter.session).unwrap_or_default();
-        self.ask("GET", &format!("?limit={limit}&after={}{tenant}{session}", encoded(after)))
+        self.ask("GET", &format!("?limit={limit}&after={}{tenant}{session}", percent_encode(after)))
     }
 
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>> {
@@ -66,6 +66,6 @@ impl LetterKeeper for RunningRelay {
 }
 
 /// Percent-encodes a query value.
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }

@@ -3,9 +3,9 @@
 use std::error::Error;
 use std::io::Write;
 
-use crate::commands::client::link::{RelayLink, encoded};
+use crate::commands::client::link::{RelayLink, percent_encode};
 use crate::commands::client::notice;
-use crate::commands::client::show::{Printing, span};
+use crate::commands::client::show::{OutputFormat, format_duration};
 use crate::commands::table::TextTable;
 use crate::ops::config::EntrySelection;
 use crate::wire::json::{Kind, Value, value_at};
@@ -53,18 +53,19 @@ pub(super) fn list<const N: usize>(
     link: &RelayLink,
     list: &EntryList<N>,
     selection: &EntrySelection,
-    printing: Printing,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
-    let which: String = selection.which.iter().map(|(name, value)| format!("&{name}={}", encoded(value))).collect();
+    let which: String =
+        selection.which.iter().map(|(name, value)| format!("&{name}={}", percent_encode(value))).collect();
     let (mut table, mut left, mut after) = (list.table(), selection.limit.unwrap_or(u64::MAX), String::new());
     loop {
         let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
         let page = value_at(&answer, 0)
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
-        let text = match printing {
-            Printing::Json => list.entries(page).map(|entry| format!("{}\n", entry.text)).collect(),
-            Printing::Readable { .. } => table.page(list.entries(page).map(|entry| list.cells(entry))),
+        let text = match format {
+            OutputFormat::Json => list.entries(page).map(|entry| format!("{}\n", entry.text)).collect(),
+            OutputFormat::Readable { .. } => table.page(list.entries(page).map(|entry| list.cells(entry))),
         };
         out.write_all(text.as_bytes())?;
         out.flush()?;
@@ -73,7 +74,7 @@ pub(super) fn list<const N: usize>(
         }
         left = left.saturating_sub(list.entries(page).count() as u64);
         match page.member("next").and_then(Value::string) {
-            Some(next) if left > 0 => after = format!("&after={}", encoded(&next)),
+            Some(next) if left > 0 => after = format!("&after={}", percent_encode(&next)),
             _ => return Ok(()),
         }
     }
@@ -92,8 +93,8 @@ pub(super) fn cell(of: Value<'_>, name: &str) -> String {
 pub(super) fn amount(name: &str, number: f64) -> String {
     match name {
         name if name.contains("bytes") => size(number),
-        name if name.ends_with("_ms") => span(number),
-        name if name.ends_with("_s") => span(number * 1000.0),
+        name if name.ends_with("_ms") => format_duration(number),
+        name if name.ends_with("_s") => format_duration(number * 1000.0),
         _ => number.to_string(),
     }
 }

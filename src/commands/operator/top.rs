@@ -4,10 +4,10 @@ use std::error::Error;
 use std::io::Write;
 
 use super::entries::{CONNECTIONS, amount, cell};
-use crate::commands::agent::PATIENCE;
 use crate::commands::client::interrupt;
 use crate::commands::client::link::RelayLink;
-use crate::commands::client::show::Printing;
+use crate::commands::client::show::OutputFormat;
+use crate::commands::http::DEFAULT_TIMEOUT;
 use crate::commands::table::TextTable;
 use crate::commands::terminal::printable;
 use crate::wire::json::{Value, value_at};
@@ -27,16 +27,16 @@ const CORES_IN_LINE: usize = 4;
 const BAR: usize = 10;
 
 /// Shows live statistics until the relay stops or the output is closed.
-pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
-    let mut seconds = link.stream("/live", PATIENCE)?;
+    let mut seconds = link.stream("/live", DEFAULT_TIMEOUT)?;
     while seconds.read().map_err(|error| format!("the connection failed: {error}"))? {
         let mut newest = None;
         while let Some(message) = seconds.message() {
             // Skip other messages, such as the initial history.
             let Some(second) = message.strip_prefix(b"event: second\ndata: ") else { continue };
             let second = String::from_utf8_lossy(second.trim_ascii_end()).into_owned();
-            if printing == Printing::Json {
+            if format == OutputFormat::Json {
                 writeln!(out, "{second}")?;
                 out.flush()?;
             } else {
@@ -44,10 +44,10 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
             }
         }
         let Some(second) = newest.as_ref().and_then(|second| value_at(second, 0)) else { continue };
-        let screen = format!("{}\n{}", screen(second), behind(link));
+        let screen = format!("{}\n{}", screen(second), lagging_table(link));
         let lines: String = screen.lines().map(|line| format!("{}\u{1b}[K\n", printable(line))).collect();
         // Draw from the top without line wrapping, and clear the rest of the screen.
-        let _whole = interrupt::hold();
+        let _deferred = interrupt::defer_exit();
         write!(out, "\u{1b}[H\u{1b}[?7l{lines}\u{1b}[J\u{1b}[?7h")?;
         out.flush()?;
     }
@@ -55,8 +55,8 @@ pub(super) fn run(link: &RelayLink, printing: Printing, out: &mut dyn Write) -> 
 }
 
 /// Returns a table of the connections with the largest queues, or the error.
-fn behind(link: &RelayLink) -> String {
-    let answer = link.get("/connections?sort=queue&limit=10").map_err(|fault| fault.to_string());
+fn lagging_table(link: &RelayLink) -> String {
+    let answer = link.get("/connections?sort=queue&limit=10").map_err(|error| error.to_string());
     let rows = |answer| CONNECTIONS.entries(answer).map(|entry| CONNECTIONS.cells(entry)).collect::<Vec<_>>();
     match answer.as_ref().map(|answer| value_at(answer, 0).map(rows).unwrap_or_default()) {
         Ok(rows) if rows.is_empty() => "no connection has queued data".to_owned(),
@@ -75,21 +75,21 @@ fn screen(second: Value<'_>) -> String {
     let cores = elements("cores").enumerate().map(|(index, core)| {
         let busy = core.member("busy_percent").and_then(|busy| busy.text.parse().ok()).unwrap_or(0).min(100);
         let full = (busy * BAR).div_ceil(100);
-        let says = if hanging.contains(&&*index.to_string()) { "stuck".to_owned() } else { format!("{busy:>3} %") };
+        let load = if hanging.contains(&&*index.to_string()) { "stuck".to_owned() } else { format!("{busy:>3} %") };
         let end = if (index + 1) % CORES_IN_LINE == 0 { "\n" } else { "   " };
-        format!("core {index:<2} {}{} {says}{end}", "█".repeat(full), "░".repeat(BAR - full))
+        format!("core {index:<2} {}{} {load}{end}", "█".repeat(full), "░".repeat(BAR - full))
     });
     let cores: String = cores.collect();
-    let mut bounds = elements("budget").filter_map(bound).peekable();
-    let bounds = match bounds.peek() {
-        Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).page(bounds),
+    let mut limits = elements("budget").filter_map(limit_row).peekable();
+    let limits = match limits.peek() {
+        Some(_) => TextTable::new(["LIMIT", "USED", "MAX", ""]).page(limits),
         None => "no limit is more than half used\n".to_owned(),
     };
-    format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{bounds}", cell(second, "phase"), cores.trim_end())
+    format!("{}, {ready}{kinds}\n{rates}\n\n{}\n\n{limits}", cell(second, "phase"), cores.trim_end())
 }
 
 /// Returns the table row of a limit that is more than half used.
-fn bound(row: Value<'_>) -> Option<[String; 4]> {
+fn limit_row(row: Value<'_>) -> Option<[String; 4]> {
     let number = |name| row.member(name)?.text.parse::<f64>().ok();
     let (used, max, what) = (number("used")?, number("max")?, cell(row, "what"));
     let percent = 100.0 * used / max;
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_is_one_screen() {
+    fn one_sample_is_rendered_as_a_screen() {
         let second = r#"{"events_in":7,"deliveries":21,"bytes_in":2048,"bytes_out":3145728,"dropped":0,"cut":1,
             "connections":{"http":1,"sse":3},"cores":[{"busy_percent":71},{"busy_percent":0}],"hanging":[1],
             "budget":[{"what":"max-sessions","used":3,"max":4},{"what":"buffer-bytes","used":1,"max":2}],

@@ -46,8 +46,8 @@ pub enum AccountCommand {
 }
 
 impl AccountCommand {
-    pub(super) fn read(noun: &str, verb: &str, mut written: ArgMatches) -> Option<Self> {
-        let mut operand = |name| written.remove_one::<String>(name);
+    pub(super) fn read(noun: &str, verb: &str, mut args: ArgMatches) -> Option<Self> {
+        let mut operand = |name| args.remove_one::<String>(name);
         Some(match (noun, verb) {
             ("account", "add") => Self::Add(operand("name")?),
             ("account", "list") => Self::List,
@@ -60,8 +60,8 @@ impl AccountCommand {
             ("device", "list") => Self::ListDevices(operand("name")?),
             (_, "issue") => {
                 let account = operand("name")?;
-                let scopes = if noun == "key" { Some(written.remove_many("scopes")?.collect()) } else { None };
-                match (written.remove_one("expires-in"), scopes) {
+                let scopes = if noun == "key" { Some(args.remove_many("scopes")?.collect()) } else { None };
+                match (args.remove_one("expires-in"), scopes) {
                     (Some(lifetime), scopes) => Self::IssueExpiring { account, scopes, lifetime },
                     (None, Some(scopes)) => Self::IssueKey { account, scopes },
                     (None, None) => Self::IssueToken(account),

@@ -22,9 +22,9 @@ pub struct AdminSettings {
 }
 
 const ADDRESS_ACCEPTED: &str = "PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH";
-const CONNECTIONS_MAX: usize = 64;
+const CONNECTIONS_DEFAULT: usize = 64;
 /// The highest allowed setting. These connections share the relay's descriptor limit.
-const CONNECTIONS_MOST: usize = 256;
+const CONNECTIONS_MAX: usize = 256;
 const CAPTURES: [&str; 4] = ["none", "metadata", "redacted", "full"];
 
 /// Returns the listener's settings if it is enabled, the admin token and the token's source. The admin port and token
@@ -40,7 +40,7 @@ pub(super) fn resolve(
     let capture = settings.parsed("admin-capture", "none, metadata, redacted or full", |text| {
         CAPTURES.into_iter().find(|capture| capture.eq_ignore_ascii_case(text))
     })?;
-    let connections_max = settings.count("admin-connections", CONNECTIONS_MAX, 1..=CONNECTIONS_MOST)?;
+    let connections_max = settings.count("admin-connections", CONNECTIONS_DEFAULT, 1..=CONNECTIONS_MAX)?;
     let Some(address) = address else { return Ok((None, token, source)) };
     if let ListenAddress::Inet(address) = &address
         && address.port() != 0

@@ -130,36 +130,34 @@ pub struct Steering {
 
 impl ClientCommand {
     /// Returns `None` if `name` is not a client subcommand.
-    pub(super) fn read(name: &str, written: &mut ArgMatches) -> Option<Self> {
+    pub(super) fn read(name: &str, args: &mut ArgMatches) -> Option<Self> {
         let action = match name {
-            "tail" => ClientAction::Tail(tail_wish(written)),
-            "pub" => ClientAction::Publish(publication(written)),
+            "tail" => ClientAction::Tail(tail_args(args)),
+            "pub" => ClientAction::Publish(publication(args)),
             "send" => ClientAction::Send(Steering {
-                session: written.remove_one("session")?,
-                kind: written.remove_one("type")?,
-                attributes: attributes(written, &["run", "subject", "cause"]),
-                data: written.remove_one("data").or_else(|| answer(written)),
-                wait: written.remove_one("wait")?,
+                session: args.remove_one("session")?,
+                kind: args.remove_one("type")?,
+                attributes: attributes(args, &["run", "subject", "cause"]),
+                data: args.remove_one("data").or_else(|| answer(args)),
+                wait: args.remove_one("wait")?,
             }),
             "roster" => ClientAction::Roster,
-            "check" => {
-                ClientAction::Check { warn: written.remove_one("warn"), critical: written.remove_one("critical") }
-            }
+            "check" => ClientAction::Check { warn: args.remove_one("warn"), critical: args.remove_one("critical") },
             _ => return None,
         };
-        let (json, colorless) = (written.get_flag("json"), written.get_flag("no-color"));
-        let url_flag = if name == "check" { written.remove_one("url-flag") } else { None };
-        Some(Self { url: url_flag.or_else(|| written.remove_one("url"))?, json, colorless, action })
+        let (json, colorless) = (args.get_flag("json"), args.get_flag("no-color"));
+        let url_flag = if name == "check" { args.remove_one("url-flag") } else { None };
+        Some(Self { url: url_flag.or_else(|| args.remove_one("url"))?, json, colorless, action })
     }
 }
 
 /// Refuses combinations of arguments in which one would be ignored, where clap cannot express the rule.
 pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
-    let Some((name, written)) = matches.subcommand() else { return Ok(()) };
-    let has = |id: &str| written.value_source(id) == Some(ValueSource::CommandLine);
-    let from = || written.get_many::<TailFrom>("from").into_iter().flatten();
+    let Some((name, args)) = matches.subcommand() else { return Ok(()) };
+    let has = |id: &str| args.value_source(id) == Some(ValueSource::CommandLine);
+    let from = || args.get_many::<TailFrom>("from").into_iter().flatten();
     let is_position = |from: &TailFrom| matches!(from, TailFrom::Positions(_));
-    let is_answer = || written.get_one::<String>("type").is_some_and(|kind| kind == RESPOND);
+    let is_answer = || args.get_one::<String>("type").is_some_and(|kind| kind == RESPOND);
     let conflict = match name {
         "check" if has("url") && has("url-flag") => "the URL is given twice; use either --url or the argument",
         "tail" if from().any(is_position) && !from().all(is_position) => {
@@ -172,12 +170,12 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
 }
 
 /// Builds the payload of an answer from `--option` and `--text`, if either is given.
-fn answer(written: &mut ArgMatches) -> Option<String> {
+fn answer(args: &mut ArgMatches) -> Option<String> {
     #[derive(Serialize)]
     struct Payload {
         answer: BTreeMap<&'static str, String>,
     }
-    let payload = Payload { answer: attributes(written, &["option", "text"]).into_iter().collect() };
+    let payload = Payload { answer: attributes(args, &["option", "text"]).into_iter().collect() };
     simd_json::to_string(&payload).ok().filter(|_| !payload.answer.is_empty())
 }
 
@@ -189,13 +187,13 @@ fn command_type(text: &str) -> Result<String, &'static str> {
     kind.ok_or("expected cancel, pause, resume, respond or x.VENDOR.control.NAME; use `pub` for other events")
 }
 
-fn tail_wish(written: &mut ArgMatches) -> TailWish {
+fn tail_args(args: &mut ArgMatches) -> TailWish {
     let having = ["session", "type", "agent"].into_iter().filter_map(|name| {
-        let values = written.remove_many(name)?.collect();
+        let values = args.remove_many(name)?.collect();
         Some((name, values))
     });
     let having = having.collect();
-    let from: Vec<TailFrom> = written.remove_many("from").into_iter().flatten().collect();
+    let from: Vec<TailFrom> = args.remove_many("from").into_iter().flatten().collect();
     let positions = from.iter().filter_map(|from| match from {
         TailFrom::Positions(positions) => Some(positions.clone()),
         TailFrom::Latest | TailFrom::All => None,
@@ -203,35 +201,35 @@ fn tail_wish(written: &mut ArgMatches) -> TailWish {
     let positions: Vec<_> = positions.flatten().collect();
     TailWish {
         having,
-        severity: written.remove_one("severity"),
-        filter: written.remove_one("filter"),
+        severity: args.remove_one("severity"),
+        filter: args.remove_one("filter"),
         from: match from.into_iter().next_back() {
             Some(TailFrom::Positions(_)) => TailFrom::Positions(positions),
             other => other.unwrap_or(TailFrom::Latest),
         },
-        capture: written.remove_one("capture"),
-        ws: written.get_flag("ws"),
-        count: written.remove_one("count"),
-        positions: written.remove_one("positions"),
-        raw: written.get_flag("raw"),
+        capture: args.remove_one("capture"),
+        ws: args.get_flag("ws"),
+        count: args.remove_one("count"),
+        positions: args.remove_one("positions"),
+        raw: args.get_flag("raw"),
     }
 }
 
-fn publication(written: &mut ArgMatches) -> Publication {
-    let Some(kind) = written.remove_one("type") else {
-        let file = written.remove_one::<PathBuf>("file").filter(|file| file.as_os_str() != "-");
-        return Publication::Lines { file, rate: written.remove_one("rate") };
+fn publication(args: &mut ArgMatches) -> Publication {
+    let Some(kind) = args.remove_one("type") else {
+        let file = args.remove_one::<PathBuf>("file").filter(|file| file.as_os_str() != "-");
+        return Publication::Lines { file, rate: args.remove_one("rate") };
     };
     Publication::Event {
         kind,
-        agent: written.remove_one("agent").unwrap_or_else(|| "aep-relay".to_owned()),
-        attributes: attributes(written, &["session", "severity"]),
-        data: written.remove_one("data"),
+        agent: args.remove_one("agent").unwrap_or_else(|| "aep-relay".to_owned()),
+        attributes: attributes(args, &["session", "severity"]),
+        data: args.remove_one("data"),
     }
 }
 
-pub(super) fn attributes(written: &mut ArgMatches, names: &[&'static str]) -> Vec<(&'static str, String)> {
-    names.iter().filter_map(|name| Some((*name, written.remove_one(name)?))).collect()
+pub(super) fn attributes(args: &mut ArgMatches, names: &[&'static str]) -> Vec<(&'static str, String)> {
+    names.iter().filter_map(|name| Some((*name, args.remove_one(name)?))).collect()
 }
 
 /// Parses `all`, `latest` or `SESSION:EPOCH:SEQ`. The session may contain colons.
@@ -445,7 +443,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_is_taken_apart_from_its_end() {
+    fn a_position_is_split_at_its_last_two_colons() {
         assert_eq!(from("a:b:1:2"), Ok(TailFrom::Positions(vec![("a:b".to_owned(), 1, 2)])));
         assert_eq!(from("all"), Ok(TailFrom::All));
         for text in ["", "s", "s:1", ":1:2", "s:x:1", "s:1:-1"] {

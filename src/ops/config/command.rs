@@ -70,20 +70,20 @@ impl CliCommand {
         if let Some(command) = OperatorCommand::read(&noun, &mut matches) {
             return Some(Self::Operator(command));
         }
-        let (verb, mut written) = matches.remove_subcommand()?;
+        let (verb, mut args) = matches.remove_subcommand()?;
         if noun == "token"
-            && let Some(command) = jwt::JwtCommand::read(&verb, &mut written)
+            && let Some(command) = jwt::JwtCommand::read(&verb, &mut args)
         {
             return Some(Self::Jwt(command));
         }
         if noun == "dlq" {
-            return DeadLetterCommand::read(&verb, written).map(Self::DeadLetters);
+            return DeadLetterCommand::read(&verb, args).map(Self::DeadLetters);
         }
         #[cfg(feature = "client")]
         if noun == "generate" {
-            return GenerateCommand::read(&verb, written).map(Self::Generate);
+            return GenerateCommand::read(&verb, args).map(Self::Generate);
         }
-        AccountCommand::read(&noun, &verb, written).map(Self::Accounts)
+        AccountCommand::read(&noun, &verb, args).map(Self::Accounts)
     }
 }
 

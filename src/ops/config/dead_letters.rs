@@ -41,18 +41,14 @@ pub enum DeadLetterCommand {
 }
 
 impl DeadLetterCommand {
-    pub(super) fn read(verb: &str, mut written: ArgMatches) -> Option<Self> {
+    pub(super) fn read(verb: &str, mut args: ArgMatches) -> Option<Self> {
         if verb == "list" {
-            let json = written.get_flag("json");
-            return Some(Self::List {
-                tenant: written.remove_one("tenant-id"),
-                limit: written.remove_one("limit"),
-                json,
-            });
+            let json = args.get_flag("json");
+            return Some(Self::List { tenant: args.remove_one("tenant-id"), limit: args.remove_one("limit"), json });
         }
-        let to_all = verb == "redrive" && written.get_flag("to-all");
-        let Some(id) = written.remove_one("id") else {
-            let (session, tenant) = (written.remove_one("session")?, written.remove_one("tenant-id"));
+        let to_all = verb == "redrive" && args.get_flag("to-all");
+        let Some(id) = args.remove_one("id") else {
+            let (session, tenant) = (args.remove_one("session")?, args.remove_one("tenant-id"));
             return Some(match verb {
                 "redrive" => Self::RedriveSession { session, tenant, to_all },
                 _ => Self::DropSession { session, tenant },

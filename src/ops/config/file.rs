@@ -37,7 +37,7 @@ fn line_at(text: &str, offset: usize) -> usize {
 /// Parses the top-level keys. `path` is used only in messages.
 fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
     let line_at = |at: usize| line_at(text, at);
-    let refusal = |at, fault: &str| ConfigError::in_file(path, line_at(at), fault);
+    let refusal = |at, problem: &str| ConfigError::in_file(path, line_at(at), problem);
     let table = DeTable::parse(text)
         .map_err(|error| {
             refusal(
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_taken_as_a_flag_would_have_them() {
+    fn values_are_converted_to_flag_syntax() {
         let text = "# a comment\nmax-body = \"16MiB\"\nbuffer = 10_000\nhead-time = 0.25\n\nmetrics = false\n";
         let file = parse("relay.toml", text).unwrap();
         for (flag, line, value) in
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_setting_is_told_with_its_line_and_never_its_value() {
+    fn an_invalid_entry_is_reported_with_its_line_but_not_its_value() {
         for (text, line) in [
             ("\n\nmax-conections = 5", "relay.toml:3: unknown setting max-conections; did you mean max-connections?"),
             ("token = \"hunter2\"", "relay.toml:1: unknown setting token; did you mean token-file?"),

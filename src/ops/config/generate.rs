@@ -38,7 +38,7 @@ pub enum KitKind {
 }
 
 impl GenerateCommand {
-    pub(super) fn read(verb: &str, mut written: ArgMatches) -> Option<Self> {
+    pub(super) fn read(verb: &str, mut args: ArgMatches) -> Option<Self> {
         let kind = match verb {
             "systemd" => KitKind::Systemd,
             "grafana" => KitKind::Grafana,
@@ -48,9 +48,9 @@ impl GenerateCommand {
             "container" => KitKind::Container,
             "config" => KitKind::Config,
             "man" => KitKind::Man,
-            _ => KitKind::Completions(written.remove_one("shell")?),
+            _ => KitKind::Completions(args.remove_one("shell")?),
         };
-        Some(Self { kind, output: written.remove_one("output") })
+        Some(Self { kind, output: args.remove_one("output") })
     }
 }
 

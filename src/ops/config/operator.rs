@@ -56,32 +56,32 @@ pub struct EntrySelection {
 
 impl OperatorCommand {
     /// Returns `None` if `name` is not an operator subcommand.
-    pub(super) fn read(name: &str, written: &mut ArgMatches) -> Option<Self> {
+    pub(super) fn read(name: &str, args: &mut ArgMatches) -> Option<Self> {
         let action = match name {
             "top" => OperatorAction::Top,
             "connections" => {
-                let mut selection = selection(written, &["q", "kind"]);
-                selection.which.extend(written.get_flag("behind").then(|| ("sort", "queue".to_owned())));
+                let mut selection = selection(args, &["q", "kind"]);
+                selection.which.extend(args.get_flag("behind").then(|| ("sort", "queue".to_owned())));
                 OperatorAction::Connections(selection)
             }
-            "slow" => OperatorAction::Slow(selection(written, &["q"])),
-            "sessions" => OperatorAction::Sessions(selection(written, &["q"])),
-            "disconnect" => match written.remove_one("id") {
+            "slow" => OperatorAction::Slow(selection(args, &["q"])),
+            "sessions" => OperatorAction::Sessions(selection(args, &["q"])),
+            "disconnect" => match args.remove_one("id") {
                 Some(id) => OperatorAction::DisconnectOne(id),
-                None => OperatorAction::Disconnect(selection(written, &["q", "kind"])),
+                None => OperatorAction::Disconnect(selection(args, &["q", "kind"])),
             },
-            "drain" => OperatorAction::Drain(written.remove_one("spread")),
-            "ready" => OperatorAction::Ready(written.remove_one("ready")?),
+            "drain" => OperatorAction::Drain(args.remove_one("spread")),
+            "ready" => OperatorAction::Ready(args.remove_one("ready")?),
             "reload" => OperatorAction::Reload,
-            "log" => OperatorAction::Log(written.remove_one("filter")?, written.remove_one("for")),
+            "log" => OperatorAction::Log(args.remove_one("filter")?, args.remove_one("for")),
             _ => return None,
         };
-        Some(Self { url: written.remove_one("admin-url")?, json: written.get_flag("json"), action })
+        Some(Self { url: args.remove_one("admin-url")?, json: args.get_flag("json"), action })
     }
 }
 
-fn selection(written: &mut ArgMatches, names: &[&'static str]) -> EntrySelection {
-    EntrySelection { which: attributes(written, names), limit: written.remove_one("limit") }
+fn selection(args: &mut ArgMatches, names: &[&'static str]) -> EntrySelection {
+    EntrySelection { which: attributes(args, names), limit: args.remove_one("limit") }
 }
 
 pub(super) fn commands() -> [Command; 9] {

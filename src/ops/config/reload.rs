@@ -44,19 +44,19 @@ impl Config {
     ///
     /// # Errors
     /// A setting is invalid or needs a restart, or the token was removed.
-    pub(super) fn resolve_anew(
+    pub(super) fn resolve_reload(
         &self,
-        written: &CommandLine,
+        args: &CommandLine,
         variable: Variables<'_>,
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let running = running(&self.listed, self.all_limits());
-        let resolve = |running| Self::resolve_beside(written, variable, self.machine, running, &self.files);
+        let resolve = |running| Self::resolve_with_running(args, variable, self.machine, running, &self.files);
         let new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.
             let edited = resolve(HashMap::new()).map(|restarted| edits_that_need_restart(self, &restarted));
             edited.ok().filter(|names| !names.is_empty()).map_or(ReloadError::Wrong(error), ReloadError::NeedsRestart)
         })?;
-        check_stays_closed(self, &new)?;
+        check_auth_stays_on(self, &new)?;
         let is_other = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
         let other: Vec<&ListedSetting> =
             self.listed.iter().zip(&new.listed).filter(is_other).map(|(_, new)| new).collect();
@@ -123,7 +123,7 @@ fn edits_that_need_restart(old: &Config, new: &Config) -> Vec<&'static str> {
 }
 
 /// Refuses a reload that would turn authentication off.
-fn check_stays_closed(old: &Config, new: &Config) -> Result<(), ReloadError> {
+fn check_auth_stays_on(old: &Config, new: &Config) -> Result<(), ReloadError> {
     if old.auth.is_some() && new.full_access().is_none() {
         let problem = "removing [auth] would turn authentication off; keep an empty [auth] table, or restart \
                        the relay to run without authentication";

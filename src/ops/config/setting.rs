@@ -53,14 +53,14 @@ impl ConfigError {
     }
 
     /// Reports an error at a line of a file. Unprintable characters are escaped, but quotes are not.
-    pub(super) fn in_file(path: &str, line: usize, fault: &str) -> Self {
-        let fault = fault.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
-        Self(format!("{}:{line}: {fault}", path.escape_debug()))
+    pub(super) fn in_file(path: &str, line: usize, problem: &str) -> Self {
+        let problem = problem.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
+        Self(format!("{}:{line}: {problem}", path.escape_debug()))
     }
 
     /// Reports an invalid secret without showing its value.
-    pub(super) fn secret(name: &str, fault: &str, accepted: &str) -> Self {
-        Self(format!("{name} {fault}; accepted: {accepted}"))
+    pub(super) fn secret(name: &str, problem: &str, accepted: &str) -> Self {
+        Self(format!("{name} {problem}; accepted: {accepted}"))
     }
 }
 
@@ -110,7 +110,7 @@ pub(super) struct Setting {
 pub(super) struct Settings<'a> {
     flag: &'a dyn Fn(&str) -> Option<String>,
     variable: &'a dyn Fn(&str) -> Option<OsString>,
-    behind: HashMap<&'static str, Setting>,
+    fallback: HashMap<&'static str, Setting>,
     scope: SettingScope,
     files: FileReader,
 }
@@ -120,7 +120,7 @@ impl<'a> Settings<'a> {
         flag: &'a dyn Fn(&str) -> Option<String>,
         variable: &'a dyn Fn(&str) -> Option<OsString>,
     ) -> Self {
-        Self { flag, variable, behind: HashMap::new(), scope: SettingScope::Server, files: FileReader::default() }
+        Self { flag, variable, fallback: HashMap::new(), scope: SettingScope::Server, files: FileReader::default() }
     }
 
     pub(super) fn with_files(self, files: FileReader) -> Self {
@@ -137,19 +137,19 @@ impl<'a> Settings<'a> {
     }
 
     /// Treats every setting outside `scope` as unset.
-    pub(super) fn within(self, scope: SettingScope) -> Self {
+    pub(super) fn with_scope(self, scope: SettingScope) -> Self {
         Self { scope, ..self }
     }
 
     /// Returns every flag and file entry, whatever the scope, and no variable.
     #[cfg(feature = "client")]
     pub(super) fn without_environment(&self) -> Self {
-        Self::new(self.flag, &|_| None).before(self.behind.clone())
+        Self::new(self.flag, &|_| None).with_fallback(self.fallback.clone())
     }
 
     /// Sets the values used when neither a flag nor a variable is given.
-    pub(super) fn before(self, behind: HashMap<&'static str, Setting>) -> Self {
-        Self { behind, ..self }
+    pub(super) fn with_fallback(self, fallback: HashMap<&'static str, Setting>) -> Self {
+        Self { fallback, ..self }
     }
 
     /// Returns the flag, or else the variable unless it is empty, or else the file entry.
@@ -167,7 +167,7 @@ impl<'a> Settings<'a> {
                 let value = value.to_string_lossy().trim_end_matches(['\r', '\n']).to_owned();
                 Some(Setting { name, source: Source::Environment, value })
             }
-            None => self.behind.get(flag).cloned(),
+            None => self.fallback.get(flag).cloned(),
         }
     }
 
@@ -273,15 +273,15 @@ impl<'a> Settings<'a> {
         &self,
         flag: &str,
         default: Duration,
-        [least, most]: [Duration; 2],
+        [min, max]: [Duration; 2],
     ) -> Result<Duration, ConfigError> {
         let accepted = format!(
             "a duration in seconds, from {} to {}, optionally with a unit such as ms, s, m or h",
-            least.as_secs_f64(),
-            most.as_secs_f64()
+            min.as_secs_f64(),
+            max.as_secs_f64()
         );
         let time =
-            self.parsed(flag, &accepted, |text| parse_duration(text).filter(|time| (least..=most).contains(time)))?;
+            self.parsed(flag, &accepted, |text| parse_duration(text).filter(|time| (min..=max).contains(time)))?;
         Ok(time.unwrap_or(default))
     }
 }

@@ -48,7 +48,7 @@ pub(super) struct SettingRow {
     /// The flag without its leading dashes.
     pub(super) flag: &'static str,
     /// The heading in the help.
-    pub(super) chapter: &'static str,
+    pub(super) heading: &'static str,
     help: &'static str,
     /// The default as help text, or `None` to take it from [`Limits`].
     default: Option<&'static str>,
@@ -63,34 +63,34 @@ type LimitField<T> = fn(&mut AllLimits) -> &mut T;
 /// How a setting is read.
 enum SettingKind {
     /// Read by dedicated code. Holds the value's placeholder in the help.
-    Own(&'static str),
+    Custom(&'static str),
     Switch {
         field: LimitField<bool>,
     },
-    /// 1 to `most`.
+    /// 1 to `max`.
     Count {
-        bound: LimitField<usize>,
-        most: usize,
+        field: LimitField<usize>,
+        max: usize,
     },
     /// A count that defaults to `other`.
     CountLike {
-        bound: LimitField<usize>,
+        field: LimitField<usize>,
         other: fn(&Limits) -> usize,
     },
-    /// 1 to `most` bytes.
+    /// 1 to `max` bytes.
     Bytes {
-        bound: LimitField<usize>,
-        most: usize,
+        field: LimitField<usize>,
+        max: usize,
     },
-    /// A size in the memory budget. Its default is scaled to fit the budget. `least` computes the minimum from the
+    /// A size in the memory budget. Its default is scaled to fit the budget. `min` computes the minimum from the
     /// other limits and the number of cores, and `why` explains it in errors.
     Memory {
-        bound: LimitField<usize>,
-        least: fn(&Limits, usize) -> usize,
+        field: LimitField<usize>,
+        min: fn(&Limits, usize) -> usize,
         why: &'static str,
     },
     Seconds {
-        bound: LimitField<Duration>,
+        field: LimitField<Duration>,
         range: [Duration; 2],
     },
 }
@@ -110,184 +110,184 @@ pub(super) fn rows() -> impl Iterator<Item = &'static SettingRow> {
 const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "host",
-        chapter: "Listening",
+        heading: "Listening",
         help: "IP address or host name to listen on",
         default: Some("default 127.0.0.1"),
         reloadable: false,
-        kind: SettingKind::Own("ADDRESS"),
+        kind: SettingKind::Custom("ADDRESS"),
     },
     SettingRow {
         flag: "port",
-        chapter: "Listening",
+        heading: "Listening",
         help: "Port to listen on; 0 picks a free port. Ignored when a systemd socket unit provides the port",
         default: Some("default 8787"),
         reloadable: false,
-        kind: SettingKind::Own("PORT"),
+        kind: SettingKind::Custom("PORT"),
     },
     SettingRow {
         flag: "listen",
-        chapter: "Listening",
+        heading: "Listening",
         help: "Listen on this Unix socket instead of a host and port",
         default: Some("default: none"),
         reloadable: false,
-        kind: SettingKind::Own(UNIX),
+        kind: SettingKind::Custom(UNIX),
     },
     SettingRow {
         flag: "cores",
-        chapter: "Listening",
+        heading: "Listening",
         help: "Number of event-loop threads, 1 to 64",
         default: Some("default: the available CPUs"),
         reloadable: false,
-        kind: SettingKind::Own("COUNT"),
+        kind: SettingKind::Custom("COUNT"),
     },
     SettingRow {
         flag: "io-uring",
-        chapter: "Listening",
+        heading: "Listening",
         help: "Use io_uring to write to many consumers with one system call: auto, on or off. With auto, the relay uses io_uring if it is available and no seccomp filter is active",
         default: Some("default auto"),
         reloadable: false,
-        kind: SettingKind::Own("MODE"),
+        kind: SettingKind::Custom("MODE"),
     },
     SettingRow {
         flag: "max-connections",
-        chapter: "Listening",
+        heading: "Listening",
         help: "Maximum open connections. Further clients get 503",
         default: Some("default: 100000, or fewer if the open-file limit requires it"),
         reloadable: false,
-        kind: SettingKind::Count { bound: |limits| &mut limits.connections_max, most: limits::CONNECTIONS_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.connections_max, max: limits::CONNECTIONS_MAX },
     },
     SettingRow {
         flag: "token-file",
-        chapter: "Access",
+        heading: "Access",
         help: "File that holds the bearer token. Without a token, any client can publish and read, and control commands are refused",
         default: Some("default: the token in AEP_TOKEN"),
         reloadable: true,
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
         flag: "origins",
-        chapter: "Access",
+        heading: "Access",
         help: "Browser origins allowed to use the relay: *, or a comma-separated list such as https://a.example,http://localhost:3000",
         default: Some("default *"),
         reloadable: true,
-        kind: SettingKind::Own("ORIGINS"),
+        kind: SettingKind::Custom("ORIGINS"),
     },
     SettingRow {
         flag: "hosts",
-        chapter: "Access",
+        heading: "Access",
         help: "Allowed Host headers, to prevent DNS rebinding: comma-separated names or addresses without ports. The listen address is always allowed. Other hosts get 421",
         default: Some("default: no check"),
         reloadable: true,
-        kind: SettingKind::Own("HOSTS"),
+        kind: SettingKind::Custom("HOSTS"),
     },
     SettingRow {
         flag: "buffer",
-        chapter: "Replay",
+        heading: "Replay",
         help: "Events kept per session for replay. When a session has more, its earliest event in sequence order is evicted",
         default: None,
         reloadable: true,
-        kind: SettingKind::Count { bound: |limits| &mut limits.buffer_events_max, most: COUNT_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.buffer_events_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "max-sessions",
-        chapter: "Replay",
+        heading: "Replay",
         help: "Sessions kept for replay. The least recently written session is evicted first",
         default: None,
         reloadable: true,
-        kind: SettingKind::Count { bound: |limits| &mut limits.sessions_max, most: COUNT_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.sessions_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "buffer-bytes",
-        chapter: "Replay",
+        heading: "Replay",
         help: "Total memory for replay buffers. Each core needs at least four times --max-body. If the default is too \
                small for that, the relay raises it",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            bound: |limits| &mut limits.replay_bytes_max,
-            least: |limits, cores| Limits::replay_bytes_min(cores, limits.body_bytes_max),
+            field: |limits| &mut limits.replay_bytes_max,
+            min: |limits, cores| Limits::replay_bytes_min(cores, limits.body_bytes_max),
             why: "four times AEP_MAX_BODY for each core",
         },
     },
     SettingRow {
         flag: "max-from",
-        chapter: "Replay",
+        heading: "Replay",
         help: "Maximum sessions that one subscription can ask to resume. A request with more is refused",
         default: Some("default: --max-sessions"),
         reloadable: true,
         kind: SettingKind::CountLike {
-            bound: |limits| &mut limits.from_positions_max,
+            field: |limits| &mut limits.from_positions_max,
             other: |limits| limits.sessions_max,
         },
     },
     SettingRow {
         flag: "validate",
-        chapter: "Requests",
+        heading: "Requests",
         help: "How activity events are validated: compatible accepts what the reference relay accepts, strict enforces the specification",
         default: Some("default compatible"),
         reloadable: true,
-        kind: SettingKind::Own("MODE"),
+        kind: SettingKind::Custom("MODE"),
     },
     SettingRow {
         flag: "max-body",
-        chapter: "Requests",
+        heading: "Requests",
         help: "Maximum size of a POST body or WebSocket message, up to 1 GiB. Larger ones get 413 or close code 1009",
         default: None,
         reloadable: true,
-        kind: SettingKind::Bytes { bound: |limits| &mut limits.body_bytes_max, most: limits::MESSAGE_BYTES_MAX },
+        kind: SettingKind::Bytes { field: |limits| &mut limits.body_bytes_max, max: limits::MESSAGE_BYTES_MAX },
     },
     SettingRow {
         flag: "max-batch",
-        chapter: "Requests",
+        heading: "Requests",
         help: "Maximum events in one NDJSON batch. Larger batches get 413",
         default: None,
         reloadable: true,
-        kind: SettingKind::Count { bound: |limits| &mut limits.batch_events_max, most: COUNT_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.batch_events_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "head-bytes",
-        chapter: "Requests",
+        heading: "Requests",
         help: "Maximum size of the request line and headers. Larger requests get 431 or 414",
         default: None,
         reloadable: true,
-        kind: SettingKind::Bytes { bound: |limits| &mut limits.head_bytes_max, most: HEAD_BYTES_MAX },
+        kind: SettingKind::Bytes { field: |limits| &mut limits.head_bytes_max, max: HEAD_BYTES_MAX },
     },
     SettingRow {
         flag: "head-time",
-        chapter: "Requests",
+        heading: "Requests",
         help: "Timeout for receiving the request headers, from their first byte. Slower requests get 408. Also the timeout of a TLS handshake",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.head_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.head_time, range: TIMES },
     },
     SettingRow {
         flag: "body-time",
-        chapter: "Requests",
+        heading: "Requests",
         help: "Time allowed for receiving a request body or WebSocket message. A client that takes longer must keep \
                sending at least 1 KiB/s, or it gets 408 or close code 1008",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.body_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.body_time, range: TIMES },
     },
     SettingRow {
         flag: "idle-time",
-        chapter: "Requests",
+        heading: "Requests",
         help: "Close an HTTP connection after this long without a request",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.keep_alive_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.keep_alive_time, range: TIMES },
     },
     SettingRow {
         flag: "heartbeat",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Send a keep-alive comment on an event stream after this much silence, 1 to 25 seconds",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.heartbeat_interval, range: HEARTBEATS },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.heartbeat_interval, range: HEARTBEATS },
     },
     SettingRow {
         flag: "compression",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Compress event streams (gzip) and WebSockets (permessage-deflate) for clients that offer it",
         default: None,
         reloadable: false,
@@ -295,239 +295,235 @@ const TABLE: &[SettingRow] = &[
     },
     SettingRow {
         flag: "compressors",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Maximum subscriptions per core that are compressed with history. Consumers with the same subscription count once",
         default: None,
         reloadable: false,
-        kind: SettingKind::Count { bound: |limits| &mut limits.extra.compressors_max, most: 4096 },
+        kind: SettingKind::Count { field: |limits| &mut limits.extra.compressors_max, max: 4096 },
     },
     SettingRow {
         flag: "write-delay",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Shortest time between two writes of events to one consumer, 0 to 5 seconds. Urgent events are never delayed",
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds {
-            bound: |limits| &mut limits.extra.write_delay,
+            field: |limits| &mut limits.extra.write_delay,
             range: [Duration::ZERO, Duration::from_secs(5)],
         },
     },
     SettingRow {
         flag: "hello-time",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Close a WebSocket whose client does not send its first message (hello) within this time",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.hello_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.hello_time, range: TIMES },
     },
     SettingRow {
         flag: "hello-bytes",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Maximum size of a WebSocket client's first message (hello). A larger one closes the connection",
         default: None,
         reloadable: true,
-        kind: SettingKind::Bytes { bound: |limits| &mut limits.hello_bytes_max, most: HEAD_BYTES_MAX },
+        kind: SettingKind::Bytes { field: |limits| &mut limits.hello_bytes_max, max: HEAD_BYTES_MAX },
     },
     SettingRow {
         flag: "max-subscriptions",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Maximum subscriptions per WebSocket. Further subscriptions are refused",
         default: None,
         reloadable: true,
-        kind: SettingKind::Count { bound: |limits| &mut limits.subscriptions_per_connection_max, most: COUNT_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.subscriptions_per_connection_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "max-claims",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Maximum sessions for which one agent's WebSocket receives commands. An agent that publishes to more sessions stops receiving commands for its oldest session",
         default: None,
         reloadable: true,
-        kind: SettingKind::Count { bound: |limits| &mut limits.claims_per_connection_max, most: COUNT_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.claims_per_connection_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "max-scalars",
-        chapter: "Streams and WebSockets",
+        heading: "Streams and WebSockets",
         help: "Maximum number of values in one filter. Larger filters are refused",
         default: None,
         reloadable: true,
-        kind: SettingKind::Count { bound: |limits| &mut limits.filter_scalars_max, most: COUNT_MAX },
+        kind: SettingKind::Count { field: |limits| &mut limits.filter_scalars_max, max: COUNT_MAX },
     },
     SettingRow {
         flag: "memory",
-        chapter: "Memory",
+        heading: "Memory",
         help: "Total memory budget. Memory and connection limits that you have not set are reduced to fit it",
         default: Some("default: 75% of the smallest of RAM, the cgroup limit and ulimit -v"),
         reloadable: false,
-        kind: SettingKind::Own("BYTES"),
+        kind: SettingKind::Custom("BYTES"),
     },
     SettingRow {
         flag: "queue-bytes",
-        chapter: "Memory",
+        heading: "Memory",
         help: "Maximum bytes queued for one connection. When a consumer's queue is nearly full, the relay drops its debug and info events. If a more severe event does not fit, the relay disconnects the consumer",
         default: Some("default: the maximum message size plus 64 KiB, which is also the smallest allowed value"),
         reloadable: false,
-        kind: SettingKind::Memory {
-            bound: |limits| &mut limits.write_queue_bytes_max,
-            least: LARGEST,
-            why: LARGEST_WHY,
-        },
+        kind: SettingKind::Memory { field: |limits| &mut limits.write_queue_bytes_max, min: LARGEST, why: LARGEST_WHY },
     },
     SettingRow {
         flag: "backlog-bytes",
-        chapter: "Memory",
+        heading: "Memory",
         help: "Maximum total bytes queued for slow consumers. Above it, the consumer with the largest backlog is disconnected",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            bound: |limits| &mut limits.backlog_bytes_max,
-            least: |limits, _| limits.write_queue_bytes_max,
+            field: |limits| &mut limits.backlog_bytes_max,
+            min: |limits, _| limits.write_queue_bytes_max,
             why: "AEP_QUEUE_BYTES",
         },
     },
     SettingRow {
         flag: "delivery-bytes",
-        chapter: "Memory",
+        heading: "Memory",
         help: "Memory per core for events that are being delivered",
         default: None,
         reloadable: false,
-        kind: SettingKind::Memory { bound: |limits| &mut limits.delivery_bytes_max, least: LARGEST, why: LARGEST_WHY },
+        kind: SettingKind::Memory { field: |limits| &mut limits.delivery_bytes_max, min: LARGEST, why: LARGEST_WHY },
     },
     SettingRow {
         flag: "receive-bytes",
-        chapter: "Memory",
+        heading: "Memory",
         help: "Total memory for partly received requests and messages. Above it, senders wait and eventually get 503 or close code 1013",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            bound: |limits| &mut limits.receiving_bytes_max,
-            least: |limits, _| limits.largest_message_bytes(),
+            field: |limits| &mut limits.receiving_bytes_max,
+            min: |limits, _| limits.largest_message_bytes(),
             why: "AEP_MAX_BODY",
         },
     },
     SettingRow {
         flag: "subscription-bytes",
-        chapter: "Memory",
+        heading: "Memory",
         help: "Total memory for subscriptions, WebSocket hello messages and command routing. When it is full, new \
                subscriptions and large hello messages are refused, and agents can stop receiving commands for \
                their older sessions",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            bound: |limits| &mut limits.remembered_bytes_max,
-            least: |limits, _| limits.body_bytes_max,
+            field: |limits| &mut limits.remembered_bytes_max,
+            min: |limits, _| limits.body_bytes_max,
             why: "AEP_MAX_BODY",
         },
     },
     SettingRow {
         flag: "config",
-        chapter: "Operation",
+        heading: "Operation",
         help: "TOML configuration file, with the flag names as keys. Flags and environment variables override it",
         default: Some("default: none"),
         reloadable: false,
-        kind: SettingKind::Own("FILE"),
+        kind: SettingKind::Custom("FILE"),
     },
     SettingRow {
         flag: "drain-time",
-        chapter: "Operation",
+        heading: "Operation",
         help: "Timeout for a graceful shutdown (drain). If it takes longer, the relay exits with status 1",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.drain_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_time, range: TIMES },
     },
     SettingRow {
         flag: "drain-spread",
-        chapter: "Operation",
+        heading: "Operation",
         help: "At shutdown, disconnect clients gradually over this time. 0 disconnects all at once",
         default: None,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.drain_spread, range: TIMES_OR_NEVER },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_spread, range: TIMES_OR_NEVER },
         reloadable: false,
     },
     SettingRow {
         flag: "retry-spread",
-        chapter: "Operation",
+        heading: "Operation",
         help: "When an operator or a gradual shutdown disconnects a client, the relay asks the client to wait before reconnecting. The wait is 0.5 s plus a random time up to this value",
         default: None,
-        kind: SettingKind::Seconds { bound: |limits| &mut limits.retry_spread, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.retry_spread, range: TIMES },
         reloadable: false,
     },
     SettingRow {
         flag: "snapshot",
-        chapter: "Operation",
+        heading: "Operation",
         help: "Save the replay buffers to this file at shutdown and restore them at startup",
         default: Some("default: none"),
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
         reloadable: false,
     },
     SettingRow {
         flag: "metrics",
-        chapter: "Operation",
+        heading: "Operation",
         help: "Serve Prometheus metrics at /metrics",
         default: Some("default on"),
         reloadable: true,
-        kind: SettingKind::Own("ON|OFF"),
+        kind: SettingKind::Custom("ON|OFF"),
     },
     SettingRow {
         flag: "page",
-        chapter: "Operation",
+        heading: "Operation",
         help: "Serve the watch page at / and the browser client at /client.js",
         default: Some("default on"),
-        kind: SettingKind::Own("ON|OFF"),
+        kind: SettingKind::Custom("ON|OFF"),
         reloadable: true,
     },
     SettingRow {
         flag: "log",
-        chapter: "Operation",
+        heading: "Operation",
         help: "Log level (error, warn, info, debug, trace or off), or a filter such as info,aep_relay::engine=debug",
         default: Some("default info"),
         reloadable: true,
-        kind: SettingKind::Own("FILTER"),
+        kind: SettingKind::Custom("FILTER"),
     },
     SettingRow {
         flag: "log-format",
-        chapter: "Operation",
+        heading: "Operation",
         help: "Log format: text, or json for one object per line",
         default: Some("default text"),
-        kind: SettingKind::Own("FORMAT"),
+        kind: SettingKind::Custom("FORMAT"),
         reloadable: false,
     },
     SettingRow {
         flag: "admin",
-        chapter: "Admin listener",
+        heading: "Admin listener",
         help: "Serve the admin page and API at PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH",
         default: Some("default: disabled"),
-        kind: SettingKind::Own("ADDRESS"),
+        kind: SettingKind::Custom("ADDRESS"),
         reloadable: false,
     },
     SettingRow {
         flag: "admin-token-file",
-        chapter: "Admin listener",
+        heading: "Admin listener",
         help: "File that holds the admin token, which must differ from the client token. Without a token, the admin listener is read-only and must use a loopback address or a Unix socket",
         default: Some("default: the token in AEP_ADMIN_TOKEN"),
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
         reloadable: true,
     },
     SettingRow {
         flag: "admin-hosts",
-        chapter: "Admin listener",
+        heading: "Admin listener",
         help: "Host headers that the admin listener allows besides its address and localhost: comma-separated names or addresses without ports",
         default: Some("default: none"),
-        kind: SettingKind::Own("HOSTS"),
+        kind: SettingKind::Custom("HOSTS"),
         reloadable: false,
     },
     SettingRow {
         flag: "admin-capture",
-        chapter: "Admin listener",
+        heading: "Admin listener",
         help: "Highest capture level (amount of event content) that the admin listener shows: none, metadata, redacted or full",
         default: Some("default metadata"),
-        kind: SettingKind::Own("LEVEL"),
+        kind: SettingKind::Custom("LEVEL"),
         reloadable: false,
     },
     SettingRow {
         flag: "admin-connections",
-        chapter: "Admin listener",
+        heading: "Admin listener",
         help: "Maximum connections to the admin listener, counted separately from client connections",
         default: Some("default 64"),
-        kind: SettingKind::Own("COUNT"),
+        kind: SettingKind::Custom("COUNT"),
         reloadable: false,
     },
 ];
@@ -540,7 +536,7 @@ impl SettingRow {
     /// Returns the value's name in the help.
     pub(super) fn placeholder(&self) -> &'static str {
         match self.kind {
-            SettingKind::Own(placeholder) => placeholder,
+            SettingKind::Custom(placeholder) => placeholder,
             SettingKind::Switch { .. } => "ON|OFF",
             SettingKind::Count { .. } | SettingKind::CountLike { .. } => "COUNT",
             SettingKind::Bytes { .. } | SettingKind::Memory { .. } => "BYTES",
@@ -562,11 +558,11 @@ impl SettingRow {
     /// Formats the setting's value in `limits`, or returns `None` if the setting is not a limit.
     pub(super) fn value_in(&self, limits: &mut AllLimits) -> Option<String> {
         Some(match self.kind {
-            SettingKind::Own(_) => return None,
+            SettingKind::Custom(_) => return None,
             SettingKind::Switch { field } => if *field(limits) { "on" } else { "off" }.to_owned(),
-            SettingKind::Count { bound, .. } | SettingKind::CountLike { bound, .. } => bound(limits).to_string(),
-            SettingKind::Bytes { bound, .. } | SettingKind::Memory { bound, .. } => in_units(*bound(limits)),
-            SettingKind::Seconds { bound, .. } => bound(limits).as_secs_f64().to_string(),
+            SettingKind::Count { field, .. } | SettingKind::CountLike { field, .. } => field(limits).to_string(),
+            SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => in_units(*field(limits)),
+            SettingKind::Seconds { field, .. } => field(limits).as_secs_f64().to_string(),
         })
     }
 }
@@ -581,7 +577,7 @@ pub(super) fn in_units(bytes: usize) -> String {
 /// Resolves the table's limits, starting from the defaults in `limits`. `scaled` scales the [`SettingKind::Memory`]
 /// defaults. Limits that depend on others are resolved in a second pass: a default below the minimum is raised, and an
 /// explicit value is refused.
-pub(super) fn resolve_bounds(
+pub(super) fn resolve_limit_rows(
     settings: &Settings<'_>,
     mut limits: AllLimits,
     cores: usize,
@@ -589,40 +585,40 @@ pub(super) fn resolve_bounds(
 ) -> Result<AllLimits, ConfigError> {
     for row in rows() {
         match row.kind {
-            SettingKind::Own(_) | SettingKind::CountLike { .. } | SettingKind::Memory { .. } => {}
+            SettingKind::Custom(_) | SettingKind::CountLike { .. } | SettingKind::Memory { .. } => {}
             SettingKind::Switch { field } => {
                 let field = field(&mut limits);
                 *field = settings.switch(row.flag, *field)?;
             }
-            SettingKind::Count { bound, most } => {
-                let bound = bound(&mut limits);
-                *bound = settings.count(row.flag, *bound, 1..=most)?;
+            SettingKind::Count { field, max } => {
+                let field = field(&mut limits);
+                *field = settings.count(row.flag, *field, 1..=max)?;
             }
-            SettingKind::Bytes { bound, most } => {
-                let bound = bound(&mut limits);
-                *bound = settings.bytes(row.flag, *bound, 1..=most, "")?;
+            SettingKind::Bytes { field, max } => {
+                let field = field(&mut limits);
+                *field = settings.bytes(row.flag, *field, 1..=max, "")?;
             }
-            SettingKind::Seconds { bound, range } => {
-                let bound = bound(&mut limits);
-                *bound = settings.seconds(row.flag, *bound, range)?;
+            SettingKind::Seconds { field, range } => {
+                let field = field(&mut limits);
+                *field = settings.seconds(row.flag, *field, range)?;
             }
         }
     }
     for row in rows() {
         match row.kind {
-            SettingKind::Own(_)
+            SettingKind::Custom(_)
             | SettingKind::Switch { .. }
             | SettingKind::Count { .. }
             | SettingKind::Bytes { .. }
             | SettingKind::Seconds { .. } => {}
-            SettingKind::CountLike { bound, other } => {
+            SettingKind::CountLike { field, other } => {
                 let default = other(&limits);
-                *bound(&mut limits) = settings.count(row.flag, default, 1..=COUNT_MAX)?;
+                *field(&mut limits) = settings.count(row.flag, default, 1..=COUNT_MAX)?;
             }
-            SettingKind::Memory { bound, least, why } => {
-                let least = least(&limits, cores);
-                let bound = bound(&mut limits);
-                *bound = settings.bytes(row.flag, scaled(*bound).max(least), least..=BYTES_MAX, why)?;
+            SettingKind::Memory { field, min, why } => {
+                let min = min(&limits, cores);
+                let field = field(&mut limits);
+                *field = settings.bytes(row.flag, scaled(*field).max(min), min..=BYTES_MAX, why)?;
             }
         }
     }

@@ -89,7 +89,7 @@ fn every_setting_is_read_from_its_flag_and_its_variable_and_refused_under_that_n
 }
 
 #[test]
-fn settings_stand_before_and_behind_a_command_and_the_last_one_counts() {
+fn flags_may_precede_or_follow_a_subcommand_and_the_last_wins() {
     let written = |arguments: &[&str]| {
         let config = resolve_with(arguments, &[]).unwrap();
         (config.command, config.data_dir.to_str().unwrap().parse::<u8>().unwrap(), config.limits.sessions)
@@ -214,7 +214,7 @@ fn addresses_of_both_families_and_localhost_are_hosts() {
 }
 
 #[test]
-fn defaults_follow_the_settings_they_are_made_of() {
+fn derived_defaults_follow_other_settings() {
     let limits = resolve_with(&["--max-sessions=7", "--max-body=1GiB", "--cores=4"], &[]).unwrap().limits;
     assert_eq!(limits.from_positions_max, 7);
     assert_eq!(limits.write_queue_bytes_max, (1 << 30) + FRAMING_BYTES);
@@ -225,7 +225,7 @@ fn defaults_follow_the_settings_they_are_made_of() {
 }
 
 #[test]
-fn a_bound_too_small_for_the_largest_event_is_refused_with_the_reason() {
+fn a_limit_too_small_for_the_largest_event_is_refused_with_the_reason() {
     let body = 16usize << 20;
     for (variable, least, why) in [
         ("AEP_QUEUE_BYTES", body + FRAMING_BYTES, "AEP_MAX_BODY plus 65536 bytes of framing"),
@@ -292,7 +292,7 @@ fn an_open_port_without_a_token_and_too_few_descriptors_are_warned_of() {
 }
 
 #[test]
-fn whom_an_open_relay_is_open_to_is_told() {
+fn without_a_token_the_notice_says_who_has_access() {
     let told = |arguments: &[&str]| resolve_with(arguments, &[]).unwrap().notices().concat();
     let open = told(&[]);
     assert!(open.contains("every program on this machine") && open.contains("any website open in a browser"), "{open}");
@@ -315,7 +315,7 @@ fn a_port_that_kubernetes_has_set_is_refused_with_where_it_comes_from() {
 }
 
 #[test]
-fn the_address_bound_is_a_host_that_requests_may_be_for() {
+fn the_listen_address_is_an_allowed_host() {
     for (host, own) in
         [("127.0.0.1", "127.0.0.1:8787"), ("localhost", "localhost"), ("localhost", "127.0.0.1"), ("::1", "[::1]:1")]
     {
@@ -338,7 +338,7 @@ fn within(memory: &str, arguments: &[&str]) -> Config {
 }
 
 #[test]
-fn bounds_that_are_not_set_fit_the_memory_together() {
+fn unset_limits_shrink_to_fit_the_memory_budget() {
     let whole = resolve_with(&[], &[]).unwrap();
     assert_eq!(whole.memory, 48 << 30);
     for memory in [100, 225, 768, 3000usize] {
@@ -358,7 +358,7 @@ fn bounds_that_are_not_set_fit_the_memory_together() {
 }
 
 #[test]
-fn bounds_that_are_set_stay_and_the_others_make_way() {
+fn explicit_limits_are_kept_and_defaults_shrink() {
     let alone = within("768MiB", &[]).limits;
     let beside = within("768MiB", &["--backlog-bytes=300MiB"]);
     assert_eq!(beside.limits.backlog_bytes_max, 300 << 20);
@@ -448,7 +448,7 @@ fn the_token_itself_wins_over_the_name_of_its_file_in_the_configuration_file() {
 }
 
 #[test]
-fn a_file_that_is_endless_missing_or_no_text_is_refused() {
+fn an_endless_missing_or_unreadable_file_is_refused() {
     for path in ["/dev/zero", "/nowhere/relay.toml", "/"] {
         let line = refused(&["--config", path], &[]);
         assert!(
@@ -465,11 +465,11 @@ fn reloaded(environment: &[(&str, &str)], before: &str, after: &str) -> Result<(
     let variable = |name: &str| environment.iter().find(|(of, _)| *of == name).map(|(_, value)| OsString::from(value));
     let running = Config::resolve(&raw, &variable, MACHINE).unwrap();
     std::fs::write(file.path(), after).unwrap();
-    running.resolve_anew(&raw, &variable).map_err(|error| error.to_string())
+    running.resolve_reload(&raw, &variable).map_err(|error| error.to_string())
 }
 
 #[test]
-fn a_reload_leaves_defaults_alone_that_only_a_start_can_change() {
+fn a_reload_keeps_defaults_that_need_a_restart() {
     // With little memory, each default depends on all other limits.
     let short = [("AEP_MEMORY", "300MiB")];
     let (config, changed) = reloaded(&short, "max-body = \"4MiB\"", "max-body = \"2MiB\"\nbuffer = 7").unwrap();

@@ -10,13 +10,13 @@ const EDITS_MAX: usize = 2;
 
 /// The names of unrecognized `AEP_` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Unknown {
+pub(super) struct UnknownVariables {
     /// Each name with the setting that was probably meant.
     misspelt: Vec<(String, String)>,
     foreign: Vec<String>,
 }
 
-impl Unknown {
+impl UnknownVariables {
     pub(super) fn among(names: impl IntoIterator<Item = String>) -> Self {
         let mut settings: Vec<String> = rows().map(SettingRow::variable).collect();
         // These are not in the table. `cargo run` passes on the last two from the build script.
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     fn among(names: &[&str]) -> (Vec<String>, Option<String>) {
-        let unknown = Unknown::among(names.iter().map(|name| (*name).to_owned()));
+        let unknown = UnknownVariables::among(names.iter().map(|name| (*name).to_owned()));
         (unknown.warnings().collect(), unknown.notice())
     }
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_tools_read_is_told_in_one_line_and_is_no_warning() {
+    fn unrelated_variables_get_one_notice_and_no_warning() {
         let notice = "ignoring variables that are not relay settings: AEP_SDK_QUEUE, AEP_SOURCE".to_owned();
         assert_eq!(among(&["AEP_SOURCE", "AEP_SDK_QUEUE"]), (vec![], Some(notice)));
     }

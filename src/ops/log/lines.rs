@@ -18,7 +18,7 @@ use super::format::line;
 use crate::limits::{LOG_BYTES_MAX, LOG_EXIT_TIME};
 
 /// The delay before retrying a write that would block.
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A queue of log lines for one stream. Clones share it. Its writer thread runs until the process exits.
 #[derive(Debug, Clone)]
@@ -28,9 +28,9 @@ pub struct Lines(Arc<SharedLines>);
 struct SharedLines {
     state: Mutex<LinesState>,
     /// Signalled when a line is queued.
-    more: Condvar,
+    queued: Condvar,
     /// Signalled when a batch has been written.
-    less: Condvar,
+    flushed: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -62,12 +62,12 @@ impl Lines {
     pub fn push(&self, line: &[u8]) {
         let mut state = self.0.lock();
         if state.gap > 0 || state.waiting.len() + line.len() > LOG_BYTES_MAX {
-            state.leave_out(1);
+            state.count_dropped(1);
         } else {
             state.waiting.extend_from_slice(line);
         }
         drop(state);
-        self.0.more.notify_one();
+        self.0.queued.notify_one();
     }
 
     /// Returns the number of lines dropped, including those lost to write errors.
@@ -87,13 +87,13 @@ impl Lines {
             if left.is_zero() {
                 return;
             }
-            state = self.0.less.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.0.flushed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
 
 impl LinesState {
-    fn leave_out(&mut self, count: u64) {
+    fn count_dropped(&mut self, count: u64) {
         self.gap += count;
         self.left_out += count;
     }
@@ -112,11 +112,11 @@ impl SharedLines {
             let unwritten = self.write(&taken, &mut stream);
             taken.clear();
             let mut state = self.lock();
-            state.leave_out(unwritten);
+            state.count_dropped(unwritten);
             state.is_writing = false;
             state.stuck_since = None;
             drop(state);
-            self.less.notify_all();
+            self.flushed.notify_all();
         }
     }
 
@@ -124,7 +124,7 @@ impl SharedLines {
     fn take(&self, taken: &mut Vec<u8>) {
         let mut state = self.lock();
         while state.waiting.is_empty() {
-            state = self.more.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.queued.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         mem::swap(&mut state.waiting, taken);
         let gap = mem::take(&mut state.gap);
@@ -147,7 +147,7 @@ impl SharedLines {
                     self.lock().stuck_since = Some(Instant::now());
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(ASK_AGAIN),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(RETRY_DELAY),
                 Ok(_) | Err(_) => return memchr::memchr_iter(b'\n', rest).count() as u64,
             }
         }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_never_waits_and_what_is_missing_is_told_where_it_is_missing() {
+    fn a_full_queue_drops_lines_and_marks_the_gap() {
         let (lines, receiver) = stream();
         lines.push(b"first\n");
         // Once the writer has taken this line, it blocks and later lines queue up.
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_waits_for_a_stream_that_takes_and_not_for_one_that_does_not() {
+    fn flush_waits_for_writes_but_times_out_on_a_stalled_stream() {
         let (lines, receiver) = stream();
         lines.push(b"a\n");
         // The flush times out, because the test is not receiving.
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_a_stream_refuses_for_good_are_counted() {
+    fn lines_lost_to_write_errors_are_counted() {
         let (lines, receiver) = stream();
         drop(receiver);
         lines.push(b"a\n");

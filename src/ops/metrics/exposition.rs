@@ -12,7 +12,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 use super::extra::EXTRA_ROWS;
-use super::process::figures;
+use super::process::process_metrics;
 use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
@@ -60,9 +60,9 @@ impl Format {
 
 pub(super) fn encode(metrics: &Metrics, format: Format) -> String {
     let mut relay = Registry::with_prefix("aep_relay");
-    relay.register_collector(Box::new(Table(metrics.clone())));
+    relay.register_collector(Box::new(RelayCollector(metrics.clone())));
     let mut process = Registry::with_prefix("process");
-    process.register_collector(Box::new(ProcessTable { connections: metrics.sum(CoreMetrics::open_connections) }));
+    process.register_collector(Box::new(ProcessCollector { connections: metrics.sum(CoreMetrics::open_connections) }));
     let mut exposition = String::new();
     // Writing to a string cannot fail, and a test checks the table's names.
     let encoded = text::encode_registry(&mut exposition, &relay)
@@ -94,9 +94,9 @@ fn to_text(exposition: &str) -> String {
 
 /// Collects the `aep_relay_` metrics.
 #[derive(Debug)]
-struct Table(Metrics);
+struct RelayCollector(Metrics);
 
-impl Collector for Table {
+impl Collector for RelayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let Self(metrics) = self;
         for row in ROWS {
@@ -113,7 +113,7 @@ impl Collector for Table {
             encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.extra_sets, metrics.cores)?;
         }
         encode_busy(&mut encoder, metrics)?;
-        encode_bounds(&mut encoder, metrics)?;
+        encode_limits(&mut encoder, metrics)?;
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("commit", COMMIT)];
         encoder
             .encode_descriptor(
@@ -138,19 +138,19 @@ impl Collector for Table {
 
 /// Collects the `process_` metrics.
 #[derive(Debug)]
-struct ProcessTable {
+struct ProcessCollector {
     connections: u64,
 }
 
-impl Collector for ProcessTable {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        for figure in figures(self.connections) {
-            let kind = if figure.is_counter { MetricType::Counter } else { MetricType::Gauge };
-            let mut metric = encoder.encode_descriptor(figure.name, figure.help, None, kind)?;
-            if figure.is_counter {
-                metric.encode_counter::<NoLabelSet, f64, f64>(&figure.value, None)?;
+        for stat in process_metrics(self.connections) {
+            let kind = if stat.is_counter { MetricType::Counter } else { MetricType::Gauge };
+            let mut metric = encoder.encode_descriptor(stat.name, stat.help, None, kind)?;
+            if stat.is_counter {
+                metric.encode_counter::<NoLabelSet, f64, f64>(&stat.value, None)?;
             } else {
-                metric.encode_gauge(&figure.value)?;
+                metric.encode_gauge(&stat.value)?;
             }
         }
         Ok(())
@@ -168,7 +168,7 @@ fn encode_busy(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::R
     Ok(())
 }
 
-fn encode_bounds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
+fn encode_limits(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let levels: Vec<_> = metrics.levels().collect();
     let used = "Current usage of each limit, in the same unit as aep_relay_limit.";
     let mut metric = encoder.encode_descriptor("limit_used", used, None, MetricType::Gauge)?;
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn openmetrics_is_for_whom_names_it() {
+    fn openmetrics_is_chosen_only_if_accept_names_it() {
         let accepted = |values: &[&str]| Format::accepted(values.iter().map(|value| value.as_bytes()));
         let prometheus = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.1";
         assert_eq!(accepted(&[prometheus]), Format::OpenMetrics);

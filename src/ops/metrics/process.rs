@@ -13,7 +13,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 const COUNTED_MAX: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Figure {
+pub(super) struct ProcessMetric {
     /// The name without `process_`.
     pub(super) name: &'static str,
     pub(super) help: &'static str,
@@ -21,10 +21,11 @@ pub(super) struct Figure {
     pub(super) value: f64,
 }
 
-pub(super) fn figures(connections: u64) -> Vec<Figure> {
+pub(super) fn process_metrics(connections: u64) -> Vec<ProcessMetric> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
-    let row = |name, help, is_counter, value: Option<f64>| value.map(|value| Figure { name, help, is_counter, value });
+    let row =
+        |name, help, is_counter, value: Option<f64>| value.map(|value| ProcessMetric { name, help, is_counter, value });
     let rows = [
         row("cpu_seconds", "User and system CPU time used.", true, cpu_seconds(&stat)),
         row("resident_memory_bytes", "Resident memory.", false, status_bytes(&status, "VmRSS:")),
@@ -40,8 +41,8 @@ pub(super) fn figures(connections: u64) -> Vec<Figure> {
 /// Returns a field of `/proc/self/stat` by its number in `proc(5)`, which must be at least 3. Field 2, the process
 /// name, may contain any character.
 fn stat_field(stat: &str, number: usize) -> Option<f64> {
-    let (_, behind_name) = stat.rsplit_once(") ")?;
-    behind_name.split(' ').nth(number - 3)?.parse().ok()
+    let (_, after_name) = stat.rsplit_once(") ")?;
+    after_name.split(' ').nth(number - 3)?.parse().ok()
 }
 
 fn cpu_seconds(stat: &str) -> Option<f64> {
@@ -65,9 +66,9 @@ fn descriptors_max() -> Option<f64> {
 /// directory, or with many connections adds them to the other descriptors of the last listing.
 fn open_descriptors(connections: u64) -> Option<u64> {
     static OTHERS: AtomicU64 = AtomicU64::new(0);
-    let told = fs::metadata("/proc/self/fd").ok()?.len();
-    if told > 0 {
-        return Some(told);
+    let reported = fs::metadata("/proc/self/fd").ok()?.len();
+    if reported > 0 {
+        return Some(reported);
     }
     if connections > COUNTED_MAX {
         return Some(connections + OTHERS.load(Ordering::Relaxed));
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_told_in_bytes() {
+    fn memory_is_reported_in_bytes() {
         let status = "Name:\taep-relay\nVmSize:\t    2048 kB\nVmRSS:\t    1024 kB\nThreads:\t3\n";
         assert_eq!(status_bytes(status, "VmRSS:"), Some(1_048_576.0));
         assert_eq!(status_field(status, "Threads:"), Some(3.0));
@@ -110,12 +111,12 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_all_figures_and_began_before_now() {
-        let figures = figures(0);
-        let value = |name| figures.iter().find(|figure| figure.name == name).map_or(0.0, |figure| figure.value);
-        assert_eq!(figures.len(), 7);
+    fn this_process_has_all_metrics_and_a_recent_start_time() {
+        let process_metrics = process_metrics(0);
+        let value = |name| process_metrics.iter().find(|metric| metric.name == name).map_or(0.0, |metric| metric.value);
+        assert_eq!(process_metrics.len(), 7);
         assert!(value("resident_memory_bytes") > 100_000.0 && value("open_fds") >= 3.0 && value("threads") >= 1.0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
-        assert!((now - 86_400.0..=now).contains(&value("start_time_seconds")), "{figures:?}");
+        assert!((now - 86_400.0..=now).contains(&value("start_time_seconds")), "{process_metrics:?}");
     }
 }

@@ -8,8 +8,8 @@ use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::attributes::{EventAttributes, EventPosition};
 use super::compose;
-use super::facts::{EventFacts, EventPlace};
 use super::link::RelayLink;
 use super::socket::RelaySocket;
 use script::ScriptedEvent;
@@ -82,7 +82,7 @@ impl SimulatedAgent {
     fn work(&mut self) -> Result<(), Box<dyn Error>> {
         loop {
             match self.socket.receive_until(self.due)? {
-                Some(message) => self.handle(&EventFacts::read(&message))?,
+                Some(message) => self.handle(&EventAttributes::read(&message))?,
                 None => self.step()?,
             }
         }
@@ -112,7 +112,7 @@ impl SimulatedAgent {
         (self.run, self.due) = (None, Instant::now() + RUN_DELAY);
     }
 
-    fn handle(&mut self, command: &EventFacts<'_>) -> Result<(), Box<dyn Error>> {
+    fn handle(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
         if let Some((_, ack)) =
             self.acks.iter().find(|([source, id], _)| *source == command.source && *id == command.id)
         {
@@ -125,7 +125,7 @@ impl SimulatedAgent {
         }
     }
 
-    fn answer(&mut self, command: &EventFacts<'_>) -> Result<(), Box<dyn Error>> {
+    fn answer(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
         let chosen = command.data.and_then(|data| data.member("answer")?.member("option")?.string());
         let reaction = script::REACTIONS.into_iter().find(|(option, _)| chosen.as_deref() == Some(*option));
         let Some((option, reaction)) = reaction else {
@@ -147,7 +147,7 @@ impl SimulatedAgent {
         self.step()
     }
 
-    fn cancel(&mut self, command: &EventFacts<'_>) -> Result<(), Box<dyn Error>> {
+    fn cancel(&mut self, command: &EventAttributes<'_>) -> Result<(), Box<dyn Error>> {
         let names_current_run = self.run.as_ref().is_some_and(|run| command.about.is_empty() || *run == command.about);
         match command.data.and_then(|data| data.member("scope")?.string()).as_deref() {
             Some("session") => self.has_ended = true,
@@ -174,7 +174,7 @@ impl SimulatedAgent {
     }
 
     /// Accepts a command, or rejects it with a reason that needs no JSON escaping.
-    fn acknowledge(&mut self, command: &EventFacts<'_>, verdict: Result<(), &str>) -> Result<(), Box<dyn Error>> {
+    fn acknowledge(&mut self, command: &EventAttributes<'_>, verdict: Result<(), &str>) -> Result<(), Box<dyn Error>> {
         let (kind, data) = match verdict {
             Ok(()) => ("control.accepted", "{}".to_owned()),
             Err(detail) => ("control.rejected", format!(r#"{{"reason":"invalid","detail":"{detail}"}}"#)),
@@ -197,7 +197,7 @@ impl SimulatedAgent {
         event.string("severity", severity);
         event.string("capture", "full");
         attributes.iter().for_each(|(name, value)| event.string(name, value));
-        let event = compose::finish(event, &[], Some(EventPlace { epoch: 0, seq: self.seq }), Some(data))?;
+        let event = compose::finish(event, &[], Some(EventPosition { epoch: 0, seq: self.seq }), Some(data))?;
         self.seq += 1;
         self.socket.send(&event)?;
         Ok((id, event))

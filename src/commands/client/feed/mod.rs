@@ -1,19 +1,19 @@
 //! Reads a subscription's messages from SSE or a WebSocket.
 
-pub(super) mod said;
+pub(super) mod message;
 
 use tungstenite::Utf8Bytes;
 use ureq::BodyReader;
 
-use super::fault::LinkFault;
-use super::link::SILENCE_MAX;
+use super::error::LinkError;
+use super::link::FEED_READ_TIMEOUT;
 use super::socket::RelaySocket;
-use super::stream::EventFeed;
-use said::Said;
+use super::stream::SseReader;
+use message::ServerMessage;
 
 /// An open subscription.
 pub(super) enum Feed {
-    Stream(EventFeed<BodyReader<'static>>),
+    Stream(SseReader<BodyReader<'static>>),
     Socket {
         socket: Box<RelaySocket>,
         /// A message that `wait` has received and `next` has not returned yet.
@@ -30,24 +30,24 @@ impl Feed {
     }
 
     /// Returns the next message, raw and parsed, without blocking.
-    pub(super) fn next(&mut self) -> Option<(&[u8], Said<'_>)> {
+    pub(super) fn next(&mut self) -> Option<(&[u8], ServerMessage<'_>)> {
         match self {
-            Self::Stream(stream) => stream.message().map(|message| (message, Said::of_stream(message))),
+            Self::Stream(stream) => stream.message().map(|message| (message, ServerMessage::of_stream(message))),
             Self::Socket { socket, waiting, current } => {
-                *current = waiting.take().or_else(|| socket.heard())?;
-                Some((current.as_bytes(), Said::of_socket(current)))
+                *current = waiting.take().or_else(|| socket.try_receive())?;
+                Some((current.as_bytes(), ServerMessage::of_socket(current)))
             }
         }
     }
 
     /// Blocks until more input arrives. Returns false if the relay has ended the feed.
-    pub(super) fn wait(&mut self) -> Result<bool, LinkFault> {
+    pub(super) fn wait(&mut self) -> Result<bool, LinkError> {
         match self {
             Self::Stream(stream) => {
-                stream.read().map_err(|error| LinkFault::Away(format!("the connection failed: {error}")))
+                stream.read().map_err(|error| LinkError::Failed(format!("the connection failed: {error}")))
             }
             Self::Socket { socket, waiting, .. } => {
-                *waiting = socket.hear(SILENCE_MAX)?;
+                *waiting = socket.receive(FEED_READ_TIMEOUT)?;
                 Ok(waiting.is_some())
             }
         }

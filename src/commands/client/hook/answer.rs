@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::content::ContentFilter;
 use super::mapping::{HookInput, json, text_of};
 use super::question::{FormField, elements, is_user_question};
-use crate::commands::client::facts::attribute_text;
+use crate::commands::client::attributes::attribute_text;
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
 const DENIED: &str = "The user denied this request.";

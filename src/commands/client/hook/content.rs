@@ -6,7 +6,7 @@ use std::env;
 use sha2::{Digest, Sha256};
 
 use super::redaction::{self, Redactor};
-use crate::commands::client::facts::attribute_text;
+use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::{Config, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};

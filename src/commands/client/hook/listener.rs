@@ -18,7 +18,7 @@ use super::content::ContentPolicy;
 use super::mapping::{DraftEvent, json, text_of};
 use super::session::{LockedSession, QuestionEnd, QuestionStage, SessionFiles, now_ms};
 use super::{HookResult, POLL_INTERVAL, answer};
-use crate::commands::client::fault::{LinkFault, RelayRefusal};
+use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
 use crate::ops::config::{Config, HookCommand};
@@ -62,7 +62,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             Ok(session) => break session,
             Err(error) => error,
         };
-        let is_final = matches!(error.downcast_ref(), Some(LinkFault::Refused(refusal)) if !refusal.is_passing());
+        let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_temporary());
         let lost = *listener.lost.get_or_insert_with(Instant::now);
         let is_over = is_final || lost.elapsed() > RECONNECT_TIME.max(command.timeout);
         let mut session = files.lock(false)?;
@@ -121,10 +121,10 @@ impl<'a> AnswerListener<'a> {
                 events.extend(self.handle(&mut session, &command));
             }
             events.extend(session.save()?);
-            if let Err(fault) = self.send(&mut socket, &events) {
-                queued.iter().for_each(|id| session.close_question(id, &QuestionEnd::Dismissed(&fault.to_string())));
+            if let Err(error) = self.send(&mut socket, &events) {
+                queued.iter().for_each(|id| session.close_question(id, &QuestionEnd::Dismissed(&error.to_string())));
                 session.save()?;
-                return Err(fault.into());
+                return Err(error.into());
             }
             self.lost = None;
             if is_idle(&session) && self.commands.is_empty() {
@@ -225,7 +225,7 @@ impl<'a> AnswerListener<'a> {
     }
 
     /// Publishes events, and waits until the relay has buffered them.
-    fn send(&mut self, socket: &mut RelaySocket, events: &[String]) -> Result<(), LinkFault> {
+    fn send(&mut self, socket: &mut RelaySocket, events: &[String]) -> Result<(), LinkError> {
         if events.is_empty() {
             return Ok(());
         }
@@ -237,14 +237,14 @@ impl<'a> AnswerListener<'a> {
                 return Ok(());
             }
         }
-        Err(LinkFault::Away(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
+        Err(LinkError::Failed(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
     }
 
     /// Takes a message from the relay. Returns whether it is a `pong`.
-    fn receive(&mut self, message: &str) -> Result<bool, LinkFault> {
+    fn receive(&mut self, message: &str) -> Result<bool, LinkError> {
         match value_at(message.trim_start(), 0).and_then(|message| text_of(message, "type")).as_deref() {
             Some("pong") => return Ok(true),
-            Some("error") => return Err(LinkFault::Refused(RelayRefusal::read(0, message))),
+            Some("error") => return Err(LinkError::Refused(RelayRefusal::read(0, message))),
             Some("control.attention.respond") => self.commands.push_back(message.to_owned()),
             _ => {}
         }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::content::{ContentFilter, ContentPolicy, digest};
-use crate::commands::client::facts::attribute_text;
+use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::CodingAgent;
 use crate::wire::json::{Kind, ObjectWriter, Value, integer};
 

@@ -26,7 +26,7 @@ use std::{env, panic, process, thread};
 
 use super::link::RelayLink;
 use super::notice;
-use super::show::span;
+use super::show::format_duration;
 use crate::base::text;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
@@ -96,7 +96,7 @@ impl HookWatchdog {
 
 /// Publishes the hook on standard input. For a question, waits for the answer and prints the decision.
 fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
-    let limit = span(command.timeout.as_secs_f64() * 1000.0);
+    let limit = format_duration(command.timeout.as_secs_f64() * 1000.0);
     let slow = format!("gave up after {limit}: the input did not end, or {} is too slow; see --timeout", command.url);
     let watchdog = HookWatchdog::start(command.timeout, slow)?;
     let json = read_input()?;

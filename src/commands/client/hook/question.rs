@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::content::{ContentFilter, ContentPolicy};
 use super::mapping::{DraftEvent, HookInput, json, text_of};
 use super::redaction::hides_shell_syntax;
-use crate::commands::client::facts::attribute_text;
+use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, unescape};

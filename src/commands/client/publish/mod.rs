@@ -13,18 +13,18 @@ use std::io::{self, Read, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::attributes::EventAttributes;
 use super::backoff::Backoff;
 use super::compose;
-use super::facts::EventFacts;
-use super::fault::LinkFault;
+use super::error::LinkError;
 use super::link::RelayLink;
 use super::notice;
-use super::show::Printing;
+use super::show::OutputFormat;
 use crate::ops::config::Publication;
 use input::InputEvent;
 
 /// How long a failing request is retried.
-const PERSISTENCE: Duration = Duration::from_secs(60);
+const RETRY_TIME: Duration = Duration::from_secs(60);
 
 const LINES: &str = "application/x-ndjson";
 
@@ -33,7 +33,7 @@ pub(super) fn run(
     link: &RelayLink,
     publication: &Publication,
     capture: Option<&str>,
-    printing: Printing,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     match publication {
@@ -49,11 +49,11 @@ pub(super) fn run(
             let session = attributes.iter().find(|(name, _)| *name == "session");
             let session = session.filter(|_| kind != "attention.routed");
             let lock = session.map(|(_, session)| sequence::lock(session)).transpose()?;
-            let place = session.map(|(_, session)| sequence::next_place(link, session)).transpose()?;
-            let event = compose::finish(event, attributes, place, data.as_deref())?;
-            persist(link, event.as_bytes(), "application/json")?;
+            let position = session.map(|(_, session)| sequence::next_position(link, session)).transpose()?;
+            let event = compose::finish(event, attributes, position, data.as_deref())?;
+            publish_with_retries(link, event.as_bytes(), "application/json")?;
             drop(lock);
-            printing.event(out, &event, &EventFacts::read(&event))?;
+            format.event(out, &event, &EventAttributes::read(&event))?;
             out.flush()?;
         }
     }
@@ -84,10 +84,10 @@ fn publish_all(link: &RelayLink, source: impl Read, rate: Option<u64>) -> Result
 /// invalid event is halved until the parts are accepted or that event is found.
 fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) -> Result<(), String> {
     let lines: Vec<&[u8]> = batch.iter().map(|event| event.json.as_slice()).collect();
-    let result = persist(link, &lines.join(&b'\n'), LINES);
+    let result = publish_with_retries(link, &lines.join(&b'\n'), LINES);
     match result {
         Ok(()) => *published += batch.len(),
-        Err(LinkFault::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {
+        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {
             if let [event] = batch {
                 return Err(format!("line {}: {refusal}", event.line));
             }
@@ -99,23 +99,23 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
 }
 
 /// Publishes `events`, retrying connection failures and temporary refusals.
-fn persist(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkFault> {
+fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkError> {
     let begun = Instant::now();
     let mut backoff = Backoff::default();
-    let mut is_told = false;
+    let mut is_reported = false;
     loop {
-        let fault = match link.publish(events, kind) {
+        let error = match link.publish(events, kind) {
             Ok(_) => return Ok(()),
-            Err(LinkFault::Refused(refusal)) if !refusal.is_passing() => return Err(LinkFault::Refused(refusal)),
-            Err(fault) => fault,
+            Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => return Err(LinkError::Refused(refusal)),
+            Err(error) => error,
         };
-        if begun.elapsed() > PERSISTENCE {
-            return Err(fault);
+        if begun.elapsed() > RETRY_TIME {
+            return Err(error);
         }
-        if !is_told {
-            is_told = true;
-            notice(&format!("{fault}; trying again for up to {PERSISTENCE:?}"));
+        if !is_reported {
+            is_reported = true;
+            notice(&format!("{error}; trying again for up to {RETRY_TIME:?}"));
         }
-        backoff.pause(if let LinkFault::Refused(refusal) = fault { refusal.retry_after } else { None });
+        backoff.pause(if let LinkError::Refused(refusal) = error { refusal.retry_after } else { None });
     }
 }

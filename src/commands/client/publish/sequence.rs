@@ -8,11 +8,11 @@ use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::commands::agent::PATIENCE;
-use crate::commands::client::facts::{EventFacts, EventPlace};
-use crate::commands::client::fault::LinkFault;
-use crate::commands::client::feed::said::Said;
-use crate::commands::client::link::{RelayLink, encoded};
+use crate::commands::client::attributes::{EventAttributes, EventPosition};
+use crate::commands::client::error::LinkError;
+use crate::commands::client::feed::message::ServerMessage;
+use crate::commands::client::link::{RelayLink, percent_encode};
+use crate::commands::http::DEFAULT_TIMEOUT;
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// Longer than the time for which the lock's holder retries an unreachable relay.
@@ -62,33 +62,34 @@ fn try_lock(_session: &str) -> io::Result<OwnedFd> {
 }
 
 /// Returns the position after the last event of `session`.
-pub(super) fn next_place(link: &RelayLink, session: &str) -> Result<EventPlace, LinkFault> {
+pub(super) fn next_position(link: &RelayLink, session: &str) -> Result<EventPosition, LinkError> {
     // `/history` also knows evicted sessions, and answers a token that may only publish.
-    let last = match link.get(&format!("/history?limit=0&session={}", encoded(session))) {
+    let last = match link.get(&format!("/history?limit=0&session={}", percent_encode(session))) {
         Ok(page) => match value_at(page.trim_start(), 0).and_then(|page| page.member("last")) {
-            Some(last) => EventPlace::read(last),
+            Some(last) => EventPosition::read(last),
             None => last_replayed(link, session)?,
         },
-        Err(LinkFault::Refused(refusal)) if matches!(refusal.status, 404 | 405) => last_replayed(link, session)?,
-        Err(fault) => return Err(fault),
+        Err(LinkError::Refused(refusal)) if matches!(refusal.status, 404 | 405) => last_replayed(link, session)?,
+        Err(error) => return Err(error),
     };
-    Ok(last.map_or(EventPlace { epoch: 0, seq: 0 }, |last| EventPlace { seq: last.seq + 1, ..last }))
+    Ok(last.map_or(EventPosition { epoch: 0, seq: 0 }, |last| EventPosition { seq: last.seq + 1, ..last }))
 }
 
 /// Returns the highest position in a replay of `session`.
-fn last_replayed(link: &RelayLink, session: &str) -> Result<Option<EventPlace>, LinkFault> {
-    let failed =
-        |reason: &str| LinkFault::Away(format!("cannot read the session's last sequence number: {reason}; try again"));
+fn last_replayed(link: &RelayLink, session: &str) -> Result<Option<EventPosition>, LinkError> {
+    let failed = |reason: &str| {
+        LinkError::Failed(format!("cannot read the session's last sequence number: {reason}; try again"))
+    };
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
-    let filter = encoded(&String::from_utf8_lossy(&filter.finish()));
-    let mut held = link.stream(&format!("/stream?live=0&from=all&capture=none&filter={filter}"), PATIENCE)?;
+    let filter = percent_encode(&String::from_utf8_lossy(&filter.finish()));
+    let mut held = link.stream(&format!("/stream?live=0&from=all&capture=none&filter={filter}"), DEFAULT_TIMEOUT)?;
     let mut last = None;
     while held.read().map_err(|error| failed(&error.to_string()))? {
         while let Some(message) = held.message() {
-            match Said::of_stream(message) {
-                Said::Event(text) => last = last.max(EventFacts::read(&text).place),
-                Said::Ending(reason) => return Err(failed(reason)),
+            match ServerMessage::of_stream(message) {
+                ServerMessage::Event(text) => last = last.max(EventAttributes::read(&text).position),
+                ServerMessage::Ending(reason) => return Err(failed(reason)),
                 _ => {}
             }
         }

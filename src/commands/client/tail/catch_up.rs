@@ -6,14 +6,14 @@
 use std::collections::HashMap;
 
 use super::positions::{FollowedSessions, session_key};
-use crate::commands::client::facts::{EventFacts, EventPlace};
+use crate::commands::client::attributes::{EventAttributes, EventPosition};
 
 /// The events of one session that were missed.
 #[derive(Debug, Clone, Copy)]
 enum MissedEvents {
     /// None, because the subscription resumes the session.
     None,
-    After(EventPlace),
+    After(EventPosition),
     All,
 }
 
@@ -32,20 +32,20 @@ impl CatchUp {
             return None;
         }
         let all = sessions.all().into_iter().map(|known| {
-            let place = known.place();
-            (known.session, MissedEvents::After(place))
+            let position = known.position();
+            (known.session, MissedEvents::After(position))
         });
         let resumed = resumed.into_iter().map(|known| (known.session, MissedEvents::None));
         Some(Self { known: all.chain(resumed).collect(), includes_new_sessions })
     }
 
     /// Returns whether the replay's next event was missed. A replay is ordered by position within each session.
-    pub(super) fn was_missed(&mut self, event: &EventFacts<'_>) -> bool {
+    pub(super) fn was_missed(&mut self, event: &EventAttributes<'_>) -> bool {
         let Some(missed) = self.known.get_mut(&*session_key(&event.session)) else { return self.includes_new_sessions };
         match *missed {
-            MissedEvents::After(last) if event.place >= Some(last) => {
+            MissedEvents::After(last) if event.position >= Some(last) => {
                 *missed = MissedEvents::All;
-                event.place > Some(last)
+                event.position > Some(last)
             }
             MissedEvents::None | MissedEvents::After(_) => false,
             MissedEvents::All => true,

@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use super::positions::FollowedSessions;
 use super::recent::RecentEvents;
-use crate::commands::client::facts::EventFacts;
-use crate::commands::client::fault::LinkFault;
+use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::said::{CursorMark, Said, retry_delay};
-use crate::commands::client::show::Printing;
+use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
+use crate::commands::client::show::OutputFormat;
 use crate::commands::client::{interrupt, notice};
 use crate::commands::terminal::printable;
 
 /// Decides whether an event is printed.
-type EventSelector<'a> = dyn FnMut(&EventFacts<'_>) -> bool + 'a;
+type EventSelector<'a> = dyn FnMut(&EventAttributes<'_>) -> bool + 'a;
 
 /// How a feed ended.
-pub(super) enum Parting {
+pub(super) enum FeedEnd {
     /// The requested events have been printed.
-    Enough,
+    Done,
     /// The relay has sent everything and ended the feed.
     Ended,
     /// The feed was cut short, for this reason.
@@ -42,7 +42,7 @@ enum CursorPhase {
 /// Prints the events of one feed after another, and tracks where to resume.
 pub(super) struct Follower<'a> {
     out: BufWriter<&'a mut dyn Write>,
-    printing: Printing,
+    format: OutputFormat,
     is_raw: bool,
     is_terminal: bool,
     /// Events that are still to be printed.
@@ -60,7 +60,7 @@ pub(super) struct Follower<'a> {
 impl<'a> Follower<'a> {
     pub(super) fn new(
         out: &'a mut dyn Write,
-        printing: Printing,
+        format: OutputFormat,
         is_raw: bool,
         count: Option<u64>,
         sessions: FollowedSessions,
@@ -69,7 +69,7 @@ impl<'a> Follower<'a> {
         let is_terminal = io::stdout().is_terminal();
         Self {
             out,
-            printing,
+            format,
             is_raw,
             is_terminal,
             left,
@@ -92,31 +92,31 @@ impl<'a> Follower<'a> {
     }
 
     /// Reads a feed with cursors, which has opened at `cursor`.
-    pub(super) fn read_from(&mut self, feed: &mut Feed, cursor: String) -> io::Result<Parting> {
+    pub(super) fn read_from(&mut self, feed: &mut Feed, cursor: String) -> io::Result<FeedEnd> {
         (self.cursor, self.phase) = (Some(cursor), CursorPhase::Replay);
-        let parting = self.read(feed, &mut |_| true);
+        let end = self.read(feed, &mut |_| true);
         self.phase = CursorPhase::Unused;
-        parting
+        end
     }
 
     /// Prints events that were read ahead, even if [`Self::skip`] has seen them.
     pub(super) fn print_all(&mut self, events: impl IntoIterator<Item = String>) -> io::Result<()> {
         for text in events {
             if self.left > 0 {
-                let facts = EventFacts::read(&text);
-                self.recent.is_new(&facts.source, &facts.id);
-                self.count(&facts);
-                self.printing.event(&mut self.out, &text, &facts)?;
+                let attrs = EventAttributes::read(&text);
+                self.recent.is_new(&attrs.source, &attrs.id);
+                self.count(&attrs);
+                self.format.event(&mut self.out, &text, &attrs)?;
             }
         }
         self.out.flush()
     }
 
-    fn count(&mut self, printed: &EventFacts<'_>) {
+    fn count(&mut self, printed: &EventAttributes<'_>) {
         self.left -= 1;
         self.is_covered = false;
-        if let Some(place) = printed.place {
-            self.sessions.reach(&printed.session, place);
+        if let Some(position) = printed.position {
+            self.sessions.advance(&printed.session, position);
         }
     }
 
@@ -148,48 +148,48 @@ impl<'a> Follower<'a> {
     pub(super) fn skip(
         &mut self,
         mut replay: Feed,
-        observe: &mut dyn FnMut(&str, &EventFacts<'_>),
-    ) -> Result<Option<String>, LinkFault> {
+        observe: &mut dyn FnMut(&str, &EventAttributes<'_>),
+    ) -> Result<Option<String>, LinkError> {
         let mut skipped = FollowedSessions::default();
         let mut cursor = None;
         loop {
-            while let Some((received, said)) = replay.next() {
-                if let Some(mark) = CursorMark::read(received, &said).filter(|mark| mark.ends_replay) {
+            while let Some((received, parsed)) = replay.next() {
+                if let Some(mark) = CursorMark::read(received, &parsed).filter(|mark| mark.ends_replay) {
                     cursor = Some(mark.cursor.into_owned());
                 }
-                let text = match said {
-                    Said::Event(text) => text,
-                    Said::Ending(reason) => return Err(LinkFault::Away(reason.to_owned())),
+                let text = match parsed {
+                    ServerMessage::Event(text) => text,
+                    ServerMessage::Ending(reason) => return Err(LinkError::Failed(reason.to_owned())),
                     _ => continue,
                 };
-                let facts = EventFacts::read(&text);
-                observe(&text, &facts);
-                match facts.place {
-                    _ if self.sessions.of(&facts.session).is_some() => {}
-                    Some(place) => skipped.reach(&facts.session, place),
-                    None => _ = self.recent.is_new(&facts.source, &facts.id),
+                let attrs = EventAttributes::read(&text);
+                observe(&text, &attrs);
+                match attrs.position {
+                    _ if self.sessions.of(&attrs.session).is_some() => {}
+                    Some(position) => skipped.advance(&attrs.session, position),
+                    None => _ = self.recent.is_new(&attrs.source, &attrs.id),
                 }
             }
             if !replay.wait()? {
-                skipped.all().iter().for_each(|last| self.sessions.reach(&last.session, last.place()));
+                skipped.all().iter().for_each(|last| self.sessions.advance(&last.session, last.position()));
                 return Ok(cursor);
             }
         }
     }
 
     /// Reads a feed to its end and prints the events that `is_wanted` selects.
-    pub(super) fn read(&mut self, feed: &mut Feed, is_wanted: &mut EventSelector<'_>) -> io::Result<Parting> {
+    pub(super) fn read(&mut self, feed: &mut Feed, is_wanted: &mut EventSelector<'_>) -> io::Result<FeedEnd> {
         let mut why = None;
         loop {
-            let whole = interrupt::hold();
-            while let Some((received, said)) = feed.next() {
-                if let Said::Ending(reason) = said {
+            let deferred = interrupt::defer_exit();
+            while let Some((received, parsed)) = feed.next() {
+                if let ServerMessage::Ending(reason) = parsed {
                     why = Some(reason);
                 }
-                self.take(received, &said, is_wanted)?;
+                self.handle(received, &parsed, is_wanted)?;
                 self.retry = retry_delay(received).or(self.retry);
                 if self.phase != CursorPhase::Unused
-                    && let Some(mark) = CursorMark::read(received, &said)
+                    && let Some(mark) = CursorMark::read(received, &parsed)
                     && (mark.ends_replay || self.phase == CursorPhase::Live)
                 {
                     self.phase = CursorPhase::Live;
@@ -200,39 +200,44 @@ impl<'a> Follower<'a> {
                 }
             }
             self.save()?;
-            drop(whole);
+            drop(deferred);
             if self.left == 0 {
-                return Ok(Parting::Enough);
+                return Ok(FeedEnd::Done);
             }
             match feed.wait() {
                 Ok(true) => {}
-                Ok(false) => return Ok(why.map_or(Parting::Ended, |why| Parting::Broken(why.to_owned()))),
-                Err(fault) => return Ok(Parting::Broken(why.map_or_else(|| fault.to_string(), str::to_owned))),
+                Ok(false) => return Ok(why.map_or(FeedEnd::Ended, |why| FeedEnd::Broken(why.to_owned()))),
+                Err(error) => return Ok(FeedEnd::Broken(why.map_or_else(|| error.to_string(), str::to_owned))),
             }
         }
     }
 
-    fn take(&mut self, received: &[u8], said: &Said<'_>, is_wanted: &mut EventSelector<'_>) -> io::Result<()> {
-        match said {
-            Said::Event(text) => {
-                let facts = EventFacts::read(text);
-                if !is_wanted(&facts) || !self.recent.is_new(&facts.source, &facts.id) {
+    fn handle(
+        &mut self,
+        received: &[u8],
+        parsed: &ServerMessage<'_>,
+        is_wanted: &mut EventSelector<'_>,
+    ) -> io::Result<()> {
+        match parsed {
+            ServerMessage::Event(text) => {
+                let attrs = EventAttributes::read(text);
+                if !is_wanted(&attrs) || !self.recent.is_new(&attrs.source, &attrs.id) {
                     return Ok(());
                 }
-                self.count(&facts);
+                self.count(&attrs);
                 if !self.is_raw {
-                    return self.printing.event(&mut self.out, text, &facts);
+                    return self.format.event(&mut self.out, text, &attrs);
                 }
             }
-            Said::Gap { session, earliest } => {
+            ServerMessage::Gap { session, earliest } => {
                 let after = self.sessions.of(session).map(|last| format!(" after {last} and")).unwrap_or_default();
-                self.tell(&format!("gap in {session}: events{after} before {earliest} are no longer retained"))?;
+                self.notify(&format!("gap in {session}: events{after} before {earliest} are no longer retained"))?;
             }
-            Said::Dropped(count) => {
-                self.tell(&format!("dropped: {count} debug or info events, because this command read too slowly"))?;
+            ServerMessage::Dropped(count) => {
+                self.notify(&format!("dropped: {count} debug or info events, because this command read too slowly"))?;
             }
-            Said::CursorGap(reason) => self.tell(&format!("gap: {reason}"))?,
-            Said::Ending(_) | Said::Other => {}
+            ServerMessage::CursorGap(reason) => self.notify(&format!("gap: {reason}"))?,
+            ServerMessage::Ending(_) | ServerMessage::Other => {}
         }
         if self.is_raw && self.is_terminal {
             for line in String::from_utf8_lossy(received).lines() {
@@ -248,7 +253,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Prints a notice, after flushing the events that precede it.
-    fn tell(&mut self, text: &str) -> io::Result<()> {
+    fn notify(&mut self, text: &str) -> io::Result<()> {
         self.out.flush()?;
         notice(text);
         Ok(())

@@ -6,9 +6,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::subscription::TailSubscription;
-use crate::commands::client::facts::EventFacts;
-use crate::commands::client::fault::LinkFault;
-use crate::commands::client::link::encoded;
+use crate::commands::client::attributes::EventAttributes;
+use crate::commands::client::error::LinkError;
+use crate::commands::client::link::percent_encode;
 use crate::wire::json::{Value, value_at};
 use crate::wire::rfc3339::unix_ms;
 
@@ -32,9 +32,9 @@ impl LatestEvents {
     }
 
     /// Takes the next event of its session.
-    pub(super) fn offer(&mut self, text: &str, facts: &EventFacts<'_>) {
-        let time = self.times.entry(facts.session.to_string()).or_insert(i64::MIN);
-        *time = time_of(facts).max(*time);
+    pub(super) fn offer(&mut self, text: &str, attrs: &EventAttributes<'_>) {
+        let time = self.times.entry(attrs.session.to_string()).or_insert(i64::MIN);
+        *time = time_of(attrs).max(*time);
         self.offered += 1;
         self.events.insert((*time, self.offered), text.to_owned());
         if self.events.len() > self.count {
@@ -48,22 +48,22 @@ impl LatestEvents {
     }
 
     /// Reads the candidates from `/history`, and returns a cursor for the events that follow them.
-    pub(super) fn read_history(&mut self, asked: &TailSubscription<'_>) -> Result<Option<String>, LinkFault> {
+    pub(super) fn read_history(&mut self, subscription: &TailSubscription<'_>) -> Result<Option<String>, LinkError> {
         let mut cursor = None;
-        let sessions = match asked.sessions() {
+        let sessions = match subscription.sessions() {
             Some(named) => named.into_iter().collect::<BTreeSet<_>>().into_iter().collect(),
-            None => self.latest_sessions(asked, &mut cursor)?,
+            None => self.latest_sessions(subscription, &mut cursor)?,
         };
         for session in sessions {
             let mut newest_first: Vec<String> = Vec::new();
-            let query = format!("session={}&limit={}", encoded(&session), self.count.min(PAGE_ITEMS_MAX));
-            read_pages(asked, &query, &mut cursor, |page| {
+            let query = format!("session={}&limit={}", percent_encode(&session), self.count.min(PAGE_ITEMS_MAX));
+            read_pages(subscription, &query, &mut cursor, |page| {
                 let events: Vec<Value<'_>> =
                     page.member("events").into_iter().flat_map(|list| list.elements()).collect();
                 newest_first.extend(events.iter().rev().map(|event| event.text.to_owned()));
                 newest_first.len() < self.count
             })?;
-            newest_first.iter().rev().for_each(|text| self.offer(text, &EventFacts::read(text)));
+            newest_first.iter().rev().for_each(|text| self.offer(text, &EventAttributes::read(text)));
         }
         Ok(cursor)
     }
@@ -71,15 +71,15 @@ impl LatestEvents {
     /// Returns the sessions that can hold one of the latest events, the most recently active last.
     fn latest_sessions(
         &self,
-        asked: &TailSubscription<'_>,
+        subscription: &TailSubscription<'_>,
         cursor: &mut Option<String>,
-    ) -> Result<Vec<String>, LinkFault> {
+    ) -> Result<Vec<String>, LinkError> {
         // The list is ordered by all activity, but only the events that match count here, so all of it is read.
         let mut sessions = Vec::new();
-        read_pages(asked, &format!("limit={PAGE_ITEMS_MAX}"), cursor, |page| {
+        read_pages(subscription, &format!("limit={PAGE_ITEMS_MAX}"), cursor, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
             sessions.extend(entries.filter_map(|entry| {
-                let time = time_of(&EventFacts::read(entry.member("latest")?.text));
+                let time = time_of(&EventAttributes::read(entry.member("latest")?.text));
                 Some((time, entry.member("session")?.string()?.into_owned()))
             }));
             true
@@ -89,25 +89,25 @@ impl LatestEvents {
     }
 }
 
-fn time_of(facts: &EventFacts<'_>) -> i64 {
-    unix_ms(&facts.time).unwrap_or(i64::MIN)
+fn time_of(attrs: &EventAttributes<'_>) -> i64 {
+    unix_ms(&attrs.time).unwrap_or(i64::MIN)
 }
 
 /// Passes pages of `/history` to `take` until it returns false. Sets `cursor` to the first page's, unless it is set.
 fn read_pages(
-    asked: &TailSubscription<'_>,
+    subscription: &TailSubscription<'_>,
     query: &str,
     cursor: &mut Option<String>,
     mut take: impl FnMut(Value<'_>) -> bool,
-) -> Result<(), LinkFault> {
+) -> Result<(), LinkError> {
     let mut before = String::new();
     loop {
-        let text = asked.link.get(&format!("/history?{}&{query}{before}", asked.query()))?;
-        let page = value_at(&text, 0).ok_or_else(|| LinkFault::Away("the relay's history is not JSON".to_owned()))?;
+        let text = subscription.link.get(&format!("/history?{}&{query}{before}", subscription.query()))?;
+        let page = value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
         let word = |name| Some(page.member(name)?.string()?.into_owned());
         *cursor = cursor.take().or_else(|| word("cursor"));
         match (take(page), word("next")) {
-            (true, Some(next)) => before = format!("&before={}", encoded(&next)),
+            (true, Some(next)) => before = format!("&before={}", percent_encode(&next)),
             _ => return Ok(()),
         }
     }

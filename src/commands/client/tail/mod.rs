@@ -17,52 +17,52 @@ use std::error::Error;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use super::attributes::EventPosition;
 use super::backoff::Backoff;
-use super::facts::EventPlace;
-use super::fault::LinkFault;
+use super::error::LinkError;
 use super::feed::Feed;
-use super::link::{RelayLink, encoded};
-use super::show::{Printing, span};
+use super::link::{RelayLink, percent_encode};
+use super::show::{OutputFormat, format_duration};
 use super::{interrupt, notice};
 use crate::ops::config::{ExtraArguments, TailFrom, TailWish};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
-use follower::{Follower, Parting};
+use follower::{FeedEnd, Follower};
 use latest::LatestEvents;
 use positions::{FollowedSessions, SavedPosition};
 use subscription::{FROM_BYTES_MAX, TailSubscription};
 
 /// A feed that lasted this long, or brought an event, resets the delay between reconnects.
-const LASTING: Duration = Duration::from_secs(1);
+const STABLE_TIME: Duration = Duration::from_secs(1);
 
-/// How a feed ended, or why it could not be opened ([`LinkFault`]) or printed.
-type FeedResult = Result<Parting, Box<dyn Error>>;
+/// How a feed ended, or why it could not be opened ([`LinkError`]) or printed.
+type FeedResult = Result<FeedEnd, Box<dyn Error>>;
 
 /// Follows events until `--count` is reached or the output is closed.
 pub(super) fn run(
     link: &RelayLink,
-    wish: &TailWish,
+    args: &TailWish,
     extra: &ExtraArguments,
-    printing: Printing,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
-    let asked = TailSubscription::new(link, wish)?;
-    let mut sessions = FollowedSessions::kept_in(wish.positions.clone(), &asked.filter)?;
-    if let (0, TailFrom::Positions(places)) = (sessions.count(), &wish.from) {
-        places
+    let subscription = TailSubscription::new(link, args)?;
+    let mut sessions = FollowedSessions::load(args.positions.clone(), &subscription.filter)?;
+    if let (0, TailFrom::Positions(positions)) = (sessions.count(), &args.from) {
+        positions
             .iter()
-            .for_each(|(session, epoch, seq)| sessions.reach(session, EventPlace { epoch: *epoch, seq: *seq }));
+            .for_each(|(session, epoch, seq)| sessions.advance(session, EventPosition { epoch: *epoch, seq: *seq }));
     }
-    let from_all = wish.from == TailFrom::All || (extra.no_follow && wish.from == TailFrom::Latest);
+    let from_all = args.from == TailFrom::All || (extra.no_follow && args.from == TailFrom::Latest);
     let mut tail = TailRun {
-        asked,
-        is_raw: wish.raw,
+        subscription,
+        is_raw: args.raw,
         follows: !extra.no_follow,
         last: extra.last,
-        wants_everything: from_all || wish.positions.is_some() || extra.last.is_some(),
-        skips_history: wish.positions.is_some() && !from_all && !sessions.is_restored(),
-        follower: Follower::new(out, printing, wish.raw, wish.count, sessions),
+        wants_everything: from_all || args.positions.is_some() || extra.last.is_some(),
+        skips_history: args.positions.is_some() && !from_all && !sessions.is_restored(),
+        follower: Follower::new(out, format, args.raw, args.count, sessions),
         lost: None,
         connected: None,
         was_connected: false,
@@ -73,7 +73,7 @@ pub(super) fn run(
 
 /// The state of one run of `tail`.
 struct TailRun<'a, 'out> {
-    asked: TailSubscription<'a>,
+    subscription: TailSubscription<'a>,
     follower: Follower<'out>,
     is_raw: bool,
     follows: bool,
@@ -95,27 +95,28 @@ impl TailRun<'_, '_> {
         let mut backoff = Backoff::default();
         loop {
             let left = self.follower.left();
-            let (why, retry) = match self.attempt().map_err(|error| error.downcast::<LinkFault>().map(|fault| *fault)) {
-                Ok(Parting::Enough) => return Ok(()),
-                Ok(Parting::Ended) if !self.follows => return Ok(()),
-                Ok(Parting::Ended) => ("the relay ended the stream".to_owned(), self.follower.retry()),
-                Ok(Parting::Broken(why)) => (why, self.follower.retry()),
-                Err(Ok(LinkFault::Refused(refusal)))
+            let (why, retry) = match self.attempt().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
+                Ok(FeedEnd::Done) => return Ok(()),
+                Ok(FeedEnd::Ended) if !self.follows => return Ok(()),
+                Ok(FeedEnd::Ended) => ("the relay ended the stream".to_owned(), self.follower.retry()),
+                Ok(FeedEnd::Broken(why)) => (why, self.follower.retry()),
+                Err(Ok(LinkError::Refused(refusal)))
                     if refusal.code == "limit-exceeded" && self.follower.resume_fewer() =>
                 {
                     continue;
                 }
-                Err(Ok(LinkFault::Refused(refusal))) if refusal.is_passing() => {
+                Err(Ok(LinkError::Refused(refusal))) if refusal.is_temporary() => {
                     (format!("the relay refused the request: {refusal}"), refusal.retry_after)
                 }
-                Err(Ok(LinkFault::Away(why))) => (why, None),
-                Err(Ok(fault)) => return Err(fault.into()),
+                Err(Ok(LinkError::Failed(why))) => (why, None),
+                Err(Ok(error)) => return Err(error.into()),
                 Err(Err(error)) => return Err(error),
             };
             if !self.follows {
                 return Err(format!("{why}; the output is incomplete").into());
             }
-            if self.connected.take().is_some_and(|since| since.elapsed() >= LASTING) || self.follower.left() < left {
+            if self.connected.take().is_some_and(|since| since.elapsed() >= STABLE_TIME) || self.follower.left() < left
+            {
                 backoff.reset();
             }
             if self.lost.is_none() {
@@ -129,7 +130,7 @@ impl TailRun<'_, '_> {
     /// Connects, and prints events until the feed ends.
     fn attempt(&mut self) -> FeedResult {
         // `--raw` shows the stream that the protocol defines.
-        let has_cursors = !self.is_raw && self.asked.offers_cursors()?;
+        let has_cursors = !self.is_raw && self.subscription.offers_cursors()?;
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
@@ -137,7 +138,7 @@ impl TailRun<'_, '_> {
             self.print_latest(count, has_cursors)?;
             self.last = None;
             if !self.follows || self.follower.left() == 0 {
-                return Ok(Parting::Enough);
+                return Ok(FeedEnd::Done);
             }
         }
         if self.skips_history {
@@ -149,7 +150,7 @@ impl TailRun<'_, '_> {
         match (has_cursors, self.follows, self.follower.sessions().count()) {
             (true, ..) => self.follow_cursor(),
             (false, true, _) => self.follow_positions(),
-            (false, false, 0) => Ok(self.follower.read(&mut self.asked.replay()?, &mut |_| true)?),
+            (false, false, 0) => Ok(self.follower.read(&mut self.subscription.replay()?, &mut |_| true)?),
             (false, false, _) => self.replay_positions(),
         }
     }
@@ -157,9 +158,9 @@ impl TailRun<'_, '_> {
     fn print_latest(&mut self, count: u64, has_cursors: bool) -> Result<(), Box<dyn Error>> {
         let mut latest = LatestEvents::new(count);
         let cursor = if has_cursors {
-            latest.read_history(&self.asked)?
+            latest.read_history(&self.subscription)?
         } else {
-            self.follower.skip(self.asked.replay()?, &mut |text, facts| latest.offer(text, facts))?
+            self.follower.skip(self.subscription.replay()?, &mut |text, attrs| latest.offer(text, attrs))?
         };
         self.follower.print_all(latest.into_events())?;
         self.follower.set_cursor(cursor, false);
@@ -168,8 +169,9 @@ impl TailRun<'_, '_> {
 
     /// Records the positions of the existing sessions. A relay that started while `tail` was waiting for it has only
     /// new events, so nothing is skipped.
-    fn skip_history(&mut self, has_cursors: bool) -> Result<(), LinkFault> {
-        let history = if has_cursors { self.asked.open_at("start", false)?.0 } else { self.asked.replay()? };
+    fn skip_history(&mut self, has_cursors: bool) -> Result<(), LinkError> {
+        let history =
+            if has_cursors { self.subscription.open_at("start", false)?.0 } else { self.subscription.replay()? };
         if self.relay_has_started() {
             return Ok(());
         }
@@ -185,17 +187,17 @@ impl TailRun<'_, '_> {
             Some(cursor) => cursor.to_owned(),
             None if self.follower.sessions().count() > 0 => {
                 // The cursor is taken first, so that it covers whatever is published during the replay.
-                let (_, cursor) = self.asked.open_at("now", false)?;
+                let (_, cursor) = self.subscription.open_at("now", false)?;
                 match self.replay_positions()? {
-                    Parting::Ended => self.follower.set_cursor(Some(cursor.clone()), false),
-                    parting => return Ok(parting),
+                    FeedEnd::Ended => self.follower.set_cursor(Some(cursor.clone()), false),
+                    end => return Ok(end),
                 }
                 cursor
             }
             None if self.wants_everything || self.relay_has_started() => "start".to_owned(),
             None => "now".to_owned(),
         };
-        let (mut feed, opening) = self.asked.open_at(&start, self.follows)?;
+        let (mut feed, opening) = self.subscription.open_at(&start, self.follows)?;
         self.report_connection(true);
         self.lost = None;
         Ok(self.follower.read_from(&mut feed, opening)?)
@@ -206,23 +208,24 @@ impl TailRun<'_, '_> {
         let plan = self.plan_catch_up(self.wants_everything);
         let mut resumed = self.follower.sessions().resumed();
         // If its filter names one session, `live=0` replays all of that session unless `from` has a position for it.
-        if let Some(named) = self.asked.sessions() {
+        if let Some(named) = self.subscription.sessions() {
             resumed.retain(|known| named.contains(&known.session));
         }
         let mut rest = resumed.as_slice();
         while !rest.is_empty() {
             let mut count = rest.len();
-            while count > 1 && encoded(&from_json(&rest[..count])?).len() > FROM_BYTES_MAX {
+            while count > 1 && percent_encode(&from_json(&rest[..count])?).len() > FROM_BYTES_MAX {
                 count /= 2;
             }
-            let mut feed = self.asked.stream(&format!("&live=0&from={}", encoded(&from_json(&rest[..count])?)))?;
+            let mut feed =
+                self.subscription.stream(&format!("&live=0&from={}", percent_encode(&from_json(&rest[..count])?)))?;
             match self.follower.read(&mut feed, &mut |_| true)? {
-                Parting::Ended => rest = &rest[count..],
-                parting => return Ok(parting),
+                FeedEnd::Ended => rest = &rest[count..],
+                end => return Ok(end),
             }
         }
-        let Some(mut plan) = plan else { return Ok(Parting::Ended) };
-        Ok(self.follower.read(&mut self.asked.replay()?, &mut |event| plan.was_missed(event))?)
+        let Some(mut plan) = plan else { return Ok(FeedEnd::Ended) };
+        Ok(self.follower.read(&mut self.subscription.replay()?, &mut |event| plan.was_missed(event))?)
     }
 
     /// Follows a relay without cursors: opens the live feed, reads what that feed does not resume, and then the feed.
@@ -235,21 +238,23 @@ impl TailRun<'_, '_> {
             (false, _) => Some(from_json(&resumed)?),
         };
         let parameter =
-            from.as_ref().map(|from| format!("&from={}", encoded(from.trim_matches('"')))).unwrap_or_default();
+            from.as_ref().map(|from| format!("&from={}", percent_encode(from.trim_matches('"')))).unwrap_or_default();
         // A WebSocket has no limit on the size of `from`.
-        let mut feed: Feed = if self.asked.ws || parameter.len() > FROM_BYTES_MAX {
-            self.asked.socket(from.as_deref().map(|from| ("from", from)))?
+        let mut feed: Feed = if self.subscription.ws || parameter.len() > FROM_BYTES_MAX {
+            self.subscription.socket(from.as_deref().map(|from| ("from", from)))?
         } else {
-            self.asked.stream(&parameter)?
+            self.subscription.stream(&parameter)?
         };
         let is_behind = if self.wants_everything { !is_first } else { self.relay_has_started() };
-        let missed =
-            self.plan_catch_up(is_behind).map(|plan| self.asked.replay().map(|feed| (feed, plan))).transpose()?;
+        let missed = self
+            .plan_catch_up(is_behind)
+            .map(|plan| self.subscription.replay().map(|feed| (feed, plan)))
+            .transpose()?;
         self.report_connection(self.wants_everything || is_behind);
         if let Some((mut missed, mut plan)) = missed {
             match self.follower.read(&mut missed, &mut |event| plan.was_missed(event))? {
-                Parting::Ended => {}
-                parting => return Ok(parting),
+                FeedEnd::Ended => {}
+                end => return Ok(end),
             }
         }
         self.lost = None;
@@ -271,7 +276,7 @@ impl TailRun<'_, '_> {
     /// Reports the end of an outage. `is_whole` says whether sessions that began during it are read from their start.
     fn report_connection(&mut self, is_whole: bool) {
         if let Some(lost) = self.lost {
-            let after = span(lost.elapsed().as_secs_f64() * 1000.0);
+            let after = format_duration(lost.elapsed().as_secs_f64() * 1000.0);
             notice(&match (self.was_connected, is_whole) {
                 (false, _) => format!("connected after {after}"),
                 (true, true) => format!("reconnected after {after}"),
@@ -287,7 +292,7 @@ impl TailRun<'_, '_> {
     /// Returns whether the relay has started while `tail` had no connection.
     fn relay_has_started(&self) -> bool {
         let Some(since) = self.lost else { return false };
-        let health = self.asked.link.get("/healthz").unwrap_or_default();
+        let health = self.subscription.link.get("/healthz").unwrap_or_default();
         let uptime = value_at(&health, 0).and_then(|health| integer(health.member("uptime_s")?.text));
         uptime.and_then(|seconds| u64::try_from(seconds).ok()).is_some_and(|uptime| uptime <= since.elapsed().as_secs())
     }

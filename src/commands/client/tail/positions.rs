@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher;
 
 use crate::base::text;
-use crate::commands::client::facts::{EventPlace, SUBSTITUTE};
+use crate::commands::client::attributes::{EventPosition, SUBSTITUTE};
 
 /// Maximum number of remembered sessions. At the limit, the least recently active half is forgotten.
 const SESSIONS_MAX: usize = 10_000;
@@ -35,8 +35,8 @@ pub(super) struct SavedPosition {
 }
 
 impl SavedPosition {
-    pub(super) fn place(&self) -> EventPlace {
-        EventPlace { epoch: self.epoch, seq: self.seq }
+    pub(super) fn position(&self) -> EventPosition {
+        EventPosition { epoch: self.epoch, seq: self.seq }
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn session_key(session: &str) -> Cow<'_, str> {
 #[derive(Debug, Default)]
 pub(super) struct FollowedSessions {
     /// Each session's highest position, and the value of `seen` at its latest event.
-    places: HashMap<String, (EventPlace, u64)>,
+    positions: HashMap<String, (EventPosition, u64)>,
     seen: u64,
     /// How many positions to send in `from`, once the relay has refused a longer list.
     resumed_max: Option<usize>,
@@ -74,11 +74,11 @@ pub(super) struct FollowedSessions {
 
 impl FollowedSessions {
     /// Loads the positions from `file`. A missing or empty file means that this is the first run.
-    pub(super) fn kept_in(file: Option<PathBuf>, filter: &str) -> io::Result<Self> {
+    pub(super) fn load(file: Option<PathBuf>, filter: &str) -> io::Result<Self> {
         let saved = file.as_deref().map(load).transpose()?.flatten();
         let filter = filter.to_owned();
         let mut this = Self { file, filter, is_restored: saved.is_some(), is_changed: true, ..Self::default() };
-        saved.iter().flatten().for_each(|saved| this.reach(&saved.session, saved.place()));
+        saved.iter().flatten().for_each(|saved| this.advance(&saved.session, saved.position()));
         if this.is_restored {
             this.saved_cursor = this.load_cursor();
         }
@@ -105,44 +105,48 @@ impl FollowedSessions {
         self.is_restored
     }
 
-    /// Records that `session` was followed up to `place`.
-    pub(super) fn reach(&mut self, session: &str, place: EventPlace) {
+    /// Records that `session` was followed up to `position`.
+    pub(super) fn advance(&mut self, session: &str, position: EventPosition) {
         let session = &*session_key(session);
         self.seen += 1;
         self.is_changed = true;
-        if let Some((highest, seen)) = self.places.get_mut(session) {
-            (*highest, *seen) = (place.max(*highest), self.seen);
+        if let Some((highest, seen)) = self.positions.get_mut(session) {
+            (*highest, *seen) = (position.max(*highest), self.seen);
             return;
         }
-        if self.places.len() >= SESSIONS_MAX {
+        if self.positions.len() >= SESSIONS_MAX {
             self.forget_half();
         }
-        self.places.insert(session.to_owned(), (place, self.seen));
+        self.positions.insert(session.to_owned(), (position, self.seen));
     }
 
     /// Forgets the least recently active half of the sessions.
     fn forget_half(&mut self) {
-        let mut seen: Vec<u64> = self.places.values().map(|(_, seen)| *seen).collect();
+        let mut seen: Vec<u64> = self.positions.values().map(|(_, seen)| *seen).collect();
         let middle = seen.len() / 2;
         let (_, median, _) = seen.select_nth_unstable(middle);
-        self.places.retain(|_, (_, seen)| *seen >= *median);
+        self.positions.retain(|_, (_, seen)| *seen >= *median);
     }
 
     pub(super) fn count(&self) -> usize {
-        self.places.len()
+        self.positions.len()
     }
 
     /// Returns the session's highest position.
-    pub(super) fn of(&self, session: &str) -> Option<EventPlace> {
-        self.places.get(&*session_key(session)).map(|(place, _)| *place)
+    pub(super) fn of(&self, session: &str) -> Option<EventPosition> {
+        self.positions.get(&*session_key(session)).map(|(position, _)| *position)
     }
 
     /// Returns every position, the least recently active session first.
     pub(super) fn all(&self) -> Vec<SavedPosition> {
-        let mut all: Vec<_> = self.places.iter().collect();
+        let mut all: Vec<_> = self.positions.iter().collect();
         all.sort_unstable_by_key(|(_, (_, seen))| *seen);
         all.into_iter()
-            .map(|(session, (place, _))| SavedPosition { session: session.clone(), epoch: place.epoch, seq: place.seq })
+            .map(|(session, (position, _))| SavedPosition {
+                session: session.clone(),
+                epoch: position.epoch,
+                seq: position.seq,
+            })
             .collect()
     }
 
@@ -208,14 +212,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sessions_written_last_are_remembered_at_their_highest_place() {
+    fn recent_sessions_keep_their_highest_position() {
         let mut sessions = FollowedSessions::default();
         for seq in 0..=SESSIONS_MAX as u64 {
-            sessions.reach(&format!("s{seq}"), EventPlace { epoch: 0, seq });
-            sessions.reach("always", EventPlace { epoch: 1, seq: 7 - seq.min(7) });
+            sessions.advance(&format!("s{seq}"), EventPosition { epoch: 0, seq });
+            sessions.advance("always", EventPosition { epoch: 1, seq: 7 - seq.min(7) });
         }
         assert!(sessions.count() <= SESSIONS_MAX);
-        assert_eq!(sessions.of("always"), Some(EventPlace { epoch: 1, seq: 7 }));
+        assert_eq!(sessions.of("always"), Some(EventPosition { epoch: 1, seq: 7 }));
         assert_eq!(sessions.of("s0"), None);
         assert!(sessions.of(&format!("s{SESSIONS_MAX}")).is_some());
     }

@@ -3,10 +3,10 @@
 use std::error::Error;
 
 use crate::commands::client::compose;
-use crate::commands::client::fault::{LinkFault, RelayRefusal};
+use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::said::{CursorMark, Said, retry_delay};
-use crate::commands::client::link::{RelayLink, SILENCE_MAX, encoded};
+use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
+use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink, percent_encode};
 use crate::ops::config::TailWish;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
@@ -23,14 +23,14 @@ pub(super) struct TailSubscription<'a> {
 }
 
 impl<'a> TailSubscription<'a> {
-    pub(super) fn new(link: &'a RelayLink, wish: &'a TailWish) -> Result<Self, Box<dyn Error>> {
-        Ok(Self { link, filter: filter(wish)?, capture: wish.capture.as_deref(), ws: wish.ws })
+    pub(super) fn new(link: &'a RelayLink, args: &'a TailWish) -> Result<Self, Box<dyn Error>> {
+        Ok(Self { link, filter: filter(args)?, capture: args.capture.as_deref(), ws: args.ws })
     }
 
     /// Returns the filter and the ceiling as a query string.
     pub(super) fn query(&self) -> String {
         let capture = self.capture.map(|level| format!("&capture={level}")).unwrap_or_default();
-        format!("filter={}{capture}", encoded(&self.filter))
+        format!("filter={}{capture}", percent_encode(&self.filter))
     }
 
     /// Returns the sessions that the filter names, or `None` if it allows any.
@@ -41,10 +41,10 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
-    pub(super) fn offers_cursors(&self) -> Result<bool, LinkFault> {
+    pub(super) fn offers_cursors(&self) -> Result<bool, LinkError> {
         let document = match self.link.get("/.well-known/aep") {
             // A proxy may pass only the other paths.
-            Err(LinkFault::Refused(refusal)) if !refusal.is_passing() && refusal.status != 401 => return Ok(false),
+            Err(LinkError::Refused(refusal)) if !refusal.is_temporary() && refusal.status != 401 => return Ok(false),
             other => other?,
         };
         let root = value_at(document.trim_start(), 0);
@@ -54,20 +54,21 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens an event stream. `parameters` is appended to its query.
-    pub(super) fn stream(&self, parameters: &str) -> Result<Feed, LinkFault> {
-        let mut feed = Feed::Stream(self.link.stream(&format!("/stream?{}{parameters}", self.query()), SILENCE_MAX)?);
+    pub(super) fn stream(&self, parameters: &str) -> Result<Feed, LinkError> {
+        let mut feed =
+            Feed::Stream(self.link.stream(&format!("/stream?{}{parameters}", self.query()), FEED_READ_TIMEOUT)?);
         // The first message confirms the subscription.
         feed.wait()?;
         Ok(feed)
     }
 
     /// Opens a stream of all retained events that match. It ends after the last one.
-    pub(super) fn replay(&self) -> Result<Feed, LinkFault> {
+    pub(super) fn replay(&self) -> Result<Feed, LinkError> {
         self.stream("&live=0&from=all")
     }
 
     /// Subscribes over a WebSocket. `start` is the member that says where to start, with its JSON.
-    pub(super) fn socket(&self, start: Option<(&str, &str)>) -> Result<Feed, LinkFault> {
+    pub(super) fn socket(&self, start: Option<(&str, &str)>) -> Result<Feed, LinkError> {
         let mut socket = self.link.socket()?;
         let capture = self.capture.map(|level| format!("\"{level}\""));
         let mut members = vec![("filter", self.filter.as_str())];
@@ -78,35 +79,35 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens a feed at `now`, `start` or a cursor, and returns it with the cursor at which it opened.
-    pub(super) fn open_at(&self, cursor: &str, is_live: bool) -> Result<(Feed, String), LinkFault> {
+    pub(super) fn open_at(&self, cursor: &str, is_live: bool) -> Result<(Feed, String), LinkError> {
         let mut feed = if self.ws && is_live {
             self.socket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
         } else {
-            self.stream(&format!("&cursor={}{}", encoded(cursor), if is_live { "" } else { "&live=0" }))?
+            self.stream(&format!("&cursor={}{}", percent_encode(cursor), if is_live { "" } else { "&live=0" }))?
         };
         let opening = loop {
             match feed.next() {
                 // In a stream with cursors, a temporary refusal has status 200.
-                Some((received, Said::Ending(reason))) => {
+                Some((received, ServerMessage::Ending(reason))) => {
                     let (code, retry_after) = (reason.to_owned(), retry_delay(received));
-                    return Err(LinkFault::Refused(RelayRefusal {
+                    return Err(LinkError::Refused(RelayRefusal {
                         status: 503,
                         code,
                         retry_after,
                         detail: String::new(),
                     }));
                 }
-                Some((received, said)) => {
-                    if let Some(mark) = CursorMark::read(received, &said) {
+                Some((received, parsed)) => {
+                    if let Some(mark) = CursorMark::read(received, &parsed) {
                         break mark.cursor.into_owned();
                     }
-                    if matches!(said, Said::Event(_)) {
-                        return Err(LinkFault::Away("the relay ignored the cursor".to_owned()));
+                    if matches!(parsed, ServerMessage::Event(_)) {
+                        return Err(LinkError::Failed("the relay ignored the cursor".to_owned()));
                     }
                 }
                 None => {
                     if !feed.wait()? {
-                        return Err(LinkFault::Away("the relay ended the stream".to_owned()));
+                        return Err(LinkError::Failed("the relay ended the stream".to_owned()));
                     }
                 }
             }
@@ -116,17 +117,17 @@ impl<'a> TailSubscription<'a> {
 }
 
 /// Combines the flags into one filter.
-fn filter(wish: &TailWish) -> Result<String, Box<dyn Error>> {
+fn filter(args: &TailWish) -> Result<String, Box<dyn Error>> {
     let mut filter = ObjectWriter::default();
-    for (name, values) in &wish.having {
+    for (name, values) in &args.having {
         filter.raw(name, &array(values.iter().map(|value| quoted(value))));
     }
-    if let Some(level) = &wish.severity {
+    if let Some(level) = &args.severity {
         filter.raw("severity", format!("{{\"gte\":\"{level}\"}}").as_bytes());
     }
-    if let Some(text) = &wish.filter {
+    if let Some(text) = &args.filter {
         let more = compose::object_argument("--filter", text)?;
-        let mut flags = wish.having.iter().map(|(name, _)| *name).chain(wish.severity.as_ref().map(|_| "severity"));
+        let mut flags = args.having.iter().map(|(name, _)| *name).chain(args.severity.as_ref().map(|_| "severity"));
         if let Some(name) = flags.find(|name| more.member(name).is_some()) {
             return Err(format!("--{name} conflicts with the {name} key in --filter; use only one of them").into());
         }

@@ -21,14 +21,14 @@ pub enum JwtCommand {
 }
 
 impl JwtCommand {
-    pub(super) fn read(verb: &str, written: &mut ArgMatches) -> Option<Self> {
+    pub(super) fn read(verb: &str, args: &mut ArgMatches) -> Option<Self> {
         match verb {
             "sign" => Some(Self::Sign {
-                subject: written.remove_one("sub")?,
-                grants: written.remove_one("grants"),
-                lifetime: written.remove_one("expires-in")?,
+                subject: args.remove_one("sub")?,
+                grants: args.remove_one("grants"),
+                lifetime: args.remove_one("expires-in")?,
             }),
-            "inspect" => Some(Self::Inspect(written.remove_one::<String>("jwt").filter(|token| token != "-"))),
+            "inspect" => Some(Self::Inspect(args.remove_one::<String>("jwt").filter(|token| token != "-"))),
             _ => None,
         }
     }

@@ -7,7 +7,7 @@ use super::CliCommand;
 use super::scope::SettingScope;
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::setting::{ConfigError, Settings, Source};
-use crate::ops::config::{PORT_DEFAULT, admin, place};
+use crate::ops::config::{PORT_DEFAULT, admin, listen_address};
 use crate::ops::relay_url::RelayUrl;
 
 /// Replaces the command's URL if `settings` name an address with a higher precedence than `url_source`.
@@ -46,7 +46,7 @@ pub(in crate::ops::config) fn resolve_url(
     let address = if scope == SettingScope::Operator {
         admin::address(settings)?
     } else {
-        let (socket, host) = place(settings)?;
+        let (socket, host) = listen_address(settings)?;
         // `--host` and `--port` override a socket that the file names.
         match socket.filter(|_| matches!(flags.as_slice(), [] | ["--listen"])) {
             Some(path) => Some(ListenAddress::Unix(path)),

@@ -20,7 +20,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     ),
     SettingRow {
         default: Some("default: none"),
-        kind: SettingKind::Own("NETWORKS"),
+        kind: SettingKind::Custom("NETWORKS"),
         ..limit(
             "trusted-proxies",
             "Proxies whose X-Forwarded-For header is trusted: comma-separated IP addresses, CIDR networks, or \
@@ -29,7 +29,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     },
     SettingRow {
         default: Some("default off"),
-        kind: SettingKind::Own("ON|OFF"),
+        kind: SettingKind::Custom("ON|OFF"),
         ..limit(
             "proxy-protocol",
             "Read the client's address from a PROXY protocol header (version 1 or 2) on connections from \
@@ -40,7 +40,14 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
 
 const fn limit(flag: &'static str, help: &'static str) -> SettingRow {
     let default = Some("default: unlimited");
-    SettingRow { flag, chapter: "Limits per client", help, default, reloadable: false, kind: SettingKind::Own("COUNT") }
+    SettingRow {
+        flag,
+        heading: "Limits per client",
+        help,
+        default,
+        reloadable: false,
+        kind: SettingKind::Custom("COUNT"),
+    }
 }
 
 pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<ClientLimits, ConfigError> {

@@ -18,11 +18,11 @@ const DAY: Duration = Duration::from_secs(86_400);
 const fn row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
     SettingRow {
         flag,
-        chapter: CLUSTER,
+        heading: CLUSTER,
         help,
         default: Some(default),
         reloadable: false,
-        kind: SettingKind::Own(value),
+        kind: SettingKind::Custom(value),
     }
 }
 
@@ -86,13 +86,13 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
     ),
     SettingRow {
         flag: "cluster-publish-bytes",
-        chapter: CLUSTER,
+        heading: CLUSTER,
         help: "Memory for events waiting to be stored in NATS. At this limit, publishers must wait",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            bound: |limits| &mut limits.cluster_publish_bytes_max,
-            least: |_, _| 1 << 20,
+            field: |limits| &mut limits.cluster_publish_bytes_max,
+            min: |_, _| 1 << 20,
             why: "",
         },
     },
@@ -105,16 +105,12 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
     ),
     SettingRow {
         flag: "cluster-cold-bytes",
-        chapter: CLUSTER,
+        heading: CLUSTER,
         help: "Memory for old events that the relay loads from NATS when a consumer resumes. One session may use \
                a third of this memory",
         default: None,
         reloadable: false,
-        kind: SettingKind::Memory {
-            bound: |limits| &mut limits.cluster_cold_bytes_max,
-            least: |_, _| 3 << 20,
-            why: "",
-        },
+        kind: SettingKind::Memory { field: |limits| &mut limits.cluster_cold_bytes_max, min: |_, _| 3 << 20, why: "" },
     },
 ];
 

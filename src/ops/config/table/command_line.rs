@@ -251,7 +251,7 @@ impl SettingRow {
             .global(true)
             .value_name(self.placeholder())
             .help(format!("{} [{}, {}]", self.help, self.variable(), self.default_text()))
-            .help_heading(self.chapter)
+            .help_heading(self.heading)
             // A negative number is refused later, with the same message as in a variable.
             .allow_negative_numbers(takes_numbers)
             .allow_hyphen_values(self.placeholder() == "ADDRESS")

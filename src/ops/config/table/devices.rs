@@ -6,61 +6,61 @@ use super::{COUNT_MAX, DEVICES, LimitField, SettingKind, SettingRow, TIMES};
 use crate::limits::MESSAGE_BYTES_MAX;
 
 const fn row(flag: &'static str, help: &'static str, kind: SettingKind) -> SettingRow {
-    SettingRow { flag, chapter: DEVICES, help, default: None, reloadable: false, kind }
+    SettingRow { flag, heading: DEVICES, help, default: None, reloadable: false, kind }
 }
 
-const fn seconds(flag: &'static str, help: &'static str, bound: LimitField<Duration>) -> SettingRow {
-    row(flag, help, SettingKind::Seconds { bound, range: TIMES })
+const fn seconds(flag: &'static str, help: &'static str, field: LimitField<Duration>) -> SettingRow {
+    row(flag, help, SettingKind::Seconds { field, range: TIMES })
 }
 
-const fn count(flag: &'static str, help: &'static str, bound: LimitField<usize>) -> SettingRow {
-    row(flag, help, SettingKind::Count { bound, most: COUNT_MAX })
+const fn count(flag: &'static str, help: &'static str, field: LimitField<usize>) -> SettingRow {
+    row(flag, help, SettingKind::Count { field, max: COUNT_MAX })
 }
 
-const fn bytes(flag: &'static str, help: &'static str, bound: LimitField<usize>) -> SettingRow {
-    row(flag, help, SettingKind::Bytes { bound, most: MESSAGE_BYTES_MAX })
+const fn bytes(flag: &'static str, help: &'static str, field: LimitField<usize>) -> SettingRow {
+    row(flag, help, SettingKind::Bytes { field, max: MESSAGE_BYTES_MAX })
 }
 
 pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "devices",
-        chapter: DEVICES,
+        heading: DEVICES,
         help: "Enable the device relay: on or off",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Own("ON|OFF"),
+        kind: SettingKind::Custom("ON|OFF"),
     },
     SettingRow {
         flag: "device-policy",
-        chapter: DEVICES,
+        heading: DEVICES,
         help: "File with the oldest protocol version that devices may use, such as {\"minimumVersion\":\"1.0\"}",
         default: Some("default: version 1.0"),
         reloadable: false,
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
         flag: "push-url",
-        chapter: DEVICES,
+        heading: DEVICES,
         help: "URL of the Gorush server that delivers push notifications: http(s)://host:port",
         default: Some("default: no pushes"),
         reloadable: false,
-        kind: SettingKind::Own("URL"),
+        kind: SettingKind::Custom("URL"),
     },
     SettingRow {
         flag: "push-topic",
-        chapter: DEVICES,
+        heading: DEVICES,
         help: "Bundle id of the iOS app, sent to Apple as the APNs topic. Required if the push server authenticates with a .p8 key",
         default: Some("default: no topic"),
         reloadable: false,
-        kind: SettingKind::Own("BUNDLE_ID"),
+        kind: SettingKind::Custom("BUNDLE_ID"),
     },
     SettingRow {
         flag: "database-url-file",
-        chapter: DEVICES,
+        heading: DEVICES,
         help: "File that contains the PostgreSQL URL for accounts, as an alternative to AEP_DATABASE_URL",
         default: Some("default: SQLite in the data directory"),
         reloadable: false,
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
     },
     bytes(
         "device-frame-bytes",

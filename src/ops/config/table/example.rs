@@ -19,11 +19,11 @@ const COLUMNS: usize = 98;
 #[must_use]
 pub fn example_file() -> String {
     let mut file = HEAD.to_owned();
-    let mut chapter = "";
+    let mut heading = "";
     for row in listed() {
-        if row.chapter != chapter {
-            chapter = row.chapter;
-            let _infallible = write!(file, "\n\n## {chapter}\n");
+        if row.heading != heading {
+            heading = row.heading;
+            let _infallible = write!(file, "\n\n## {heading}\n");
         }
         let _infallible = write!(file, "\n{}#{} = {}\n", row.comment(), row.flag, row.example());
     }
@@ -32,7 +32,7 @@ pub fn example_file() -> String {
 
 /// Returns every row except `config`.
 fn listed() -> impl Iterator<Item = &'static SettingRow> {
-    rows().filter(|row| !matches!(row.kind, SettingKind::Own("FILE")))
+    rows().filter(|row| !matches!(row.kind, SettingKind::Custom("FILE")))
 }
 
 impl SettingRow {
@@ -57,23 +57,23 @@ impl SettingRow {
         let mut limits = AllLimits::default();
         let default = self.default.and_then(|text| text.strip_prefix("default "));
         let text = match self.kind {
-            SettingKind::Count { bound, .. } | SettingKind::CountLike { bound, .. } => {
-                return bound(&mut limits).to_string();
+            SettingKind::Count { field, .. } | SettingKind::CountLike { field, .. } => {
+                return field(&mut limits).to_string();
             }
-            SettingKind::Seconds { bound, .. } => return bound(&mut limits).as_secs_f64().to_string(),
-            SettingKind::Bytes { bound, .. } | SettingKind::Memory { bound, .. } => in_units(*bound(&mut limits)),
+            SettingKind::Seconds { field, .. } => return field(&mut limits).as_secs_f64().to_string(),
+            SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => in_units(*field(&mut limits)),
             SettingKind::Switch { .. } => self.value_in(&mut limits).unwrap_or_default(),
-            SettingKind::Own("PORT" | "COUNT") => return default.unwrap_or("2").to_owned(),
-            SettingKind::Own(_) if default.is_some() => default.unwrap_or_default().to_owned(),
-            SettingKind::Own("PATH") => format!("/etc/aep-relay/{}", self.flag.trim_end_matches("-file")),
-            SettingKind::Own(UNIX) => "unix:/run/aep-relay/relay.sock".to_owned(),
-            SettingKind::Own("ADDRESS") => "127.0.0.1:8788".to_owned(),
-            SettingKind::Own("BYTES") => "4GiB".to_owned(),
-            SettingKind::Own("NETWORKS") => "10.0.0.0/8".to_owned(),
-            SettingKind::Own("HOSTS") => "relay.example".to_owned(),
-            SettingKind::Own("URL") if self.flag == "cluster-url" => "nats://127.0.0.1:4222".to_owned(),
-            SettingKind::Own("URL") => "http://127.0.0.1:8088".to_owned(),
-            SettingKind::Own(placeholder) => placeholder.to_owned(),
+            SettingKind::Custom("PORT" | "COUNT") => return default.unwrap_or("2").to_owned(),
+            SettingKind::Custom(_) if default.is_some() => default.unwrap_or_default().to_owned(),
+            SettingKind::Custom("PATH") => format!("/etc/aep-relay/{}", self.flag.trim_end_matches("-file")),
+            SettingKind::Custom(UNIX) => "unix:/run/aep-relay/relay.sock".to_owned(),
+            SettingKind::Custom("ADDRESS") => "127.0.0.1:8788".to_owned(),
+            SettingKind::Custom("BYTES") => "4GiB".to_owned(),
+            SettingKind::Custom("NETWORKS") => "10.0.0.0/8".to_owned(),
+            SettingKind::Custom("HOSTS") => "relay.example".to_owned(),
+            SettingKind::Custom("URL") if self.flag == "cluster-url" => "nats://127.0.0.1:4222".to_owned(),
+            SettingKind::Custom("URL") => "http://127.0.0.1:8088".to_owned(),
+            SettingKind::Custom(placeholder) => placeholder.to_owned(),
         };
         format!("\"{text}\"")
     }

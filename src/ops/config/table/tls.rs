@@ -11,35 +11,35 @@ const KEY_ACCEPTED: &str = "an unencrypted PEM key: ECDSA P-256 or P-384, Ed2551
 pub(super) const TLS_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "tls-cert",
-        chapter: "TLS",
+        heading: "TLS",
         help: "PEM file with the server's certificate chain. With --tls-key, the port serves only HTTPS and WSS",
         default: Some("default: no TLS"),
         reloadable: true,
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
         flag: "tls-key",
-        chapter: "TLS",
+        heading: "TLS",
         help: "PEM file with the certificate's private key",
         default: Some("default: none"),
         reloadable: true,
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
         flag: "admin-tls",
-        chapter: "TLS",
+        heading: "TLS",
         help: "Serve the admin port over TLS too, with the same certificate",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Own("ON|OFF"),
+        kind: SettingKind::Custom("ON|OFF"),
     },
     SettingRow {
         flag: "tls-ca",
-        chapter: "TLS",
+        heading: "TLS",
         help: "PEM file with the CA certificates that client commands, such as tail and top, use to verify the relay",
         default: Some("default: the system's CAs"),
         reloadable: true,
-        kind: SettingKind::Own("PATH"),
+        kind: SettingKind::Custom("PATH"),
     },
 ];
 

@@ -14,12 +14,12 @@ use crate::base::time::{Now, whole_ms};
 use crate::limits::{LOG_BURST_BYTES, LOG_BYTES_PER_SECOND};
 
 /// One for each level, and one for the audit target.
-static ALLOWANCES: LazyLock<[Allowance; 6]> = LazyLock::new(|| std::array::from_fn(|_| Allowance::new()));
+static LIMITERS: LazyLock<[LogRateLimiter; 6]> = LazyLock::new(|| std::array::from_fn(|_| LogRateLimiter::new()));
 
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 #[derive(Debug)]
-pub(super) struct Allowance {
+pub(super) struct LogRateLimiter {
     bytes: SharedTokenBucket,
     /// Lines dropped since the last admitted one.
     gap: AtomicU64,
@@ -27,8 +27,8 @@ pub(super) struct Allowance {
 }
 
 /// Returns the limiter of the audit target, or else that of the level.
-pub(super) fn of(level: Level, is_audit: bool) -> &'static Allowance {
-    let [error, warn, info, debug, trace, audit] = &*ALLOWANCES;
+pub(super) fn of(level: Level, is_audit: bool) -> &'static LogRateLimiter {
+    let [error, warn, info, debug, trace, audit] = &*LIMITERS;
     match level {
         _ if is_audit => audit,
         Level::ERROR => error,
@@ -41,14 +41,14 @@ pub(super) fn of(level: Level, is_audit: bool) -> &'static Allowance {
 
 /// Returns the lines dropped at all levels.
 pub(super) fn left_out() -> u64 {
-    ALLOWANCES.iter().map(|allowance| allowance.left_out.load(Ordering::Relaxed)).sum()
+    LIMITERS.iter().map(|limiter| limiter.left_out.load(Ordering::Relaxed)).sum()
 }
 
 pub(super) fn now() -> Now {
     Now(whole_ms(STARTED.elapsed()))
 }
 
-impl Allowance {
+impl LogRateLimiter {
     fn new() -> Self {
         let bytes = SharedTokenBucket::new(LOG_BYTES_PER_SECOND, LOG_BURST_BYTES);
         Self { bytes, gap: AtomicU64::new(0), left_out: AtomicU64::new(0) }
@@ -72,13 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_cut_to_its_rate_and_what_is_missing_is_told_behind_it() {
-        let allowance = Allowance::new();
+    fn a_flood_is_rate_limited_and_the_next_line_reports_the_gap() {
+        let limiter = LogRateLimiter::new();
         let line = 128;
-        let written = (0..1_000_000).filter(|_| allowance.admit(line, Now(0)).is_some()).count();
+        let written = (0..1_000_000).filter(|_| limiter.admit(line, Now(0)).is_some()).count();
         assert_eq!(written, LOG_BURST_BYTES / line);
         // One second refills the bucket by its rate, and the first line reports the gap.
-        let later: Vec<u64> = (0..1_000).filter_map(|_| allowance.admit(line, Now(1000))).collect();
+        let later: Vec<u64> = (0..1_000).filter_map(|_| limiter.admit(line, Now(1000))).collect();
         assert_eq!(later.len() as u64, LOG_BYTES_PER_SECOND / line as u64);
         assert_eq!(later.first(), Some(&(1_000_000 - written as u64)));
         assert!(later.iter().skip(1).all(|gap| *gap == 0));

@@ -7,12 +7,12 @@ use crate::wire::json::{Value, unescape, value_at};
 
 /// An event's position within its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct EventPlace {
+pub(super) struct EventPosition {
     pub(super) epoch: u64,
     pub(super) seq: u64,
 }
 
-impl fmt::Display for EventPlace {
+impl fmt::Display for EventPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.epoch {
             0 => write!(f, "{}", self.seq),
@@ -23,7 +23,7 @@ impl fmt::Display for EventPlace {
 
 /// An event's attributes. Absent strings are empty.
 #[derive(Debug, Default)]
-pub(super) struct EventFacts<'a> {
+pub(super) struct EventAttributes<'a> {
     pub(super) id: Cow<'a, str>,
     pub(super) source: Cow<'a, str>,
     pub(super) kind: Cow<'a, str>,
@@ -35,41 +35,41 @@ pub(super) struct EventFacts<'a> {
     /// `subject`, or else `run`.
     pub(super) about: Cow<'a, str>,
     /// `None` if the event has no `seq`.
-    pub(super) place: Option<EventPlace>,
+    pub(super) position: Option<EventPosition>,
     pub(super) data: Option<Value<'a>>,
 }
 
-impl<'a> EventFacts<'a> {
+impl<'a> EventAttributes<'a> {
     /// Reads an event. An attribute of the wrong type counts as absent.
     pub(super) fn read(text: &'a str) -> Self {
-        let mut facts = Self::default();
+        let mut attrs = Self::default();
         let (mut epoch, mut seq) = (0, None);
         for member in value_at(text.trim_start(), 0).into_iter().flat_map(|event| event.members()) {
             let word = || attribute_text(member.value);
             let number = || position_number(member.value);
             match &*unescape(member.name).unwrap_or_default() {
-                "id" => facts.id = word(),
-                "source" => facts.source = word(),
-                "type" => facts.kind = word(),
-                "time" => facts.time = word(),
-                "agent" => facts.agent = word(),
-                "session" => facts.session = word(),
-                "severity" => facts.severity = word(),
-                "cause" => facts.cause = word(),
-                "subject" if !word().is_empty() => facts.about = word(),
-                "run" if facts.about.is_empty() => facts.about = word(),
+                "id" => attrs.id = word(),
+                "source" => attrs.source = word(),
+                "type" => attrs.kind = word(),
+                "time" => attrs.time = word(),
+                "agent" => attrs.agent = word(),
+                "session" => attrs.session = word(),
+                "severity" => attrs.severity = word(),
+                "cause" => attrs.cause = word(),
+                "subject" if !word().is_empty() => attrs.about = word(),
+                "run" if attrs.about.is_empty() => attrs.about = word(),
                 "epoch" => epoch = number().unwrap_or(0),
                 "seq" => seq = number(),
-                "data" => facts.data = Some(member.value),
+                "data" => attrs.data = Some(member.value),
                 _ => {}
             }
         }
-        facts.place = seq.map(|seq| EventPlace { epoch, seq });
-        facts
+        attrs.position = seq.map(|seq| EventPosition { epoch, seq });
+        attrs
     }
 }
 
-impl EventPlace {
+impl EventPosition {
     /// Reads an object with `seq` and, optionally, `epoch`.
     pub(super) fn read(object: Value<'_>) -> Option<Self> {
         let number = |name| object.member(name).and_then(position_number);

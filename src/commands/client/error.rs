@@ -8,9 +8,9 @@ use crate::wire::json::value_at;
 
 /// Why a request failed.
 #[derive(Debug)]
-pub(in crate::commands) enum LinkFault {
+pub(in crate::commands) enum LinkError {
     /// The relay is unreachable, the connection failed or the response is unusable.
-    Away(String),
+    Failed(String),
     Refused(RelayRefusal),
 }
 
@@ -26,7 +26,7 @@ pub(in crate::commands) struct RelayRefusal {
 
 impl RelayRefusal {
     /// Returns whether repeating the same request may succeed.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_temporary(&self) -> bool {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
     }
 
@@ -67,30 +67,30 @@ impl fmt::Display for RelayRefusal {
     }
 }
 
-impl LinkFault {
+impl LinkError {
     /// Describes a failure to connect to `url` or to read its response.
     pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         if reason.to_string().contains("CaUsedAsEndEntity") {
             let advice = crate::ops::tls::CA_AS_SERVER_ADVICE;
-            return Self::Away(format!("cannot verify the TLS certificate of {url}: {advice}"));
+            return Self::Failed(format!("cannot verify the TLS certificate of {url}: {advice}"));
         }
         if reason.to_string().contains("invalid peer certificate") {
-            return Self::Away(format!(
+            return Self::Failed(format!(
                 "cannot verify the TLS certificate of {url}: {reason}; check the host name, or pass the CA file \
                  with --tls-ca"
             ));
         }
-        Self::Away(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
+        Self::Failed(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
     }
 }
 
-impl fmt::Display for LinkFault {
+impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Away(why) => f.write_str(why),
+            Self::Failed(why) => f.write_str(why),
             Self::Refused(refusal) => write!(f, "the relay refused the request: {refusal}"),
         }
     }
 }
 
-impl std::error::Error for LinkFault {}
+impl std::error::Error for LinkError {}

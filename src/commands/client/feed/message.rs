@@ -3,19 +3,19 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::commands::client::facts::EventPlace;
+use crate::commands::client::attributes::EventPosition;
 use crate::wire::json::{Value, integer, value_at};
 
 const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its permissions";
 
 /// A message from the relay to a subscriber.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::commands::client) enum Said<'a> {
+pub(in crate::commands::client) enum ServerMessage<'a> {
     Event(Cow<'a, str>),
     /// The session's events before `earliest` were evicted.
     Gap {
         session: Cow<'a, str>,
-        earliest: EventPlace,
+        earliest: EventPosition,
     },
     /// Some of the events after the cursor are gone; the text says why.
     CursorGap(&'static str),
@@ -27,7 +27,7 @@ pub(in crate::commands::client) enum Said<'a> {
     Other,
 }
 
-impl<'a> Said<'a> {
+impl<'a> ServerMessage<'a> {
     /// Parses an SSE message.
     pub(in crate::commands::client) fn of_stream(message: &'a [u8]) -> Self {
         let Ok(text) = std::str::from_utf8(message) else { return Self::Other };
@@ -77,9 +77,9 @@ impl<'a> Said<'a> {
     fn of_comment(text: &'a str) -> Self {
         let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
         let gap = || {
-            let (session, place) = rest.rsplit_once(' ')?;
-            let (epoch, seq) = place.split_once(':')?;
-            let earliest = EventPlace { epoch: epoch.parse().ok()?, seq: seq.parse().ok()? };
+            let (session, position) = rest.rsplit_once(' ')?;
+            let (epoch, seq) = position.split_once(':')?;
+            let earliest = EventPosition { epoch: epoch.parse().ok()?, seq: seq.parse().ok()? };
             Some(Self::Gap { session: session.into(), earliest })
         };
         match word {
@@ -99,7 +99,7 @@ impl<'a> Said<'a> {
             return Self::Event(text.into());
         }
         let gap = || {
-            let earliest = EventPlace::read(message.member("earliest")?)?;
+            let earliest = EventPosition::read(message.member("earliest")?)?;
             Some(Self::Gap { session: message.member("session")?.string()?, earliest })
         };
         if kind == "replay-exhausted" { gap().unwrap_or(Self::Other) } else { Self::of_notice(&kind, message) }
@@ -121,8 +121,8 @@ pub(in crate::commands::client) struct CursorMark<'a> {
 
 impl<'a> CursorMark<'a> {
     /// Finds the cursor in a message of either binding. The subscription must be one with cursors.
-    pub(in crate::commands::client) fn read(message: &'a [u8], said: &Said<'_>) -> Option<Self> {
-        let is_event = matches!(said, Said::Event(_));
+    pub(in crate::commands::client) fn read(message: &'a [u8], parsed: &ServerMessage<'_>) -> Option<Self> {
+        let is_event = matches!(parsed, ServerMessage::Event(_));
         if let Some(rest) = message.strip_prefix(b"id: ") {
             let (cursor, rest) = rest.split_at(memchr::memchr(b'\n', rest)?);
             let ends_replay = !is_event && (rest.starts_with(b"\n: live") || rest.starts_with(b"\nevent: closing"));
@@ -143,13 +143,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_say_the_same() {
-        let gap = || Said::Gap { session: "a b".into(), earliest: EventPlace { epoch: 1, seq: 7 } };
+    fn sse_and_websocket_messages_parse_alike() {
+        let gap = || ServerMessage::Gap { session: "a b".into(), earliest: EventPosition { epoch: 1, seq: 7 } };
         let event = r#"{"type":"run.started"}"#;
-        for (stream, socket, said) in [
-            (": open", r#"{"type":"subscribed","id":"x"}"#, Said::Other),
-            ("event: dropped\ndata: {\"count\":3}", r#"{"type":"dropped","count":3}"#, Said::Dropped(3)),
-            (": dropped 12", r#"{"type":"dropped","count":12}"#, Said::Dropped(12)),
+        for (stream, socket, parsed) in [
+            (": open", r#"{"type":"subscribed","id":"x"}"#, ServerMessage::Other),
+            ("event: dropped\ndata: {\"count\":3}", r#"{"type":"dropped","count":3}"#, ServerMessage::Dropped(3)),
+            (": dropped 12", r#"{"type":"dropped","count":12}"#, ServerMessage::Dropped(12)),
             (
                 ": replay-exhausted a b 1:7",
                 r#"{"type":"replay-exhausted","sub":"x","session":"a b","earliest":{"epoch":1,"seq":7}}"#,
@@ -158,14 +158,14 @@ mod tests {
             (
                 ": shutting-down",
                 r#"{"type":"closing","reason":"shutting-down"}"#,
-                Said::Ending("the relay is shutting down"),
+                ServerMessage::Ending("the relay is shutting down"),
             ),
-            (&format!("id: s:0:1\nevent: run.started\ndata: {event}"), event, Said::Event(event.into())),
+            (&format!("id: s:0:1\nevent: run.started\ndata: {event}"), event, ServerMessage::Event(event.into())),
         ] {
-            assert_eq!(Said::of_stream(format!("{stream}\n\n").as_bytes()), said, "{stream}");
-            assert_eq!(Said::of_socket(socket), said, "{socket}");
+            assert_eq!(ServerMessage::of_stream(format!("{stream}\n\n").as_bytes()), parsed, "{stream}");
+            assert_eq!(ServerMessage::of_socket(socket), parsed, "{socket}");
         }
         assert_eq!(retry_delay(b"retry: 1500\n\n"), Some(Duration::from_millis(1500)));
-        assert_eq!(Said::of_stream(b"data: {\r\ndata: }\r\n\r\n"), Said::Event("{\n}".into()));
+        assert_eq!(ServerMessage::of_stream(b"data: {\r\ndata: }\r\n\r\n"), ServerMessage::Event("{\n}".into()));
     }
 }

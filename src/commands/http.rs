@@ -19,20 +19,20 @@ use ureq::{Agent, Error};
 use crate::ops::https;
 
 /// The default timeout for connecting and for each read.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn config() -> ConfigBuilder<AgentScope> {
     Agent::config_builder()
         .proxy(None)
         .max_redirects(0)
         .http_status_as_error(false)
-        .timeout_connect(Some(PATIENCE))
-        .timeout_per_read(Some(PATIENCE))
+        .timeout_connect(Some(DEFAULT_TIMEOUT))
+        .timeout_per_read(Some(DEFAULT_TIMEOUT))
 }
 
 pub(super) fn agent(config: Config, socket: Option<&Path>) -> Agent {
     match socket {
-        Some(path) => Agent::with_parts(config, SocketConnector(path.to_owned()), DefaultResolver::default()),
+        Some(path) => Agent::with_parts(config, UnixConnector(path.to_owned()), DefaultResolver::default()),
         None => config.into(),
     }
 }
@@ -53,7 +53,7 @@ pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
 pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // The write timeout also limits `connect` when the relay's accept queue is full.
-    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.set_write_timeout(Some(DEFAULT_TIMEOUT))?;
     socket.connect(&SockAddr::unix(path)?).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "the connection timed out"),
         _ => error,
@@ -63,24 +63,24 @@ pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
 
 /// Connects to a Unix socket, whatever the request's host.
 #[derive(Debug)]
-struct SocketConnector(PathBuf);
+struct UnixConnector(PathBuf);
 
 #[derive(Debug)]
-struct SocketTransport {
+struct UnixTransport {
     stream: UnixStream,
     buffers: LazyBuffers,
 }
 
-impl<In: Transport> Connector<In> for SocketConnector {
-    type Out = SocketTransport;
+impl<In: Transport> Connector<In> for UnixConnector {
+    type Out = UnixTransport;
 
-    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<In>) -> Result<Option<SocketTransport>, Error> {
+    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<In>) -> Result<Option<UnixTransport>, Error> {
         let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(SocketTransport { stream: connect(&self.0)?, buffers }))
+        Ok(Some(UnixTransport { stream: connect(&self.0)?, buffers }))
     }
 }
 
-impl Transport for SocketTransport {
+impl Transport for UnixTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {
         &mut self.buffers
     }
@@ -88,7 +88,7 @@ impl Transport for SocketTransport {
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time))?;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
-        self.stream.write_all(output).map_err(|error| fault(error, timeout.for_write()))
+        self.stream.write_all(output).map_err(|error| transport_error(error, timeout.for_write()))
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
@@ -96,7 +96,7 @@ impl Transport for SocketTransport {
         let read = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                read => break read.map_err(|error| fault(error, timeout.for_read()))?,
+                read => break read.map_err(|error| transport_error(error, timeout.for_read()))?,
             }
         };
         self.buffers.input_appended(read);
@@ -109,7 +109,7 @@ impl Transport for SocketTransport {
     }
 }
 
-fn fault(error: io::Error, timeout: NextTimeout) -> Error {
+fn transport_error(error: io::Error, timeout: NextTimeout) -> Error {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => Error::Timeout(timeout.reason),
         _ => error.into(),
