@@ -9,32 +9,107 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use socket2::{Domain, SockAddr, Socket, Type};
-use ureq::config::{Config, ConfigBuilder};
+use ureq::http::{self, Request, Response};
 use ureq::tls::TlsConfig;
-use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
-use ureq::{Agent, Error};
+use ureq::{Agent, AsSendBody, Body, Error};
 
 use crate::ops::https;
+use crate::ops::relay_url::RelayUrl;
 
 /// The default timeout for connecting and for each read.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn config() -> ConfigBuilder<AgentScope> {
-    Agent::config_builder()
-        .proxy(None)
-        .max_redirects(0)
-        .http_status_as_error(false)
-        .timeout_connect(Some(DEFAULT_TIMEOUT))
-        .timeout_per_read(Some(DEFAULT_TIMEOUT))
+/// An HTTP client for one relay.
+#[derive(Debug)]
+pub(super) struct HttpClient {
+    agent: Agent,
+    url: RelayUrl,
 }
 
-pub(super) fn agent(config: Config, socket: Option<&Path>) -> Agent {
-    match socket {
-        Some(path) => Agent::with_parts(config, UnixConnector(path.to_owned()), DefaultResolver::default()),
-        None => config.into(),
+/// A request to a relay, without its credentials.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RelayRequest<'a> {
+    pub(super) method: &'a str,
+    /// The path and query.
+    pub(super) target: &'a str,
+    /// The body's media type and bytes.
+    pub(super) body: Option<(&'a str, &'a [u8])>,
+    pub(super) read_timeout: Duration,
+}
+
+impl<'a> RelayRequest<'a> {
+    /// Creates a request with no body and the default timeout.
+    pub(super) const fn new(method: &'a str, target: &'a str) -> Self {
+        Self { method, target, body: None, read_timeout: DEFAULT_TIMEOUT }
     }
+}
+
+/// Why a request got no response.
+#[derive(Debug)]
+pub(super) enum HttpSendError {
+    /// The request is malformed and was not sent.
+    Invalid(http::Error),
+    Transport(Error),
+}
+
+impl HttpClient {
+    pub(super) fn new(url: RelayUrl, tls: TlsConfig) -> Self {
+        let config = Agent::config_builder()
+            .proxy(None)
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .timeout_connect(Some(DEFAULT_TIMEOUT))
+            .tls_config(tls)
+            .build();
+        let agent = match url.socket() {
+            Some(path) => Agent::with_parts(config, UnixConnector(path.to_owned()), DefaultResolver::default()),
+            None => config.into(),
+        };
+        Self { agent, url }
+    }
+
+    pub(super) const fn url(&self) -> &RelayUrl {
+        &self.url
+    }
+
+    /// Sends a request with an optional `Authorization` header. Returns the response, whatever its status.
+    pub(super) fn send(
+        &self,
+        request: RelayRequest<'_>,
+        authorization: Option<&str>,
+    ) -> Result<Response<Body>, HttpSendError> {
+        let mut head = Request::builder().method(request.method).uri(self.url.join(request.target));
+        if let Some(authorization) = authorization {
+            head = head.header("authorization", authorization);
+        }
+        let Some((media_type, body)) = request.body else { return self.run(head.body(()), request.read_timeout) };
+        // The reference relay refuses a POST without `AEP-Version`.
+        self.run(head.header("content-type", media_type).header("aep-version", "0.1").body(body), request.read_timeout)
+    }
+
+    fn run(
+        &self,
+        request: http::Result<Request<impl AsSendBody>>,
+        read_timeout: Duration,
+    ) -> Result<Response<Body>, HttpSendError> {
+        let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
+        self.agent.run(request.timeout_per_read(Some(read_timeout)).build()).map_err(HttpSendError::Transport)
+    }
+}
+
+/// Percent-encodes a query value or path segment.
+pub(super) fn percent_encode(text: &str) -> String {
+    let mut out = String::with_capacity(text.len() * 2);
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_.~:,".contains(&byte) {
+            out.push(char::from(byte));
+        } else {
+            out.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    out
 }
 
 /// Returns TLS settings for the relay that holds a data directory's lock and wrote `address` into it.

@@ -14,8 +14,8 @@ use super::compose;
 use super::error::LinkError;
 use super::feed::Feed;
 use super::feed::message::ServerMessage;
-use super::link::{RelayLink, percent_encode};
-use crate::commands::http::DEFAULT_TIMEOUT;
+use super::link::RelayLink;
+use crate::commands::http::{DEFAULT_TIMEOUT, percent_encode};
 use crate::commands::terminal::printable;
 use crate::wire::json::{ObjectWriter, value_at};
 

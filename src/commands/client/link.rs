@@ -7,14 +7,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
-use ureq::http::{Request, Response};
-use ureq::{Agent, AsSendBody, Body, BodyReader};
+use ureq::http::Response;
+use ureq::{Body, BodyReader};
 
 use super::error::{LinkError, RelayRefusal};
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::stream::{MESSAGE_BYTES_MAX, SseReader};
 use crate::base::text;
-use crate::commands::http::{self, DEFAULT_TIMEOUT};
+use crate::commands::http::{DEFAULT_TIMEOUT, HttpClient, HttpSendError, RelayRequest};
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https;
@@ -31,8 +31,7 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 /// The client for one relay.
 #[derive(Debug)]
 pub(in crate::commands) struct RelayLink {
-    agent: Agent,
-    url: RelayUrl,
+    http: HttpClient,
     /// The `Authorization` header, if there is a token.
     authorization: Mutex<Option<String>>,
     /// The file to read again when the relay refuses the token.
@@ -53,10 +52,9 @@ impl RelayLink {
             Some(ca) => ca.to_vec(),
             None => rustls_native_certs::load_native_certs().certs,
         };
-        let tls = https::trusting(&roots);
-        let agent = http::agent(http::config().tls_config(tls).build(), url.socket());
+        let http = HttpClient::new(url.clone(), https::trusting(&roots));
         let authorization = Mutex::new(token.map(Token::authorization));
-        Self { agent, url: url.clone(), authorization, token_file: None, roots }
+        Self { http, authorization, token_file: None, roots }
     }
 
     /// Creates a link with the token and the CAs of a client command's settings.
@@ -68,7 +66,7 @@ impl RelayLink {
 
     /// Returns a link to the same relay that sends no token.
     pub(super) fn anonymous(&self) -> Self {
-        Self::new(&self.url, None, Some(&self.roots))
+        Self::new(self.http.url(), None, Some(&self.roots))
     }
 
     fn authorization(&self) -> MutexGuard<'_, Option<String>> {
@@ -96,7 +94,7 @@ impl RelayLink {
 
     /// Sends a `GET` and returns the response body.
     pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkError> {
-        self.text(self.ask("GET", target, "", (), DEFAULT_TIMEOUT)?)
+        self.text(self.send(RelayRequest::new("GET", target))?)
     }
 
     /// Publishes one event or an NDJSON batch. `kind` is the media type.
@@ -106,7 +104,8 @@ impl RelayLink {
 
     /// Sends a `POST` with the media type `kind` and returns the response body.
     pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
-        self.text(self.ask("POST", target, kind, body, DEFAULT_TIMEOUT * 6)?)
+        let (body, read_timeout) = (Some((kind, body)), DEFAULT_TIMEOUT * 6);
+        self.text(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
     }
 
     /// Opens an SSE stream with the read timeout `read_timeout`.
@@ -115,8 +114,8 @@ impl RelayLink {
         target: &str,
         read_timeout: Duration,
     ) -> Result<SseReader<BodyReader<'static>>, LinkError> {
-        let answer = self.ask("GET", target, "", (), read_timeout)?;
-        Ok(SseReader::new(answer.into_body().into_reader()))
+        let response = self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?;
+        Ok(SseReader::new(response.into_body().into_reader()))
     }
 
     /// Opens a WebSocket as a consumer.
@@ -126,78 +125,44 @@ impl RelayLink {
 
     /// Opens a WebSocket with the given `hello` frame.
     pub(super) fn socket_with(&self, hello: &str) -> Result<RelaySocket, LinkError> {
-        self.authorized(|authorization| RelaySocket::connect(&self.url, &self.roots, authorization, hello))
+        self.authorized(|authorization| RelaySocket::connect(self.http.url(), &self.roots, authorization, hello))
     }
 
-    fn ask(
-        &self,
-        method: &str,
-        target: &str,
-        kind: &str,
-        body: impl AsSendBody + Copy,
-        read_timeout: Duration,
-    ) -> Result<Response<Body>, LinkError> {
-        self.authorized(|authorization| self.ask_as(authorization, method, target, kind, body, read_timeout))
+    /// Sends a request. Any status other than 2xx is an error.
+    fn send(&self, request: RelayRequest<'_>) -> Result<Response<Body>, LinkError> {
+        self.authorized(|authorization| self.send_as(request, authorization))
     }
 
-    fn ask_as(
-        &self,
-        authorization: Option<&str>,
-        method: &str,
-        target: &str,
-        kind: &str,
-        body: impl AsSendBody,
-        read_timeout: Duration,
-    ) -> Result<Response<Body>, LinkError> {
-        let mut request = Request::builder().method(method).uri(self.url.join(target));
-        if let Some(authorization) = authorization {
-            request = request.header("authorization", authorization);
+    fn send_as(&self, request: RelayRequest<'_>, authorization: Option<&str>) -> Result<Response<Body>, LinkError> {
+        let mut response = self.http.send(request, authorization).map_err(|error| match error {
+            HttpSendError::Invalid(error) => LinkError::Failed(error.to_string()),
+            HttpSendError::Transport(error) => self.unreachable(&error),
+        })?;
+        if response.status().is_success() {
+            return Ok(response);
         }
-        if !kind.is_empty() {
-            // The reference relay refuses a POST without `AEP-Version`.
-            request = request.header("content-type", kind).header("aep-version", "0.1");
-        }
-        let request = request.body(body).map_err(|error| LinkError::Failed(error.to_string()))?;
-        let request = self.agent.configure_request(request).timeout_per_read(Some(read_timeout)).build();
-        let mut answer = self.agent.run(request).map_err(|error| self.silent(&error))?;
-        if answer.status().is_success() {
-            return Ok(answer);
-        }
-        let field = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.trim().parse().ok());
+        let field = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.trim().parse().ok());
         let mut text = Vec::new();
         // After a read error, report the part that arrived.
-        let _cut = answer.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
-        let refusal = RelayRefusal::read(answer.status().as_u16(), &String::from_utf8_lossy(&text));
+        let _cut = response.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
+        let refusal = RelayRefusal::read(response.status().as_u16(), &String::from_utf8_lossy(&text));
         Err(LinkError::Refused(RelayRefusal { retry_after: field.map(Duration::from_secs), ..refusal }))
     }
 
-    fn text(&self, mut answer: Response<Body>) -> Result<String, LinkError> {
-        answer
+    fn text(&self, mut response: Response<Body>) -> Result<String, LinkError> {
+        response
             .body_mut()
             .with_config()
             .limit(MESSAGE_BYTES_MAX as u64)
             .read_to_string()
-            .map_err(|error| self.silent(&error))
+            .map_err(|error| self.unreachable(&error))
     }
 
-    fn silent(&self, error: &ureq::Error) -> LinkError {
+    fn unreachable(&self, error: &ureq::Error) -> LinkError {
         let why = match error {
             ureq::Error::Io(error) => error.to_string(),
             error => error.to_string(),
         };
-        LinkError::unreachable(&self.url, &why)
+        LinkError::unreachable(self.http.url(), &why)
     }
-}
-
-/// Percent-encodes a query value or path segment.
-pub(in crate::commands) fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() * 2);
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~:,".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
 }

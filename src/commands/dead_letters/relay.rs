@@ -2,20 +2,16 @@
 
 use std::error::Error;
 
-use ureq::Agent;
-use ureq::http::Request;
-
 use super::{DeadLetterSource, LetterFilter, LetterRefused};
-use crate::commands::http;
+use crate::commands::http::{HttpClient, HttpSendError, RelayRequest, percent_encode, tls_for_lock_holder};
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
 /// The relay that holds the data directory's lock.
 pub(super) struct RunningRelay {
-    agent: Agent,
-    url: RelayUrl,
-    authorization: String,
+    http: HttpClient,
+    authorization: Option<String>,
 }
 
 impl RunningRelay {
@@ -23,18 +19,21 @@ impl RunningRelay {
     pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
         let secure = address.strip_prefix("https://");
         let url = RelayUrl::of_listener(secure.unwrap_or(address)).with_tls(secure.is_some());
-        let tls = secure.map(http::tls_for_lock_holder).unwrap_or_default();
-        let agent = http::agent(http::config().tls_config(tls).build(), url.socket());
-        Self { agent, url, authorization: token.map(Token::authorization).unwrap_or_default() }
+        let tls = secure.map(tls_for_lock_holder).unwrap_or_default();
+        Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
     }
 
-    fn ask(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
-        let Self { agent, url, authorization } = self;
-        let silent = |error| format!("cannot reach the relay at {url}: {error}");
-        let request = Request::builder().method(method).uri(url.join(&format!("/aep/api/dlq{target}")));
-        let mut answer = agent.run(request.header("authorization", authorization).body(())?).map_err(silent)?;
-        let body = answer.body_mut().with_config().limit(u64::MAX).read_to_vec().map_err(silent)?;
-        let status = answer.status();
+    /// Sends a request for `target` below `/aep/api/dlq`, and returns the response body.
+    fn send(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
+        let (url, target) = (self.http.url(), format!("/aep/api/dlq{target}"));
+        let unreachable = |error| format!("cannot reach the relay at {url}: {error}");
+        let sent = self.http.send(RelayRequest::new(method, &target), self.authorization.as_deref());
+        let mut response = sent.map_err(|error| match error {
+            HttpSendError::Invalid(error) => error.to_string(),
+            HttpSendError::Transport(error) => unreachable(error),
+        })?;
+        let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec().map_err(unreachable)?;
+        let status = response.status();
         if status.is_success() {
             return Ok(body);
         }
@@ -52,20 +51,15 @@ impl DeadLetterSource for RunningRelay {
         let parameter = |name, value: Option<&str>| value.map(|value| format!("&{name}={}", percent_encode(value)));
         let tenant = parameter("tenant_id", filter.tenant).unwrap_or_default();
         let session = parameter("session_id", filter.session).unwrap_or_default();
-        self.ask("GET", &format!("?limit={limit}&after={}{tenant}{session}", percent_encode(after)))
+        self.send("GET", &format!("?limit={limit}&after={}{tenant}{session}", percent_encode(after)))
     }
 
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>> {
         let query = if to_all { "?to=all" } else { "" };
-        self.ask("POST", &format!("/{id}/redrive{query}")).map(|_| ())
+        self.send("POST", &format!("/{id}/redrive{query}")).map(|_| ())
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {
-        self.ask("DELETE", &format!("/{id}")).map(|_| ())
+        self.send("DELETE", &format!("/{id}")).map(|_| ())
     }
-}
-
-/// Percent-encodes a query value.
-fn percent_encode(text: &str) -> String {
-    text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }

@@ -3,9 +3,10 @@
 use std::error::Error;
 use std::io::Write;
 
-use crate::commands::client::link::{RelayLink, percent_encode};
+use crate::commands::client::link::RelayLink;
 use crate::commands::client::notice;
 use crate::commands::client::show::{OutputFormat, format_duration};
+use crate::commands::http::percent_encode;
 use crate::commands::table::TextTable;
 use crate::ops::config::EntrySelection;
 use crate::wire::json::{Kind, Value, value_at};

@@ -9,9 +9,10 @@ use std::io::Write;
 
 use super::client::error::LinkError;
 use super::client::interrupt;
-use super::client::link::{RelayLink, percent_encode};
+use super::client::link::RelayLink;
 use super::client::show::OutputFormat;
 use super::terminal::printable;
+use crate::commands::http::percent_encode;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::feed::message::ServerMessage;
-use crate::commands::client::link::{RelayLink, percent_encode};
-use crate::commands::http::DEFAULT_TIMEOUT;
+use crate::commands::client::link::RelayLink;
+use crate::commands::http::{DEFAULT_TIMEOUT, percent_encode};
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// Longer than the time for which the lock's holder retries an unreachable relay.

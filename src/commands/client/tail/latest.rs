@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::subscription::TailSubscription;
 use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
-use crate::commands::client::link::percent_encode;
+use crate::commands::http::percent_encode;
 use crate::wire::json::{Value, value_at};
 use crate::wire::rfc3339::unix_ms;
 

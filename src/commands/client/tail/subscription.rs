@@ -6,7 +6,8 @@ use crate::commands::client::compose;
 use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::feed::Feed;
 use crate::commands::client::feed::message::{CursorMark, ServerMessage, retry_delay};
-use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink, percent_encode};
+use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
+use crate::commands::http::percent_encode;
 use crate::ops::config::TailWish;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
