@@ -216,8 +216,7 @@ pub const TOKEN_BYTES_MAX: usize = 1024;
 pub const STAGES: usize = 2;
 /// Budgeted memory per open session, excluding its log.
 pub const SESSION_BYTES: usize = 1 << 10;
-/// Maximum bytes of queued database writes. Above it, the relay accepts nothing new that it would have to store. As
-/// many bytes may be in the current commit.
+/// Budgeted memory for database writes: twice the store's queue limit.
 pub const STORE_BYTES: usize = 128 << 20;
 /// The largest `connections_max`.
 pub const CONNECTIONS_MAX: usize = 1_000_000;

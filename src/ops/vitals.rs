@@ -1,7 +1,7 @@
 //! The relay's liveness and readiness, and the watchdog that detects stuck cores.
 //!
-//! A core is stuck if it starts no event-loop iteration for [`STUCK_AFTER_CHECKS`] checks, although each check wakes it. The
-//! state clears when the core runs again. This module only reports it.
+//! A core is stuck if it starts no event-loop iteration for [`STUCK_AFTER_CHECKS`] checks, although each check wakes
+//! it. The state clears when the core runs again. This module only reports it.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};

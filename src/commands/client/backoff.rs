@@ -20,7 +20,7 @@ impl Backoff {
     pub(super) fn pause(&mut self, asked: Option<Duration>) {
         let whole = LONGEST.min(FIRST * (1 << self.tries.min(16)));
         self.tries += 1;
-        // The jitter is 50 to 100 % of the delay, or 50 % without randomness.
+        // Wait 50 to 100 % of the delay, or 50 % if randomness is unavailable.
         let jitter = getrandom::u32().unwrap_or(0) % 1000;
         let wait = whole / 2 + whole * jitter / 2000;
         thread::sleep(asked.map_or(wait, |asked| asked + wait));

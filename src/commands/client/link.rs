@@ -108,7 +108,7 @@ impl RelayLink {
         self.text(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
     }
 
-    /// Opens an SSE stream with the read timeout `read_timeout`.
+    /// Opens an SSE stream.
     pub(in crate::commands) fn stream(
         &self,
         target: &str,

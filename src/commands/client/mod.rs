@@ -1,8 +1,8 @@
 //! The client commands (`tail`, `pub`, `send`, `roster`, `check` and `hook`) and the simulated agents of `demo`.
 //!
 //! They use only the wire protocol in `docs/protocol-activity.md`, so they work with any AEP relay. `link.rs` and
-//! `socket.rs` connect over HTTP and WebSocket. `stream.rs` and `feed/` parse what arrives. `attributes.rs` and `show.rs`
-//! format events. Each command has its own module.
+//! `socket.rs` connect over HTTP and WebSocket. `stream.rs`, `feed/` and `attributes.rs` parse what arrives, and
+//! `show.rs` formats events. Each command has its own module.
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 

@@ -106,7 +106,7 @@ impl RelaySocket {
         }
     }
 
-    /// Returns the next message, or `None` if the relay has closed the connection. `read_timeout` is the read timeout.
+    /// Returns the next message, or `None` if the relay has closed the connection. Fails after `read_timeout`.
     pub(super) fn receive(&mut self, read_timeout: Duration) -> Result<Option<Utf8Bytes>, LinkError> {
         let bounded = self.connection.set_read_timeout(Some(read_timeout.max(Duration::from_millis(1))));
         bounded.map_err(|error| LinkError::Failed(error.to_string()))?;

@@ -26,13 +26,13 @@ pub use example::example_file;
 use sessions::SESSION_ROWS;
 
 const COUNT_MAX: usize = u32::MAX as usize;
-/// The default maximum of a size: 1 TiB.
+/// The maximum of a size that has no lower one: 1 TiB.
 pub(super) const BYTES_MAX: usize = 1 << 40;
 /// The maximum of `head-bytes` and `hello-bytes`. Both messages are buffered whole.
 const HEAD_BYTES_MAX: usize = 16 << 20;
 /// The usual range of a duration.
 const TIMES: [Duration; 2] = [Duration::from_millis(1), Duration::from_secs(86_400)];
-/// Load balancers disconnect after 30 seconds of silence.
+/// Load balancers often disconnect after 30 seconds of silence.
 const HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(25)];
 const SESSION_HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 /// The range of a duration that 0 disables.
@@ -64,35 +64,19 @@ type LimitField<T> = fn(&mut AllLimits) -> &mut T;
 enum SettingKind {
     /// Read by dedicated code. Holds the value's placeholder in the help.
     Custom(&'static str),
-    Switch {
-        field: LimitField<bool>,
-    },
+    /// On or off.
+    Switch { field: LimitField<bool> },
     /// 1 to `max`.
-    Count {
-        field: LimitField<usize>,
-        max: usize,
-    },
+    Count { field: LimitField<usize>, max: usize },
     /// A count that defaults to `other`.
-    CountLike {
-        field: LimitField<usize>,
-        other: fn(&Limits) -> usize,
-    },
+    CountLike { field: LimitField<usize>, other: fn(&Limits) -> usize },
     /// 1 to `max` bytes.
-    Bytes {
-        field: LimitField<usize>,
-        max: usize,
-    },
+    Bytes { field: LimitField<usize>, max: usize },
     /// A size in the memory budget. Its default is scaled to fit the budget. `min` computes the minimum from the
     /// other limits and the number of cores, and `why` explains it in errors.
-    Memory {
-        field: LimitField<usize>,
-        min: fn(&Limits, usize) -> usize,
-        why: &'static str,
-    },
-    Seconds {
-        field: LimitField<Duration>,
-        range: [Duration; 2],
-    },
+    Memory { field: LimitField<usize>, min: fn(&Limits, usize) -> usize, why: &'static str },
+    /// A duration within `range`.
+    Seconds { field: LimitField<Duration>, range: [Duration; 2] },
 }
 
 /// Returns every setting that has a flag.

@@ -1,7 +1,7 @@
 //! Lists the limits whose usage is exported.
 //!
-//! Usage and limit share one label, the setting's name, so one alert covers them all: `aep_relay_limit_used /
-//! aep_relay_limit > 0.9`.
+//! Usage and limit share one label, the setting's name, so one alert covers them all:
+//! `aep_relay_limit_used / aep_relay_limit > 0.9`.
 
 use std::sync::atomic::AtomicUsize;
 

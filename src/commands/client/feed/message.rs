@@ -11,12 +11,10 @@ const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of i
 /// A message from the relay to a subscriber.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::commands::client) enum ServerMessage<'a> {
+    /// An event's JSON.
     Event(Cow<'a, str>),
     /// The session's events before `earliest` were evicted.
-    Gap {
-        session: Cow<'a, str>,
-        earliest: EventPosition,
-    },
+    Gap { session: Cow<'a, str>, earliest: EventPosition },
     /// Some of the events after the cursor are gone; the text says why.
     CursorGap(&'static str),
     /// The number of events dropped because the client read too slowly.
