@@ -285,6 +285,11 @@ impl PostIntake {
         std::mem::take(&mut self.unmatched)
     }
 
+    /// Forgets every POST whose body has been received, and returns their connections.
+    pub(super) fn abandon(&mut self) -> impl Iterator<Item = ConnId> {
+        self.reading.drain(..).map(|body| body.conn).chain(self.posts.drain().map(|(_, posting)| posting.conn))
+    }
+
     /// Returns whether a body waits to be parsed.
     pub fn has_work(&self) -> bool {
         !self.reading.is_empty()

@@ -102,6 +102,16 @@ impl Sessions {
         self.owner.check_empty();
     }
 
+    /// Answers every request that awaits a response with 503, and ends all streams. Call it just before dropping this
+    /// value, when the relay has lost its lease. It sends no message and writes nothing to the store.
+    pub(crate) fn abandon(&mut self, out: &mut dyn Outbox) {
+        let attaching = self.streams.abandon(out);
+        for conn in attaching.into_iter().chain(self.intake.abandon()).chain(self.admin.abandon()) {
+            let message = "the relay lost its lease, and the request may or may not have been applied; retry";
+            out.respond(conn, error::refusal(503, message));
+        }
+    }
+
     /// Handles messages for the owner, up to this iteration's work limit.
     fn run_owner(&mut self, at: Moment) {
         while let Some((from, mail, slice)) = self.for_owner.take() {

@@ -40,25 +40,35 @@ pub fn recover(
     cores: &mut [Sessions],
     time: SystemTime,
 ) -> Result<(), StoreError> {
-    recover_with_state(each_pending, found, RecoveredState::default(), cores, time)
+    recover_at(each_pending, found, RecoveredState::default(), cores, Moment { now: Now(0), time })
 }
 
-/// Does what [`recover`] does, and also restores session states, leases, nacks, recent events and the age of
-/// replayable history.
+/// Calls [`recover_at`] for a process that has just started.
 pub(crate) fn recover_with_state(
     each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), StoreError>,
-    mut found: Recovered,
+    found: Recovered,
     state: RecoveredState,
     cores: &mut [Sessions],
     time: SystemTime,
 ) -> Result<(), StoreError> {
+    recover_at(each_pending, found, state, cores, Moment { now: Now(0), time })
+}
+
+/// Restores everything that [`recover`] does, and also session states, leases, nacks, recent events and the age of
+/// replayable history. All restored timers count from `at`.
+pub(crate) fn recover_at<E>(
+    each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), E>,
+    mut found: Recovered,
+    state: RecoveredState,
+    cores: &mut [Sessions],
+    at: Moment,
+) -> Result<(), E> {
     let Some(shared) = cores.first().map(|core| Arc::clone(&core.shared)) else { return Ok(()) };
     let core_of = |name: &str| usize::from(shared.owners.owner_of(name.as_bytes()).0);
-    let at = Moment { now: START, time };
     for row in state.ended {
         let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
         let book = &mut cores[core_of(&row.name)].owner.desk().book;
-        book.remember_end(row.name.into(), None, end, deadline(row.ended_at_ms + ENDED_KEPT_MS, time));
+        book.remember_end(row.name.into(), None, end, deadline(row.ended_at_ms + ENDED_KEPT_MS, at));
     }
     let states: HashMap<_, _> = state.sessions.into_iter().map(|row| (row.session, row)).collect();
     let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();
@@ -71,17 +81,21 @@ pub(crate) fn recover_with_state(
         let (core, incarnation) = (core_of(&row.name), row.incarnation);
         let owner = &mut cores[core].owner;
         let of = session(owner, row, states.get(&incarnation), at);
-        subscriptions.remove(&incarnation).into_iter().flatten().for_each(|row| subscription(owner.desk(), of, row));
+        subscriptions
+            .remove(&incarnation)
+            .into_iter()
+            .flatten()
+            .for_each(|row| subscription(owner.desk(), of, row, at));
         owners.insert(incarnation, (core, of));
     }
     each_pending(&mut |row| {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            delivery(cores[core].owner.desk(), of, row, time);
+            delivery(cores[core].owner.desk(), of, row, at);
         }
     })?;
     for row in state.leases {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            lease(cores[core].owner.desk(), of, &row);
+            lease(cores[core].owner.desk(), of, &row, at);
         }
     }
     for row in state.suspects {
@@ -93,22 +107,22 @@ pub(crate) fn recover_with_state(
     for row in state.recent {
         // The wall clock may have been set back since the row was written.
         let window = shared.dedup.window;
-        let until = deadline(row.accepted_at_ms() + whole_ms(window), time).min(START.after(window));
-        for (session, fingerprint) in row.events().filter(|_| !until.is_due(START)) {
+        let until = deadline(row.accepted_at_ms() + whole_ms(window), at).min(at.now.after(window));
+        for (session, fingerprint) in row.events().filter(|_| !until.is_due(at.now)) {
             let Some(&(core, _)) = owners.get(&session) else { continue };
             cores[core].owner.desk().ledger.recent().insert(Fingerprint(fingerprint), until, shared.dedup_capacity());
         }
     }
     for row in state.rejections {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            rejection(cores[core].owner.desk(), of, row, time);
+            rejection(cores[core].owner.desk(), of, row, at);
         }
     }
     for row in state.history.into_iter().rev() {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
         let Some(session) = cores[core].owner.desk().book.get_mut(of) else { continue };
         let events_from_here = row.events + session.restored.front().map_or(0, |span| span.events_from_here);
-        let expires_at = deadline(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), time);
+        let expires_at = deadline(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), at);
         session.restored.push_front(HistorySpan { end: row.last_sequence + 1, expires_at, events_from_here });
     }
     for (core, of) in owners.into_values() {
@@ -135,12 +149,9 @@ pub(super) fn save_positions(desk: &mut Desk) {
     desk.ledger.commit();
 }
 
-/// The monotonic time at process start.
-const START: Now = Now(0);
-
-/// Converts milliseconds since 1970 to the clock of a process that started at `time`.
-fn deadline(wall_ms: u64, time: SystemTime) -> Deadline {
-    Deadline(wall_ms.saturating_sub(milliseconds(time)))
+/// Converts Unix milliseconds to the monotonic clock. A time in the past becomes `at.now`.
+fn deadline(wall_ms: u64, at: Moment) -> Deadline {
+    Deadline(at.now.0.saturating_add(wall_ms.saturating_sub(milliseconds(at.time))))
 }
 
 /// Restores an open or dormant session.
@@ -156,8 +167,8 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
         );
     }
     let desk = owner.desk();
-    if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, START) {
-        park(desk, other, milliseconds(at.time), at.time);
+    if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
+        park(desk, other, milliseconds(at.time), at);
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
@@ -165,11 +176,11 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
     session.stage = if state.is_none_or(|state| state.is_ready) { SessionStage::Ready } else { SessionStage::Opened };
     session.reserved = row.sequence_reserved + SEQUENCES_RESERVED;
     session.replayable_since = row.replayable_since;
-    session.stays_until = START.after(desk.shared.limits.session_recovery_time);
+    session.stays_until = at.now.after(desk.shared.limits.session_recovery_time);
     desk.shared.recover_session();
     let recovered = desk.book.enter(session);
     match state.and_then(|state| state.dormant_since_ms) {
-        Some(since_ms) => park(desk, recovered, since_ms, at.time),
+        Some(since_ms) => park(desk, recovered, since_ms, at),
         None => lives::announce_ready(desk, at, recovered),
     }
     recovered
@@ -177,39 +188,41 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
 
 /// Makes a restored session dormant. No client could connect while the relay was down, so a session whose expiry has
 /// passed still gets the recovery time.
-fn park(desk: &mut Desk, of: SessionRef, since_ms: u64, time: SystemTime) {
+fn park(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
     let limits = &desk.shared.limits;
-    let expires_at = match deadline(since_ms + whole_ms(limits.subscription_expiry), time) {
-        Deadline(0) => START.after(limits.session_recovery_time.min(limits.subscription_expiry)),
+    let expires_at = match deadline(since_ms + whole_ms(limits.subscription_expiry), at) {
+        passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
         later => later,
     };
     dormant::park(&mut desk.book, of, Dormancy { since_ms, expires_at });
 }
 
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
-fn lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow) {
+fn lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     if session.deliveries.queues().options(row.subscription).is_some_and(|options| options.is_shared) {
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
         let worker = session.viewers.expect(&row.worker);
-        session.deliveries.restore_lease(key, worker, row.task_hash, row.timeout_ms, START);
+        session.deliveries.restore_lease(key, worker, row.task_hash, row.timeout_ms, at.now);
     }
 }
 
-fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, time: SystemTime) {
+fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
     let Some(pending) = session.deliveries.remove(key) else { return };
     let nack = Nack { error: row.error.into(), retryable: row.retryable };
-    session.deliveries.track(key, pending.rejected_earlier(nack, milliseconds(time).saturating_sub(row.at_ms), START));
+    session
+        .deliveries
+        .track(key, pending.rejected_earlier(nack, milliseconds(at.time).saturating_sub(row.at_ms), at.now));
 }
 
-fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
+fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, at: Moment) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
     let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let mode = DeliveryMode::of(&row.mode).unwrap_or_default();
-    queue::configure(&mut session.deliveries, row.number, subscriptions::stored_options(&row.filter, mode), START);
+    queue::configure(&mut session.deliveries, row.number, subscriptions::stored_options(&row.filter, mode), at.now);
     let subscription = SessionSubscription {
         id: row.id.into(),
         source: row.source.into(),
@@ -225,14 +238,14 @@ fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
     desk.subscribers.enter(&desk.book, SubscriptionRef { session: of, number: row.number });
 }
 
-fn delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, time: SystemTime) {
+fn delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);
-    let expires_at = row.expires_at_ms.map(|at| deadline(at, time));
+    let expires_at = row.expires_at_ms.map(|wall_ms| deadline(wall_ms, at));
     let policy = row.policy.map_or_else(RetryPolicy::default, policy);
     let pending = Pending::new(&row.event_id, policy, expires_at, row.previous_sequence);
-    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(0), START).interrupted();
+    let pending = pending.resumed(row.attempts, row.last_attempt_at_ms.unwrap_or(0), at.now).interrupted();
     session.deliveries.track(PendingKey { sequence: row.sequence, subscription: row.subscription }, pending);
 }
 

@@ -22,6 +22,7 @@ use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef
 
 /// Streams closed per iteration during shutdown.
 const GOODBYES_PER_TURN: usize = 1024;
+const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
 
 /// Identifies a session across cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -320,11 +321,24 @@ impl Streams {
         self.streams.is_empty() && self.audiences.is_empty() && self.fresh.is_empty() && self.asking == 0
     }
 
+    /// Closes all open streams without notifying their owners. Returns the streams that still wait to be attached.
+    pub(super) fn abandon(&mut self, out: &mut dyn Outbox) -> Vec<ConnId> {
+        self.settle_all(out);
+        let mut attaching = Vec::new();
+        for (conn, stream) in std::mem::take(self).streams.iter() {
+            match stream.stage {
+                StreamStage::Asking => attaching.push(conn),
+                StreamStage::Reading(..) | StreamStage::Live(..) => out.end_event_stream(conn, SHUTTING_DOWN),
+            }
+        }
+        attaching
+    }
+
     /// Closes a batch of streams with a `shutting-down` comment.
     pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
         let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(GOODBYES_PER_TURN).collect();
         for conn in some {
-            out.end_event_stream(conn, b": shutting-down\n\n");
+            out.end_event_stream(conn, SHUTTING_DOWN);
             self.streams.remove(conn);
         }
         if self.streams.is_empty() { Work::Idle } else { Work::Left }

@@ -10,7 +10,7 @@ pub mod claims;
 pub mod lists;
 pub mod questions;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
@@ -110,6 +110,8 @@ pub struct Admin {
     /// Queries to the store by token, each with the tenant that its request is confined to.
     asked: HashMap<u64, (ConnId, AskedFor, Option<String>)>,
     tokens: u64,
+    /// The connections that await a response.
+    clients: HashSet<ConnId>,
     /// Dead letter deletions that have not been passed to the ledger yet.
     settled: Vec<Edit>,
     claims: LetterClaims,
@@ -132,6 +134,7 @@ impl Admin {
             gatherings: Gatherings::default(),
             asked: HashMap::new(),
             tokens: FIRST_TOKEN,
+            clients: HashSet::new(),
             settled: Vec::new(),
             claims: shared.letters.clone(),
             settling: Vec::new(),
@@ -140,6 +143,7 @@ impl Admin {
 
     /// Starts listing pending deliveries or subscriptions.
     pub fn list(&mut self, conn: ConnId, ask: ListAsk) {
+        self.clients.insert(conn);
         self.gatherings.push(conn, Gathered::List(Arc::new(ask), Vec::new()));
     }
 
@@ -177,6 +181,7 @@ impl Admin {
     }
 
     pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
+        self.clients.insert(conn);
         self.gatherings.push(conn, Gathered::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));
     }
 
@@ -224,6 +229,7 @@ impl Admin {
 
     /// Records why the store is queried. Returns the token for the query.
     fn register(&mut self, conn: ConnId, why: AskedFor, tenant: Option<&str>) -> u64 {
+        self.clients.insert(conn);
         self.tokens += 1;
         self.asked.insert(self.tokens, (conn, why, tenant.map(str::to_owned)));
         self.tokens
@@ -231,6 +237,10 @@ impl Admin {
 
     /// Handles the result of a store query. Returns the response if the request is complete.
     pub fn on_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
+        self.handle_found(token, found).inspect(|(conn, _)| _ = self.clients.remove(conn))
+    }
+
+    fn handle_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
         let (conn, asked, tenant) = self.asked.remove(&token)?;
         let (mut rows, more, count) = match found {
             Some(Found::DeadLetters { rows, more }) => (rows, more, 0),
@@ -294,6 +304,10 @@ impl Admin {
 
     /// Handles one core's reply. Returns the response once all cores have replied.
     pub fn on_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
+        self.handle_part(sent, part).inspect(|(conn, _)| _ = self.clients.remove(conn))
+    }
+
+    fn handle_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
         match self.gatherings.take(part, self.cores)? {
             NextAsk::Ask(ask) => {
                 self.send(sent, &ask);
@@ -353,6 +367,12 @@ impl Admin {
     /// Abandons the cross-core query of a client that has disconnected.
     pub fn forget(&mut self, conn: ConnId) {
         self.gatherings.forget(conn);
+        self.clients.remove(&conn);
+    }
+
+    /// Takes the connections that await a response, before this value is dropped.
+    pub(super) fn abandon(&mut self) -> HashSet<ConnId> {
+        std::mem::take(&mut self.clients)
     }
 
     /// Returns whether no request is in progress.

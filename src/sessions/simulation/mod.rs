@@ -24,11 +24,13 @@ use world::World;
 
 use super::Sessions;
 use super::event::TypeRule;
-use super::recovery::recover_with_state;
+use super::recovery::recover_at;
 use super::shared::SessionsShared;
+use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
+use crate::protocol::moment::Moment;
 use crate::protocol::owners::Owners;
 use crate::protocol::simulation::machine::Machine;
 use crate::store::{Recovered, SteppedStore};
@@ -50,7 +52,8 @@ fn begin(
     let shared = Arc::new(shared);
     let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
     let mut sessions: Vec<Sessions> = (0..).map(CoreId).take(cores).map(core).collect();
-    recover_with_state(|take| store.each_pending(take), recovered, store.state(), &mut sessions, time).unwrap();
+    let at = Moment { now: Now(0), time };
+    recover_at(|take| store.each_pending(take), recovered, store.state(), &mut sessions, at).unwrap();
     let sessions = RefCell::new(sessions.into_iter());
     let mut machine = Machine::new(cores, limits, |_| {}, |_| sessions.borrow_mut().next().unwrap());
     machine.cores.iter_mut().for_each(|core| core.out.time_of_day = time);
