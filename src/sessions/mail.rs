@@ -192,7 +192,7 @@ pub struct PostPart {
     pub outcome: PartOutcome,
     /// The accepted events, to be routed to other owners.
     pub taken: Vec<(u32, Arc<SessionEvent>)>,
-    /// The accepted events that depend on a commit.
+    /// The accepted events that depend on the next commit.
     pub stored: Vec<(u32, Arc<SessionEvent>)>,
     /// Whether the POST waits for the store.
     pub waits: bool,
@@ -238,7 +238,7 @@ pub struct RoutedEvents {
     pub tenant: Option<Arc<str>>,
     /// The events, with their indices in the body.
     pub events: VecDeque<(u32, Arc<SessionEvent>)>,
-    /// The handled events that depend on a commit.
+    /// The handled events that depend on the next commit.
     pub stored: Vec<(u32, Arc<SessionEvent>)>,
     /// The indices of the events that could not be stored.
     pub failed: Vec<u32>,

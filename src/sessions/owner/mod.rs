@@ -377,7 +377,7 @@ impl SessionOwner {
             LedgerEntry::Unsubscribed(core) => {
                 sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(Some(true)))))
             }
-            LedgerEntry::Post { post, failed, .. } => posts::answer_post(sent, post, failed),
+            LedgerEntry::Post { post, failed, .. } => self.desk.ledger.reply(sent, post, failed),
         }
     }
 
@@ -429,7 +429,7 @@ fn undo(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
                     posts::refuse(desk, at, session, &event);
                 }
             }
-            posts::answer_post(sent, post, failed);
+            desk.ledger.reply(sent, post, failed);
         }
     }
 }

@@ -53,6 +53,7 @@ impl SessionOwner {
                 self.take_part(at, sent, post, session, &mut part);
                 if !part.events.is_empty() || self.fanout.is_some() {
                     part.is_further = true;
+                    self.desk.ledger.wait_unfinished(post, Some(session), &mut part.stored);
                     return Some(part);
                 }
             }
@@ -224,11 +225,12 @@ impl SessionOwner {
             }
         }
         if !routed.events.is_empty() || self.fanout.is_some() {
+            self.desk.ledger.wait_unfinished(routed.post, None, &mut routed.stored);
             return Some(routed);
         }
         let RoutedEvents { post, stored, failed, .. } = *routed;
         if stored.is_empty() {
-            answer_post(sent, post, failed);
+            self.desk.ledger.reply(sent, post, failed);
         } else {
             self.desk.ledger.wait(LedgerEntry::Post { post, session: None, stored, failed });
         }
@@ -251,11 +253,6 @@ fn start_batch(
     let count = batch.as_ref()?.events();
     owner.fanout = batch?.advance(&mut owner.desk, at);
     Some(count)
-}
-
-/// Sends the `Stored` reply, with the indices of the events that could not be stored.
-pub fn answer_post(sent: &mut Outbound, PostRef { core, post }: PostRef, failed: Vec<u32>) {
-    sent.push_back((core, SessionMail::Stored { post, failed }));
 }
 
 /// Emits `event.rejected` in a session, for an event that could not be stored.

@@ -113,3 +113,8 @@ fn long_tasks_deploys_restarts_and_retrying_producers_run_every_task_once() {
 fn a_poison_task_dies_alone() {
     run_seeds(SEEDS / 8, |world| world.run_fleet(true));
 }
+
+#[test]
+fn post_reports_the_events_of_an_early_commit_that_failed() {
+    run_seeds(SEEDS / 16, World::fail_first_commit_of_a_post);
+}

@@ -3,6 +3,7 @@
 
 mod answers;
 mod end;
+mod failed_commit;
 mod fleet;
 mod process;
 mod requests;

@@ -21,7 +21,7 @@ use crate::protocol::moment::{Moment, milliseconds};
 use crate::store::{DeadLetterRow, Edit, ExtraEdit, Question, RecentEventsRow, StoreHandle};
 
 use crate::sessions::event::SessionEvent;
-use crate::sessions::mail::{PostRef, SessionRef};
+use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use recent::{DedupWindow, Fingerprint};
@@ -58,6 +58,16 @@ pub enum LedgerEntry {
     Unsubscribed(CoreId),
 }
 
+/// The `Stored` replies of one POST that must be merged into a later one.
+#[derive(Debug)]
+struct MergedReplies {
+    post: PostRef,
+    /// How many more replies are withheld.
+    surplus: usize,
+    /// The failed events of the replies withheld so far.
+    failed: Vec<u32>,
+}
+
 /// Collects database changes into commits, and tracks the actions that wait for them.
 #[derive(Debug)]
 pub struct Ledger {
@@ -77,6 +87,7 @@ pub struct Ledger {
     entries: VecDeque<(u64, LedgerEntry)>,
     /// The event ids with a repeated ack since the last commit.
     settled_again: HashSet<(SessionRef, String)>,
+    merged: Vec<MergedReplies>,
     questions: u64,
     /// The session and sequences of each running query, by token.
     asked: HashMap<u64, (SessionRef, Range<u64>)>,
@@ -98,6 +109,7 @@ impl Ledger {
             unstored: VecDeque::new(),
             entries: VecDeque::new(),
             settled_again: HashSet::new(),
+            merged: Vec::new(),
             questions: 0,
             asked: HashMap::new(),
         }
@@ -169,6 +181,38 @@ impl Ledger {
     /// Adds an entry that waits for the next commit.
     pub fn wait(&mut self, entry: LedgerEntry) {
         self.entries.push_back((self.ticket + 1, entry));
+    }
+
+    /// Makes the events that an unfinished message has `stored` so far wait for the next commit, which may fail even
+    /// if the message's last commit succeeds. The POST does not expect another reply, so this one is merged.
+    pub(super) fn wait_unfinished(
+        &mut self,
+        post: PostRef,
+        session: Option<SessionRef>,
+        stored: &mut Vec<(u32, Arc<SessionEvent>)>,
+    ) {
+        if stored.is_empty() {
+            return;
+        }
+        self.wait(LedgerEntry::Post { post, session, stored: std::mem::take(stored), failed: Vec::new() });
+        match self.merged.iter_mut().find(|merged| merged.post == post) {
+            Some(merged) => merged.surplus += 1,
+            None => self.merged.push(MergedReplies { post, surplus: 1, failed: Vec::new() }),
+        }
+    }
+
+    /// Sends a `Stored` reply with the indices of the `failed` events. For each [`Self::wait_unfinished`], one reply of
+    /// that POST is withheld, and its failures are added to the next.
+    pub(super) fn reply(&mut self, sent: &mut Outbound, post: PostRef, mut failed: Vec<u32>) {
+        if let Some(index) = self.merged.iter().position(|merged| merged.post == post) {
+            let merged = &mut self.merged[index];
+            if merged.surplus > 0 {
+                merged.surplus -= 1;
+                return merged.failed.append(&mut failed);
+            }
+            failed.append(&mut self.merged.swap_remove(index).failed);
+        }
+        sent.push_back((post.core, SessionMail::Stored { post: post.post, failed }));
     }
 
     /// Returns the number of waiting entries.

@@ -1,0 +1,44 @@
+//! A POST that takes several commits, of which only the first fails.
+
+use super::World;
+use crate::limits::Limits;
+use crate::sessions::simulation::model::Fate;
+
+const WORKER: usize = 0;
+const PUBLISHER: usize = 1;
+/// With these counts, the events fit in one part, but their deliveries exceed one iteration's work limit.
+const SUBSCRIPTIONS: usize = 40;
+const EVENTS: usize = 120;
+
+impl World {
+    /// Checks that the response accepts exactly the events that were stored. Depending on the seed, the subscriptions
+    /// are on the publisher's core or on another.
+    pub(in crate::sessions::simulation) fn fail_first_commit_of_a_post(&mut self) {
+        self.limits = Limits::default();
+        self.crash();
+        self.post(WORKER, |world, body| {
+            for unique in 0..SUBSCRIPTIONS {
+                let filter = format!(r#"{{"types":["task.*","unique.n{unique}"],"delivery_mode":"at_least_once"}}"#);
+                world.write(body, WORKER, "subscription.requested", &filter, "");
+            }
+        });
+        self.post(PUBLISHER, |_, _| {});
+        self.answer_all();
+
+        self.post(PUBLISHER, |world, body| {
+            (0..EVENTS).for_each(|_| _ = world.write(body, PUBLISHER, "task.started", "1", ""));
+        });
+        self.machine.rest(&mut self.random);
+        self.store.fail(true);
+        self.step_store(1);
+        self.answer_all();
+
+        let count = |fate| self.sent.iter().filter(|sent| sent.kind == "task.started" && sent.fate == fate).count();
+        let (accepted, failed) = (count(Fate::Taken), count(Fate::Failed));
+        assert!(accepted > 0 && failed > 0 && accepted + failed == EVENTS, "{accepted} accepted, {failed} failed");
+        assert_eq!(
+            self.store.texts("SELECT sequence || ' ' || subscription FROM pending").len(),
+            accepted * SUBSCRIPTIONS
+        );
+    }
+}
