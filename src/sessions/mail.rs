@@ -147,16 +147,21 @@ pub enum SessionMail {
     },
 }
 
-/// Core → owner: the `worker_id` of a stream, sent just before its [`SessionMail::Attach`].
+/// Core → owner: more about a stream, sent on the same lane just before the message that it concerns.
 #[derive(Debug)]
-pub(super) struct WorkerName {
-    pub(super) conn: ConnId,
-    pub(super) name: Arc<str>,
+pub(super) enum StreamNotice {
+    /// Its `worker_id`, before [`SessionMail::Attach`].
+    Named { conn: ConnId, name: Arc<str> },
+    /// The relay itself is closing it, before [`SessionMail::Detach`].
+    Dismissed { conn: ConnId, session: SessionRef },
 }
 
-impl Mail for WorkerName {
+impl Mail for StreamNotice {
     fn weight(&self) -> usize {
-        size_of::<Self>() + self.name.len()
+        match self {
+            Self::Named { name, .. } => size_of::<Self>() + name.len(),
+            Self::Dismissed { .. } => size_of::<Self>(),
+        }
     }
 
     fn group(&self) -> Group {

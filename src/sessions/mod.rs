@@ -52,7 +52,7 @@ use admin::lists::{AdminList, ListAsk};
 use endpoints::SessionEndpoint;
 use event::EventReader;
 use intake::{Overflow, PostIntake};
-use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail, WorkerName};
+use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail, StreamNotice};
 use owner::SessionOwner;
 use shared::SessionsShared;
 use streams::Streams;
@@ -233,7 +233,7 @@ impl Sessions {
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
         if let Some(name) = worker {
-            out.mail_extra(to, ExtraLane::IngestReserved, ExtraMail::new(WorkerName { conn, name }));
+            out.mail_extra(to, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Named { conn, name }));
         }
         let attach = Attach { conn, session, heartbeat, last_event_id };
         out.mail_ingest_reserved(to, SessionMail::Attach(Box::new(attach)));
@@ -390,9 +390,18 @@ impl Protocol for Sessions {
     }
 
     fn on_extra_mail(&mut self, _out: &mut dyn Post<SessionMail>, from: CoreId, mail: ExtraMail) {
-        if let Some(WorkerName { conn, name }) = mail.open() {
-            self.owner.name_worker(from, conn, name);
+        match mail.open() {
+            Some(StreamNotice::Named { conn, name }) => self.owner.name_worker(from, conn, name),
+            Some(StreamNotice::Dismissed { conn, session }) => self.owner.note_dismissed(from, conn, session),
+            None => {}
         }
+    }
+
+    fn dismiss(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
+        if let Some((owner, session)) = self.streams.session_of(conn) {
+            out.mail_extra(owner, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Dismissed { conn, session }));
+        }
+        out.outbox().end_event_stream(conn, b"");
     }
 
     fn on_reload(&mut self, limits: &Limits, _control: bool) {

@@ -309,6 +309,14 @@ impl Streams {
         }
     }
 
+    /// Returns an attached stream's session and the core that owns it.
+    pub(super) fn session_of(&self, conn: ConnId) -> Option<(CoreId, SessionRef)> {
+        match self.streams.get(conn)?.stage {
+            StreamStage::Reading(watched, _) | StreamStage::Live(watched, _) => Some((watched.owner, watched.session)),
+            StreamStage::Asking => None,
+        }
+    }
+
     /// Returns whether any stream waits to be attached.
     #[must_use]
     pub fn is_asking(&self) -> bool {

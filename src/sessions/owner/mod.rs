@@ -159,6 +159,13 @@ impl SessionOwner {
         self.worker_names.insert((core, conn), name);
     }
 
+    /// Records that the relay itself is closing a stream, so that this is not taken for a failure of its worker.
+    pub(super) fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
+        if let Some(viewer) = self.desk.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
+            viewer.is_dismissed = true;
+        }
+    }
+
     /// Records that another owner has handled one of the relay's own events.
     pub fn on_heard(&mut self) {
         self.unheard -= 1;

@@ -118,3 +118,8 @@ fn a_poison_task_dies_alone() {
 fn post_reports_the_events_of_an_early_commit_that_failed() {
     run_seeds(SEEDS / 16, World::fail_first_commit_of_a_post);
 }
+
+#[test]
+fn dismissed_worker_keeps_its_lease_and_uses_no_attempt() {
+    run_seeds(SEEDS / 16, World::dismiss_a_busy_worker);
+}

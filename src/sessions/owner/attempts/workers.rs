@@ -27,11 +27,19 @@ pub(crate) fn drain(desk: &mut Desk, of: SessionRef, name: &str) {
     }
 }
 
-/// Removes a stream and hands its deliveries to the others. A draining stream never counts as failed.
+/// Removes a stream and hands its deliveries to the others. A draining or dismissed stream never counts as
+/// failed. A dismissed worker with a name keeps its leases, as it does across a restart.
 pub(crate) fn leave(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, why: Departure) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(viewer) = session.viewers.get_mut(stream) else { return };
-    let why = if viewer.is_draining { Departure::Orderly } else { why };
+    let keeps_leases = viewer.is_dismissed && !viewer.is_draining && viewer.name.is_some();
+    if keeps_leases && session.deliveries.queues().load(viewer.worker) > 0 {
+        queue::carry_over(&mut session.deliveries, viewer.worker);
+        session.viewers.suspend(stream);
+        session.last_client = at.now;
+        return;
+    }
+    let why = if viewer.is_draining || viewer.is_dismissed { Departure::Orderly } else { why };
     let released = queue::release(&mut session.deliveries, viewer.worker, why, at.now);
     desk.spent += released.len();
     if !released.is_empty() {

@@ -21,6 +21,8 @@ pub(crate) struct SessionViewer {
     is_live: bool,
     /// Its worker has asked for no more shared deliveries.
     pub(crate) is_draining: bool,
+    /// The relay is closing it, for a gradual shutdown or at an administrator's request.
+    pub(crate) is_dismissed: bool,
     /// Its `worker_id` parameter.
     pub(crate) name: Option<Arc<str>>,
     pub(crate) worker: WorkerId,
@@ -30,7 +32,7 @@ pub(crate) struct SessionViewer {
 
 impl SessionViewer {
     const fn takes_tasks(&self) -> bool {
-        self.is_live && !self.is_draining
+        self.is_live && !self.is_draining && !self.is_dismissed
     }
 }
 
@@ -38,7 +40,7 @@ impl SessionViewer {
 #[derive(Debug, Default)]
 pub struct Viewers {
     streams: HashMap<StreamAddress, SessionViewer>,
-    /// The named workers and their streams. After a restart, a worker that holds leases is here without a stream.
+    /// The named workers and their streams. A worker that keeps leases across a restart or a dismissal has none.
     names: HashMap<Arc<str>, (WorkerId, Option<StreamAddress>)>,
     /// The number of live streams on each core that has any.
     live: Vec<(CoreId, usize)>,
@@ -88,7 +90,14 @@ impl Viewers {
         }
         let worker = known.map_or_else(|| self.next_worker(), |(worker, _)| worker);
         self.names.extend(name.clone().map(|name| (name, (worker, Some(stream)))));
-        let viewer = SessionViewer { is_live: false, is_draining: false, name, worker, skips_settled_below: 0 };
+        let viewer = SessionViewer {
+            is_live: false,
+            is_draining: false,
+            is_dismissed: false,
+            name,
+            worker,
+            skips_settled_below: 0,
+        };
         self.streams.insert(stream, viewer);
         known
     }
@@ -102,6 +111,13 @@ impl Viewers {
     pub(crate) fn expect(&mut self, name: &str) -> WorkerId {
         let worker = self.next_worker();
         self.names.entry(name.into()).or_insert((worker, None)).0
+    }
+
+    /// Removes a stream, but keeps its worker's id for the next stream of the same name.
+    pub(crate) fn suspend(&mut self, stream: StreamAddress) {
+        let named = self.streams.get(&stream).and_then(|viewer| Some((viewer.name.clone()?, (viewer.worker, None))));
+        self.leave(stream.0, stream.1);
+        self.names.extend(named);
     }
 
     pub(crate) fn named(&mut self, name: &str) -> Option<&mut SessionViewer> {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::World;
 use crate::limits::Limits;
+use crate::protocol::Protocol;
 use crate::protocol::simulation::socket::Ask;
 use crate::sessions::simulation::listener::Listener;
 
@@ -84,6 +85,33 @@ impl World {
         assert_eq!((fleet.runs, self.store.rows("pending"), self.store.rows("subscription")), (expected, 0, 1));
         let dead = self.store.texts("SELECT payload -> '$.original_event.payload.task' FROM dead_letter");
         assert_eq!(dead, has_poison.then(|| POISON.to_string()).into_iter().collect());
+    }
+
+    /// Checks that a worker whose stream the relay closes keeps its task for one ack timeout, and loses no attempt.
+    pub(in crate::sessions::simulation) fn dismiss_a_busy_worker(&mut self) {
+        self.limits = Limits::default();
+        self.crash();
+        let mut fleet =
+            Fleet { workers: Vec::new(), started: 0, has_prefetch: false, runs: [0; TASKS], retries: Vec::new() };
+        self.start_worker(&mut fleet);
+        assert_eq!(self.send("boss", &[event("task.submitted", "task", json!({}))]), 202);
+        self.start_worker(&mut fleet);
+        let [busy, idle] = &mut fleet.workers[..] else { unreachable!() };
+        self.receive(busy);
+        assert_eq!(busy.tasks.len(), 1);
+
+        let core = &mut self.machine.cores[busy.stream.at.core];
+        core.protocol.dismiss(&mut core.out, busy.stream.at.conn);
+        let _unseen = self.machine.disconnect(busy.stream.at);
+        self.catch_up();
+        self.receive(idle);
+        assert!(idle.tasks.is_empty(), "the task may still be running");
+
+        self.clock += 31_000;
+        self.catch_up();
+        self.receive(idle);
+        let attempts: Vec<_> = idle.tasks.iter().map(|task| task["delivery"]["attempt"].as_u64()).collect();
+        assert_eq!(attempts, [Some(1)]);
     }
 
     /// Posts events and returns the status, after the relay has done everything that is due.
