@@ -32,7 +32,7 @@ impl Relay {
             match &mail {
                 _ if to == self.core => self.receive(out, to, mail),
                 RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
-                // A reply, or a request of which a connection has at most one in flight, needs no capacity check.
+                // No capacity check for replies, withdrawals and requests limited to one per connection.
                 RelayMail::Owner(_) => out.mail_ingest_reserved(to, mail),
                 answer if answer.is_answer() => out.mail_fanout_reserved(to, mail),
                 _ => out.mail_fanout(to, mail),

@@ -1,4 +1,4 @@
-//! The activity relay: a per-core state machine that implements §2–§9 of `docs/protocol-activity.md`.
+//! The activity relay: a per-core state machine that implements §2–§11 of `docs/protocol-activity.md`.
 //!
 //! Every core runs three components:
 //!
@@ -6,8 +6,8 @@
 //! - [`owner`] orders and buffers the events of this core's sessions.
 //! - [`reader`] delivers events to this core's consumers.
 //!
-//! The components communicate only through a FIFO message queue ([`RelayMailQueue`]), so the same code works whether they are on
-//! one core or on different cores. The [`party`] module keeps the state of WebSocket clients.
+//! The components communicate only through a FIFO message queue ([`RelayMailQueue`]), so the same code works whether
+//! they are on one core or on different cores. The [`party`] module keeps the state of WebSocket clients.
 //!
 //! This file implements [`Protocol`]. To publish an event, `on_turn` parses it, sends it to the core that owns its
 //! session, buffers it and queues it for consumers. The relay then evicts old sessions if there are too many, and
@@ -232,8 +232,8 @@ impl Relay {
     }
 }
 
-/// The phases of `on_turn`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an iteration
-/// has handled one, it skips the remaining parsing and buffering.
+/// The phases of `on_turn`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an
+/// iteration has handled one, it skips the remaining parsing and buffering.
 impl Relay {
     /// Continues parsing deferred WebSocket messages and POST bodies.
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {

@@ -64,7 +64,7 @@ pub struct Counts {
     /// Throttles the warning that this limit is reached.
     refusals: Seldom,
     tick: AtomicU64,
-    /// The number of sessions minus the reserved evictions. It is briefly negative if the memory budget evicts a
+    /// The number of sessions minus the reserved evictions. It can be briefly negative if the memory budget evicts a
     /// session whose eviction was already reserved.
     sessions: AtomicIsize,
     oldest: Vec<AtomicU64>,

@@ -184,8 +184,8 @@ impl Relay {
 
     /// Begins a subscription. In a cluster, a replay first waits for every event that any relay has accepted.
     pub(in crate::relay) fn subscribe(&mut self, out: &mut dyn Outbox, conn: ConnId, spec: SubscriptionSpec) {
-        // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It waits
-        // only on a relay that is behind, which would deliver old events as live ones.
+        // A live subscription begins at once, because the SDK publishes without waiting for the stream to open. It
+        // waits only on a relay that is behind, which would deliver old events as live ones.
         let is_live_only = spec.live && spec.from == subscription::SubscriptionStart::Now;
         let waits = |link: &ClusterLink| !is_live_only || !link.is_ready.load(Ordering::Relaxed);
         if self.cluster.as_ref().is_some_and(|cluster| waits(&cluster.link)) {

@@ -2,9 +2,9 @@
 //!
 //! A POST is accepted or refused as a whole:
 //!
-//! 1. As a [`ParsingPost`], its lines are counted and then parsed. Jobs are parsed in slices, round-robin, so that a large body
-//!    does not block other clients.
-//! 2. Once it is [`ValidatedPost`], its batches are sent to the owners, also round-robin, as backpressure allows.
+//! 1. As a [`ParsingPost`], its lines are counted and then parsed. Bodies are parsed in slices, round-robin, so that a
+//!    large body does not block other clients.
+//! 2. As a [`ValidatedPost`], its batches are sent to the owners, also round-robin, as backpressure allows.
 //! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
 //!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
 //!

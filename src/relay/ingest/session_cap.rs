@@ -22,7 +22,7 @@
 //! Invariants:
 //! - A core reserves at most one eviction at a time, and only while the request is in flight.
 //! - The evictions owed by all cores are never fewer than the sessions above the limit.
-//! - Responses are sent in the order of their [`OwedEvictions`]s.
+//! - Replies are sent in the order in which they were queued.
 
 use std::collections::VecDeque;
 

@@ -72,8 +72,8 @@ impl Owner {
         })
     }
 
-    /// Continues a `/history` query: in memory first, and in the stream once a session's buffer is used up. Returns `None`
-    /// if it passed the request to the cluster thread.
+    /// Continues a `/history` query: in memory first, and in the stream once a session's buffer is used up. Returns
+    /// `None` if it passed the request to the cluster thread.
     pub(super) fn read_cluster_history(
         &self,
         parser: &mut Parser,
@@ -97,8 +97,8 @@ impl Owner {
         Some(page)
     }
 
-    /// Reopens a finished query if the stream may have older events of its session. Returns the arrival number up to which
-    /// the session must be loaded.
+    /// Reopens a finished query if the stream may have older events of its session. Returns the arrival number up to
+    /// which the session must be loaded.
     fn continue_in_stream(&self, query: &mut HistoryQuery) -> Option<u64> {
         let HistoryQuery { target: HistoryTarget::Events(listing), found, limit, until, .. } = query else {
             return None;

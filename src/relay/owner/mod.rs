@@ -6,8 +6,8 @@
 //! queue, so two owners cannot deadlock. Exceeding the session limit never blocks the queue: the owner only reports the
 //! excess to the core that received the batch (`ingest/session_cap.rs`).
 //!
-//! The owner appends its output to [`RelayMailQueue`]. It tracks which filters each core is interested in, not individual
-//! subscriptions.
+//! The owner appends its output to [`RelayMailQueue`]. It tracks which filters each core is interested in, not
+//! individual subscriptions.
 //!
 //! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
 //! count changes, so a core that sees the new count also sees the new tick.
@@ -60,7 +60,7 @@ enum OwnerStep {
     Blocked,
 }
 
-/// A write must wait for this core to evict its oldest session, which has this tick.
+/// A write must wait for the given core to evict its oldest session, which has the given tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RemoteEviction(CoreId, u64);
 

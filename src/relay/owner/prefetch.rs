@@ -1,6 +1,6 @@
 //! Warms the CPU cache ahead of a batch of events.
 //!
-//! Admitting an event probes its session's hash table for a duplicate, and evicting one probes it again. With many
+//! Buffering an event probes its session's hash table for a duplicate, and evicting one probes it again. With many
 //! sessions, both probes miss the cache. Loading the buckets of several events at once lets those misses overlap.
 
 use crate::relay::event::Batch;

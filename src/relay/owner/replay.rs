@@ -9,9 +9,9 @@
 //!    each session's in order of arrival. The replay ends when no event has arrived since the last round. The last page
 //!    travels in the same FIFO queue as live events, so the switch to live delivery leaves no gap.
 //!
-//! The work per page ([`PageLimits::scanned`]) and per event loop iteration is limited by the bytes examined, not by the
-//! bytes that match. Replays that match nothing therefore cannot block the core. Sessions that the filter excludes by
-//! name are skipped, and their gaps are not reported.
+//! The work per page ([`PageLimits::scanned`]) and per event loop iteration is limited by the bytes examined, not by
+//! the bytes that match. Replays that match nothing therefore cannot block the core. A walk over all sessions skips
+//! those that the filter excludes by name, and does not report their gaps.
 
 use std::collections::VecDeque;
 use std::ops::Bound;

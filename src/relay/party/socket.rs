@@ -282,8 +282,8 @@ impl Relay {
         Flow::Park
     }
 
-    /// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate by
-    /// reconnecting, and keeping it would take memory that no connection accounts for.
+    /// Counts and logs a throttled event whose connection has ended. Publishing it would let a client exceed its rate
+    /// by reconnecting, and keeping it would take memory that no connection accounts for.
     #[cold]
     pub(in crate::relay) fn report_unpublished(&self, conn: ConnId) {
         self.metrics.rejected.increment(RejectionCode::RateLimited);

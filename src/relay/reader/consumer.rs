@@ -1,8 +1,8 @@
 //! A connection with subscriptions, and the slow-consumer policy for its write queue (protocol §9).
 //!
-//! When the queue is nearly full, `debug` and `info` events are dropped and counted in a `dropped` notice. The end of
-//! the queue is reserved for other frames ([`Room::Unreserved`]). If one of those does not fit, the consumer is
-//! disconnected, so that it resumes without loss.
+//! When the queue is nearly full, `debug` and `info` events are dropped and counted in a `dropped` notice. They may
+//! fill only [`Room::Unreserved`], because the end of the queue is reserved for other frames. If one of those does not
+//! fit, the consumer is disconnected, so that it resumes without loss.
 //!
 //! Once dropping has begun, it continues until the queue is empty or a more severe event arrives. Otherwise every bit
 //! of free space would be filled with a notice and no event.
@@ -63,7 +63,7 @@ pub struct Consumer {
     /// Created when a WebSocket first gets per-event delivery.
     positions: Option<Box<OwnPositions>>,
     /// Fingerprints of the commands routed to it during a replay, which the catch-up must not repeat.
-    #[expect(clippy::box_collection, reason = "few ever have one")]
+    #[expect(clippy::box_collection, reason = "rarely set, so the box keeps the struct small")]
     commands: Option<Box<HashSet<u128>>>,
 }
 
@@ -204,8 +204,8 @@ impl Consumer {
         }
     }
 
-    /// Queues replay frames that were counted with [`Consumer::count`]. They may exceed the queue's limit, since a page
-    /// is requested only after the previous one has drained.
+    /// Queues replay frames that were counted with [`Consumer::count`]. They may exceed the queue's limit, since an
+    /// owner's next page is requested only after the previous one has drained.
     pub fn push_page(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
         let mark = self.mark(0);
         out.push_always(self.conn, frames, mark);

@@ -127,8 +127,8 @@ impl Consumers {
         &self.subscriptions
     }
 
-    /// Returns the subscriptions for changing. A change that affects membership must be followed by
-    /// [`Consumers::membership`].
+    /// Returns the subscriptions for changing. Class membership changes only in [`Consumers::update_membership`] or
+    /// when a member falls behind.
     pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
@@ -393,8 +393,8 @@ impl Consumers {
         out.cut(conn, &last, close, Ending::SlowConsumer);
     }
 
-    /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that clients
-    /// do not all reconnect at once.
+    /// Closes a consumer after its queued data. If `with_retry_delay` is set, sends a random reconnect delay, so that
+    /// clients do not all reconnect at once.
     pub fn dismiss(&mut self, out: &mut dyn Outbox, conn: ConnId, with_retry_delay: bool) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end() {

@@ -100,7 +100,7 @@ impl LiveDelivery {
 
     /// If the event matches a class, adds it to the class's pending frames and adds the class's individual
     /// subscriptions to `hits`. Returns the number of subscriptions examined.
-    #[expect(clippy::too_many_arguments, reason = "what an event meets on its way, each owned by somebody else")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the reader's state")]
     fn match_class(
         &mut self,
         out: &mut dyn Outbox,

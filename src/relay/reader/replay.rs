@@ -1,7 +1,7 @@
 //! The reader's side of a replay: requests pages from one owner after another (protocol §3, §9; `owner/replay.rs`).
 //!
-//! The next page is requested when the write queue has drained. A connection's replays run one at a time, and skip
-//! events that another of its subscriptions delivers (`coverage.rs`).
+//! An owner's next page is requested when the write queue has drained. A connection's replays run one at a time, and
+//! skip events that another of its subscriptions delivers (`coverage.rs`).
 //!
 //! Invariant: a notice follows the events before it, so a page's pending frames are queued first.
 
@@ -96,8 +96,8 @@ impl Replays {
         }
     }
 
-    /// Queues a page's frames for its subscription. The replay continues when they have drained.
-    #[expect(clippy::too_many_arguments, reason = "what a page meets on its way, each owned by somebody else")]
+    /// Queues a page's frames for its subscription. The owner's next page is requested once they have drained.
+    #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the reader's state")]
     pub fn on_page(
         &mut self,
         out: &mut dyn Outbox,

@@ -149,7 +149,7 @@ pub enum ReplayedEvents {
 }
 
 impl ReplayedEvents {
-    /// Returns what the replay of a subscription that begins at `from` reads.
+    /// Returns the events that the replay of a subscription that begins at `from` reads.
     pub(super) fn of(from: SubscriptionStart, replay: Option<&Replay>) -> Self {
         match from {
             SubscriptionStart::Now | SubscriptionStart::Cursor(CursorStart::Now) => Self::Nothing,
@@ -220,7 +220,7 @@ pub struct Subscription {
     id: Option<Arc<str>>,
     weight: SubscriptionWeight,
     /// The pending gap checks by session. Each is resolved by that session's next matching event (§3).
-    #[expect(clippy::box_collection, reason = "few ever have one")]
+    #[expect(clippy::box_collection, reason = "rarely set, so the box keeps the struct small")]
     gap_checks: Option<Box<HashMap<Arc<str>, PendingGap>>>,
     /// Set on WebSockets, where a connection may have several subscriptions.
     covered: Option<Box<CoveredEvents>>,

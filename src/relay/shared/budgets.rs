@@ -6,7 +6,7 @@
 /// Limits on work per event loop iteration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budgets {
-    /// Units of fan-out work. Each event, candidate class and individually checked subscription costs one.
+    /// Units of fan-out work. Each event, page item, candidate class and individually checked subscription costs one.
     pub looks: usize,
     /// The size in bytes from which an event gets a separate iteration for parsing, for buffering and for delivery.
     pub large_bytes: usize,

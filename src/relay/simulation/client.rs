@@ -140,7 +140,7 @@ impl Client {
     }
 }
 
-/// Returns the length of the next HTTP chunk, unless it is the final one.
+/// Returns the length of the next HTTP chunk, including its framing.
 fn chunk(bytes: &[u8]) -> Option<usize> {
     crate::wire::http1::chunk::chunk_len(bytes)
 }

@@ -133,8 +133,8 @@ impl Directory {
 
     // ── Writing ──
 
-    /// Writes an event, creating its session if needed. Unless the event is a duplicate, refreshes the session's
-    /// recency to `tick`.
+    /// Writes an event, creating its session if needed. Unless the event is a duplicate, raises the session's tick to
+    /// at least `tick`.
     pub fn write(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Result<Written, NoRoom> {
         let (id, created) = match self.session(name) {
             Some(id) => (id, false),
@@ -293,7 +293,7 @@ impl Directory {
 
     /// Returns sessions and tombstones in name order, starting at `from`. A walk that resumes after the last name it
     /// saw visits each lasting session exactly once, whatever changes in between. A session evicted before the walk
-    /// reaches it is visited as its tombstone.
+    /// reaches it is visited as its tombstone, if it has one.
     pub fn kept(&self, from: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, Kept<'_>)> {
         let mut gone = self.tombstones.from(from).peekable();
         let mut held = self.by_name.range::<str, _>((from, Bound::Unbounded)).peekable();

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! Each write queue entry is marked with its end offset in the class's stream or, with [`OWN_MARK`], in the consumer's
-//! own stream. The unsent entries therefore show how much of each stream was sent ([`SentOffsets`]), and [`LastSentPositions`]
-//! merges the logs up to those offsets.
+//! own stream. The unsent entries therefore show how much of each stream was sent ([`SentOffsets`]), and
+//! [`LastSentPositions`] merges the logs up to those offsets.
 //!
 //! Invariant: the last position sent is reported for each session, whichever log has it.
 
