@@ -26,7 +26,6 @@ const WIDTH_MAX: usize = 7;
 /// How many earlier processes a snapshot remembers. A cursor from an older one gets a gap notice.
 const PREDECESSORS_MAX: usize = 64;
 
-/// The error detail for a malformed `cursor` parameter.
 pub(crate) const CURSOR_RULE: &str = "cursor: must be now, start, or a cursor from an earlier stream or /history";
 
 /// Where a cursor subscription begins.
@@ -51,7 +50,6 @@ impl CursorStart {
     }
 }
 
-/// A decoded cursor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamCursor {
     timeline: u64,

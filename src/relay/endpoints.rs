@@ -131,7 +131,6 @@ pub(super) fn subscription(
     Ok(spec)
 }
 
-/// Returns the limits and timeouts for `/socket` connections.
 pub(super) fn websocket_rules(limits: &Limits) -> WebSocketRules {
     WebSocketRules {
         message_bytes_max: limits.body_bytes_max,
@@ -143,13 +142,11 @@ pub(super) fn websocket_rules(limits: &Limits) -> WebSocketRules {
     }
 }
 
-/// Validates the WebSocket handshake of `GET /socket`.
 pub(super) fn upgrade(rules: &Arc<WebSocketRules>, request: &Request<'_>) -> Result<WebSocketUpgrade, Response> {
     let accept = accept_websocket(request)?;
     Ok(WebSocketUpgrade { group: ACTIVITY.group, accept, rules: Arc::clone(rules) })
 }
 
-/// Returns whether `version` is `0.` followed by digits.
 fn is_known_version(version: &[u8]) -> bool {
     version.strip_prefix(b"0.").is_some_and(|minor| !minor.is_empty() && minor.iter().all(u8::is_ascii_digit))
 }

@@ -34,7 +34,6 @@ const RUNNING_MAX: usize = 8;
 const BEFORE_RULE: &str = "before: must be the `next` value of an earlier response to the same query";
 const BEFORE_EXPIRED: &str = "before: the relay has restarted since this value was made; request the first page again";
 
-/// A valid request.
 #[derive(Debug)]
 pub(super) struct HistoryRequest {
     filter: Arc<Filter>,
@@ -141,7 +140,6 @@ struct RunningRequest {
     parts: Vec<Option<Box<HistoryQuery>>>,
 }
 
-/// The `/history` requests of one core.
 #[derive(Debug, Default)]
 pub(super) struct HistoryRequests {
     waiting: VecDeque<(ConnId, HistoryRequest)>,
@@ -160,12 +158,10 @@ impl HistoryRequests {
         self.waiting.is_empty() && self.running.is_empty()
     }
 
-    /// Returns whether a waiting request can be started.
     pub(super) fn can_start(&self) -> bool {
         !self.waiting.is_empty() && self.running.len() < RUNNING_MAX
     }
 
-    /// Drops the request of a closed connection.
     pub(super) fn forget(&mut self, conn: ConnId) {
         if !self.is_idle() {
             self.waiting.retain(|(other, _)| *other != conn);

@@ -163,7 +163,6 @@ impl Relay {
         &mut self.owner
     }
 
-    /// Gives every component new shared state.
     fn set_shared(&mut self, shared: Arc<Shared>) {
         self.owner.reload(&shared);
         self.reader.reload(&shared);
@@ -235,7 +234,6 @@ impl Relay {
 /// The phases of `on_turn`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an
 /// iteration has handled one, it skips the remaining parsing and buffering.
 impl Relay {
-    /// Continues parsing deferred WebSocket messages and POST bodies.
     fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
         if !self.inflow.had_large() {
             self.parse_deferred_message(out);
@@ -561,7 +559,6 @@ impl Relay {
         self.reader.check_invariants();
     }
 
-    /// Asserts that no state remains after all clients have disconnected.
     fn check_empty(&self) {
         assert!(self.is_quiescent(), "something waits for an answer");
         assert!(self.shared.remembers_nothing(), "subscriptions or claims are counted that nobody has");

@@ -24,9 +24,7 @@ use crate::relay::reader::subscription::SubscriptionStart;
 /// Limits on the size of a subscription request.
 #[derive(Debug, Clone, Copy)]
 pub struct SubscriptionLimits {
-    /// Maximum values in a filter.
     pub filter_scalars_max: usize,
-    /// Maximum resume positions.
     pub from_positions_max: usize,
 }
 
@@ -79,7 +77,6 @@ pub fn parse_subscription(
     Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id })
 }
 
-/// Returns whether a `/stream` request asks for cursors.
 pub(crate) fn has_cursor(target: Target<'_>) -> bool {
     target.first_lossy("cursor").is_some_and(|cursor| !cursor.is_empty())
 }
@@ -182,7 +179,6 @@ const RETRY_SPREAD_MS: u64 = 2000;
 pub const CURSOR_WITH_FROM: &str = "cursor: cannot be combined with from";
 const LAST_EVENT_ID_RULE: &str = "Last-Event-ID: must be an id from an earlier stream with the cursor parameter";
 
-/// The error detail for a malformed `from`.
 pub const FROM_RULE: &str = "from: must be the word all, or a JSON array of objects with session and seq";
 const SEQ_RULE: &str = "from: seq must be a number; use -1 to replay from the start";
 const EPOCH_RULE: &str = "from: epoch must be a number";

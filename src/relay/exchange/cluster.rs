@@ -48,7 +48,6 @@ enum FencedRequest {
     History(HistoryRequest),
 }
 
-/// The cluster state of one core.
 #[derive(Debug)]
 pub(in crate::relay) struct CoreCluster {
     link: Arc<ClusterLink>,
@@ -175,7 +174,6 @@ impl Relay {
         None
     }
 
-    /// Announces the claims that were restored to a connection.
     pub(in crate::relay) fn announce_restored_claims(&self, conn: ConnId, sessions: Vec<Arc<str>>) {
         let Some(cluster) = &self.cluster else { return };
         let details = claim_details(&self.parties, conn);

@@ -18,7 +18,6 @@ use crate::engine::service::{Admits, ConnId};
 /// The smallest table from which full buckets are removed.
 const SWEEP_MIN: usize = 64;
 
-/// The allowances of the publishers of one core.
 #[derive(Debug)]
 pub struct Allowances {
     /// The rate in bytes per second, and the burst size.
@@ -30,7 +29,6 @@ pub struct Allowances {
 }
 
 impl Allowances {
-    /// Gives every publisher `bytes` bytes per second.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);

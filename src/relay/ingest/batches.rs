@@ -12,7 +12,6 @@ use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, Receipt};
 use crate::relay::shared::Shared;
 
-/// Maximum bytes in a batch of several events.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The events of one POST, or the unsent events of all WebSockets, by owner.
@@ -29,13 +28,11 @@ impl Batches {
         Self { by_owner: (0..cores).map(|_| VecDeque::new()).collect(), events: 0, bytes: 0 }
     }
 
-    /// Returns the number of events added since the last drain.
     #[must_use]
     pub(super) fn events(&self) -> u32 {
         self.events
     }
 
-    /// Returns the bytes of the events added since the last drain.
     #[must_use]
     pub(super) fn bytes(&self) -> usize {
         self.bytes

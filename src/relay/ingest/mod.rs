@@ -51,7 +51,6 @@ const OFFERS_PER_TURN: usize = 1024;
 /// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that.
 pub type Offer<'a> = dyn FnMut(ConnId, CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>> + 'a;
 
-/// A POST being parsed.
 #[derive(Debug)]
 struct ParsingPost {
     number: u64,
@@ -84,10 +83,8 @@ struct WaitingPost {
     owed: usize,
 }
 
-/// The outcome of one call to [`Ingest::parse`].
 #[derive(Debug)]
 pub struct PostParseOutcome {
-    /// The error responses for invalid bodies.
     pub refused: Vec<(ConnId, Code, Response)>,
     /// Connections whose NDJSON body contained no event.
     pub empty: Vec<ConnId>,
@@ -135,25 +132,21 @@ impl Ingest {
             && self.barrier.is_idle()
     }
 
-    /// Returns whether a body remains to be parsed.
     #[must_use]
     pub fn has_jobs(&self) -> bool {
         !self.jobs.is_empty()
     }
 
-    /// Returns whether a validated POST has batches left to send.
     #[must_use]
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Returns the bytes of the WebSocket events that have not been sent yet.
     #[must_use]
     pub fn websocket_bytes(&self) -> usize {
         self.websocket_events.bytes()
     }
 
-    /// Returns the size above which an event is refused.
     pub(in crate::relay) fn event_bytes_max(&self) -> usize {
         self.event_bytes_max
     }
@@ -176,7 +169,6 @@ impl Ingest {
         self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
     }
 
-    /// Queues a POST body for parsing.
     pub fn begin(
         &mut self,
         shared: &Shared,
@@ -395,14 +387,12 @@ impl ParsingPost {
     }
 }
 
-/// Returns the refusal of an event that the cluster cannot store.
 #[cold]
 pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<Code> {
     let detail = format!("NATS (max_payload or max_msg_size) limits one event to {bytes_max} bytes");
     Refusal::new(Code::EventTooLarge, detail)
 }
 
-/// Returns the 202 response for a body of `count` events.
 pub(in crate::relay) fn accepted_response(count: u32) -> Response {
     json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes())
 }
@@ -414,7 +404,6 @@ fn is_unicode_blank(line: &[u8]) -> bool {
         && std::str::from_utf8(line).is_ok_and(|line| line.chars().all(|c| c.is_whitespace() || c == '\u{feff}'))
 }
 
-/// The parser's error for a blank line.
 const BLANK: EventFault = EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, at: 0 });
 
 fn refusal_of(fault: &EventFault, line: u64) -> Refusal<Code> {

@@ -33,7 +33,6 @@ use crate::relay::shared::Shared;
 /// A deferred reply to a client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DeferredReply {
-    /// An HTTP response.
     Response(ConnId, Response),
     /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
@@ -47,12 +46,10 @@ pub struct OwedEvictions {
     pub answer: Option<DeferredReply>,
 }
 
-/// The next action in enforcing the session limit.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CapStep {
     /// Ask the core to evict its oldest session if that has this tick, then call [`SessionCap::evicted`].
     Evict(CoreId, u64),
-    /// Send this reply.
     Answer(DeferredReply),
 }
 
@@ -74,7 +71,6 @@ impl SessionCap {
         self.due.is_empty()
     }
 
-    /// Returns whether [`SessionCap::step`] may make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.due.is_empty() && !self.claimed

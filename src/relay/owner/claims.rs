@@ -12,7 +12,6 @@ use crate::engine::service::{ConnId, CoreId};
 
 use crate::relay::mail::claim::Claimant;
 
-/// The claims on the sessions of one owner.
 #[derive(Debug, Default)]
 pub struct Claims {
     by_session: HashMap<Arc<str>, Vec<Claimant>>,
@@ -20,7 +19,6 @@ pub struct Claims {
     restored: HashMap<Arc<str>, Vec<Claimant>>,
 }
 
-/// How many claimants a session has.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Claimants<'a> {
     None,
@@ -40,12 +38,10 @@ impl Claims {
         }
     }
 
-    /// Adds a claim that a client had before it reconnected.
     pub(super) fn restore(&mut self, session: Arc<str>, claimant: Claimant) {
         self.restored.entry(session).or_default().push(claimant);
     }
 
-    /// Ends a connection's claim, if it has one.
     pub fn end(&mut self, session: &str, at: (CoreId, ConnId)) {
         for table in [&mut self.by_session, &mut self.restored] {
             if let Some(claimants) = table.get_mut(session) {

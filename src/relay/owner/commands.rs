@@ -74,7 +74,6 @@ impl OwnerCommands {
         self.claims.all(session)
     }
 
-    /// Ends a connection's claims on `sessions`.
     pub(super) fn unclaim(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
         for session in sessions {
             self.claims.end(session, at);

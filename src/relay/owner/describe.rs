@@ -7,7 +7,6 @@ use crate::relay::buffer::{Marks, SessionBuffer};
 use crate::relay::mail::claim::Claimant;
 use crate::relay::owner::directory::Directory;
 
-/// Maximum claimants listed for one session.
 const CLAIMANTS_SHOWN: usize = 64;
 
 /// Passes up to `count_max` sessions to `take`, most recently written first, until it returns false.

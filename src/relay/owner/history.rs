@@ -22,7 +22,6 @@ const SKIP_COST: usize = 32;
 /// How many sessions a listing takes from the directory at a time.
 const QUEUE_SESSIONS: usize = if cfg!(test) { 3 } else { 256 };
 
-/// How a listing ranks sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionRanking {
     /// By the process's recency ticks.

@@ -53,7 +53,6 @@ use crate::relay::owner::resume::OwnerView;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
-/// Whether a batch was finished, or is blocked on an eviction by another core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwnerStep {
     Done,
@@ -85,7 +84,6 @@ impl OwnerWork {
     }
 }
 
-/// A batch whose events are being buffered.
 #[derive(Debug)]
 struct BatchInProgress {
     from: CoreId,
@@ -112,7 +110,6 @@ pub struct Owner {
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
     progress: u64,
-    /// The timeline that the arrival numbers belong to.
     timeline: Arc<CursorTimeline>,
     metrics: Arc<CoreMetrics>,
     snapshot_sender: Option<Sender<Directory>>,
@@ -155,7 +152,6 @@ impl Owner {
         self.directory.keep_at_most(shared.limits.buffer_events_max);
     }
 
-    /// Returns the timeline that this owner's arrival numbers belong to.
     pub(crate) fn timeline(&self) -> &Arc<CursorTimeline> {
         &self.timeline
     }
@@ -206,7 +202,6 @@ impl Owner {
         describe::session(self.core, &self.directory, self.commands.claimants(name), name)
     }
 
-    /// Restores a reconnected client's claims on sessions of this core.
     pub(in crate::relay) fn restore_claims(&mut self, claimant: &Claimant, sessions: Vec<Arc<str>>) {
         self.commands.restore(claimant, sessions);
     }
@@ -448,7 +443,6 @@ impl Owner {
         Ok(written.session)
     }
 
-    /// Updates the session metrics and publishes this core's oldest tick.
     fn publish_state(&self) {
         self.metrics.sessions.set(self.directory.sessions() as u64);
         self.metrics.replay_bytes.set(self.directory.held_bytes() as u64);

@@ -30,7 +30,6 @@ use crate::relay::owner::visibility::excludes_type;
 /// The cost of skipping an event or a session, in bytes examined.
 const SKIP_COST: usize = 16;
 
-/// The limits of one page.
 #[derive(Debug, Clone, Copy)]
 pub struct PageLimits {
     /// Bytes of output.
@@ -80,15 +79,12 @@ fn ahead<'a, C: Copy>(
     directory.kept(from).map(move |(name, kept)| (name, kept, at(name)))
 }
 
-/// The progress of a phase or round.
 enum PhaseProgress {
-    /// Reading continues from this state.
     Unfinished(ReplayPhase),
     /// The phase is finished, and has covered all events up to this arrival number.
     FinishedAt(u64),
 }
 
-/// The state for reading one page.
 struct ReplayPageReader<'a> {
     directory: &'a mut Directory,
     writer: ReplayPageWriter<'a>,
@@ -243,7 +239,6 @@ impl ReplayPageReader<'_> {
     }
 }
 
-/// Fills a page.
 pub(super) struct ReplayPageWriter<'a> {
     parser: &'a mut Parser,
     filter: &'a Filter,
@@ -304,7 +299,6 @@ impl<'a> ReplayPageWriter<'a> {
         self.items.push(PageItem::Session { name: span, note });
     }
 
-    /// Adds an event if it matches the filter.
     pub(super) fn event(&mut self, stored: &Stored<'_>) {
         if !self.takes_everything && excludes_type(self.filter, stored) {
             return self.charge_skipped(1);

@@ -28,7 +28,6 @@ pub(super) struct OwnerView<'a> {
     pub(super) owners: &'a Owners,
     pub(super) directory: &'a Directory,
     pub(super) filter: &'a Filter,
-    /// The owner's newest arrival number.
     pub(super) arrival: u64,
 }
 

@@ -90,7 +90,6 @@ impl SavedTimeline {
     }
 }
 
-/// The size of a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SnapshotCounts {
     /// Sessions with events.

@@ -18,7 +18,6 @@ fn footprint_of(session: &str) -> usize {
     FIXED + footprint::text(session.len())
 }
 
-/// The sessions that one connection claims, oldest first.
 #[derive(Debug, Default)]
 pub struct ClaimedSessions {
     /// `None` without a claim, which keeps the many consumer-only connections small.
@@ -83,7 +82,6 @@ impl ClaimedSessions {
         stood
     }
 
-    /// Updates the bookkeeping after a claim was removed from `sessions`.
     fn release(&mut self, session: &str) {
         if let Some(claimed) = &mut self.claimed {
             claimed.bytes -= footprint_of(session);

@@ -15,10 +15,8 @@ use crate::relay::party::claimed::ClaimedSessions;
 
 /// The admin API omits an instance or session name that is longer than this, in bytes.
 const DESCRIBED_BYTES_MAX: usize = 256;
-/// Maximum claims that the admin API lists for one client.
 const DESCRIBED_CLAIMS_MAX: usize = 8;
 
-/// The role that a client declares in its hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Publishes events and receives commands.
@@ -64,7 +62,6 @@ pub struct Hello {
     client: Option<Box<ClientTag>>,
 }
 
-/// The reason for rejecting a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HelloError {
     pub code: Code,
@@ -114,7 +111,6 @@ impl Hello {
 /// A WebSocket connection of the activity relay.
 #[derive(Debug)]
 pub struct Party {
-    /// When the client connected.
     pub since: SystemTime,
     /// `None` until the client has sent its hello.
     pub hello: Option<Box<Hello>>,
@@ -139,7 +135,6 @@ pub struct EntryTemplate {
 }
 
 impl EntryTemplate {
-    /// Returns the combined length of `head`, `suffix` and `tail`.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.head.len() + self.suffix.len() + self.tail.len()
@@ -196,7 +191,6 @@ impl Party {
 }
 
 impl Hello {
-    /// Returns the memory used, in bytes.
     #[must_use]
     pub fn footprint(&self) -> usize {
         let verbatim = [&self.identity, &self.emits];
@@ -224,7 +218,6 @@ impl Hello {
         Some(excerpt(&self.full_agent()?))
     }
 
-    /// Returns the agent's full name.
     pub(super) fn full_agent(&self) -> Option<Cow<'_, str>> {
         self.identity_member("agent")?.string()
     }

@@ -23,7 +23,6 @@ use crate::relay::party::hello::{EntryTemplate, Party};
 /// One unit of work is a connection, a claim, or this many bytes.
 const BYTES_PER_WORK_UNIT: usize = 64;
 
-/// The queue of list requests for this core.
 #[derive(Debug, Default)]
 pub struct ListingQueue {
     asked: VecDeque<Listing>,
@@ -92,7 +91,6 @@ struct Listing {
     sizes: Option<Box<Sizes>>,
     written: Vec<u8>,
     truncated: bool,
-    /// The next connection slot to examine.
     slot: u32,
     current: Option<ListedConnection>,
     scratch: Vec<u8>,

@@ -19,7 +19,6 @@ use crate::relay::party::claimed::ClaimedSessions;
 use crate::relay::party::hello::{Hello, Party};
 use crate::relay::shared::Shared;
 
-/// The WebSocket clients of one core.
 #[derive(Debug)]
 pub struct Parties {
     shared: Arc<Shared>,
@@ -39,7 +38,6 @@ impl Parties {
         self.shared = Arc::clone(shared);
     }
 
-    /// Adds a WebSocket that was opened at `since`.
     pub fn open(&mut self, conn: ConnId, since: SystemTime) {
         let party = Party { since, hello: None, claims: ClaimedSessions::default(), awaiting: false, published: false };
         self.by_conn.insert(conn, party);
@@ -61,7 +59,6 @@ impl Parties {
         self.disconnected.is_empty()
     }
 
-    /// Stores and counts a client's hello.
     pub fn set_hello(&mut self, conn: ConnId, hello: Hello) {
         let Some(party) = self.by_conn.get_mut(conn) else { return };
         self.shared.remember(&self.metrics, 0, hello.footprint());

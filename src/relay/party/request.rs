@@ -19,12 +19,9 @@ use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
 use crate::relay::stream::{self, SubscriptionLimits};
 
-/// The action that a client's frame requires.
 #[derive(Debug)]
 pub enum FrameRequest {
-    /// Ignore the frame.
     Nothing,
-    /// Send this `error` frame.
     Refused(Code, Vec<u8>),
     /// Send this pong, after the client's earlier events are buffered.
     Pong(Vec<u8>),
@@ -50,7 +47,6 @@ pub struct Requester<'a> {
 }
 
 impl Requester<'_> {
-    /// Parses and validates a frame.
     #[must_use]
     pub fn read(&self, text: &[u8]) -> FrameRequest {
         // The event parser has read the same text, so this cannot fail.
@@ -161,7 +157,6 @@ fn as_invalid_filter(refusal: Refusal<Code>) -> Refusal<Code> {
     }
 }
 
-/// Builds the `error` reply to the request `id`.
 fn refused(id: &str, code: Code, detail: &str) -> FrameRequest {
     FrameRequest::Refused(code, message::error(id, code, detail))
 }

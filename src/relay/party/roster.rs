@@ -47,12 +47,10 @@ impl ConnectionLists {
             .push(conn, MergedList { grants, ..MergedList::new(request, self.shared.limits.listing_bytes_max()) });
     }
 
-    /// Drops the request of a closed connection.
     pub fn forget(&mut self, conn: ConnId) {
         self.gatherings.forget(conn);
     }
 
-    /// Queues another core's, or this core's, request for this core's part.
     pub fn on_request(&mut self, from: CoreId, ask: Ask) {
         self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
     }
@@ -82,25 +80,21 @@ impl ConnectionLists {
         sent.extend(self.shared.owners.every_core().map(|core| (core, RelayMail::Gather(ask.clone()))));
     }
 
-    /// Returns whether [`ConnectionLists::advance`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.gatherings.has_work() || !self.listings.is_empty()
     }
 
-    /// Returns whether no list or part is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.gatherings.is_empty() && self.listings.is_empty()
     }
 }
 
-/// The kind of list that a client has requested.
 #[derive(Debug)]
 pub enum ListRequest {
     /// A `roster` frame with this request id.
     Roster(Box<str>),
-    /// The response to `GET /connections`.
     Connections,
 }
 
@@ -128,7 +122,6 @@ pub struct MergedList {
 }
 
 impl MergedList {
-    /// Creates an empty list whose entries may take `bytes_max` bytes.
     #[must_use]
     pub fn new(request: ListRequest, bytes_max: usize) -> Self {
         Self { request, entries: Vec::new(), truncated: false, bytes_max, sizes: None, grants: None }

@@ -36,7 +36,6 @@ use crate::relay::party::roster::ListRequest;
 use crate::relay::reader::Reader;
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 
-/// The error for a hello that did not arrive in time.
 pub(in crate::relay) const HELLO_TIMEOUT: HelloError = HelloError {
     code: Code::HelloRequired,
     detail: "AEP_HELLO_TIME: the WebSocket's first message (hello) did not arrive in time",
@@ -303,7 +302,6 @@ fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>,
     }
 }
 
-/// Sends the `error` frame for a refused message, and logs the refusal.
 fn refuse(reader: &mut Reader, out: &mut dyn Outbox, conn: ConnId, code: Code, error: &[u8]) {
     debug!(conn = %ConnName(out.core(), conn), code = code.as_str(), "WebSocket message refused");
     reader.push_frame(out, conn, error);

@@ -26,14 +26,12 @@ use crate::relay::filter::index::Index;
 use crate::relay::mail::SubRef;
 use crate::relay::reader::positions::PositionLog;
 
-/// The properties that all subscriptions of a class share.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ClassKey {
     pub filter: Arc<Filter>,
     /// The highest capture level to deliver.
     pub ceiling: Capture,
     pub binding: Binding,
-    /// Whether the subscriptions are sent cursors.
     pub cursors: bool,
 }
 
@@ -45,14 +43,12 @@ pub struct ClassId {
 
 slab_key!(ClassId);
 
-/// How a subscription is listed in its class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClassMembership {
     /// In neither list, because it is still registering or is being moved.
     Unlisted,
     /// Receives the class's shared frames.
     Member {
-        /// The index in the list of members.
         at: u32,
         /// The offset in the class's byte stream at which it joined.
         joined: u64,
@@ -61,18 +57,15 @@ pub enum ClassMembership {
     Individual(u32),
 }
 
-/// The subscriptions that share a [`ClassKey`].
 #[derive(Debug)]
 pub struct Class {
     key: ClassKey,
     /// The members and their pending frames.
     group: RunGroup<SubRef>,
-    /// The subscriptions that are checked for each event.
     individuals: Vec<SubRef>,
     /// The event positions in the byte stream of `group`, for the `closing` frame. Only WebSocket classes have a log.
     log: Option<Box<PositionLog<Arc<str>>>>,
     subscriptions: usize,
-    /// The bytes charged for the class.
     footprint: usize,
     /// The part of `footprint` that is charged for the log's contents.
     log_footprint: usize,
@@ -119,7 +112,6 @@ impl Class {
 /// The capacity of a `Vec` after its first push.
 const INDIVIDUALS_CAPACITY: usize = 4;
 
-/// All classes of a core.
 #[derive(Debug, Default)]
 pub struct Classes {
     slab: Slab<ClassId, Class>,
@@ -127,7 +119,6 @@ pub struct Classes {
     index: Index<ClassId>,
     /// The number of classes with each filter. The owners know these filters as this core's interests.
     interests: HashMap<Arc<Filter>, usize>,
-    /// Classes with pending frames.
     unflushed: Vec<ClassId>,
     /// The number of classes with read grants, which the index may return more than once.
     restricted: usize,
@@ -261,7 +252,6 @@ impl Classes {
         (before, now)
     }
 
-    /// Returns the bytes charged for all classes and their logs.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes

@@ -35,7 +35,6 @@ pub fn room_for(event: &Event<'_>) -> Room {
     if event.severity() <= Severity::Info { Room::Unreserved } else { Room::Whole }
 }
 
-/// The result of pushing to a consumer's write queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsumerPush {
     Queued,
@@ -123,19 +122,16 @@ impl Consumer {
         &self.subs
     }
 
-    /// Returns the bytes charged for the subscriptions.
     #[must_use]
     pub fn weight(&self) -> usize {
         self.weight
     }
 
-    /// Adds a subscription that uses `weight` bytes.
     pub fn add_subscription(&mut self, sub: SubRef, weight: usize) {
         self.subs.push(sub);
         self.weight += weight;
     }
 
-    /// Removes a subscription that uses `weight` bytes.
     pub fn remove_subscription(&mut self, sub: SubRef, weight: usize) {
         self.subs.retain(|other| *other != sub);
         self.weight -= weight;
@@ -152,7 +148,6 @@ impl Consumer {
         !std::mem::replace(&mut self.ended, true)
     }
 
-    /// Returns whether events were dropped since the last `dropped` notice.
     #[must_use]
     pub fn has_unreported_drops(&self) -> bool {
         self.dropped > 0
@@ -244,7 +239,6 @@ impl Consumer {
         }
     }
 
-    /// Returns the consumer's own position log, if it is a WebSocket that has had per-event delivery.
     #[must_use]
     pub fn positions(&self) -> Option<&OwnPositions> {
         self.positions.as_deref()
@@ -273,18 +267,15 @@ impl Consumer {
         self.positions.as_mut().map_or((0, 0), |positions| positions.compact(|| out.queued_bytes(conn)))
     }
 
-    /// Records a command that was routed to this connection during a replay.
     pub fn add_command(&mut self, fingerprint: u128) {
         self.commands.get_or_insert_default().insert(fingerprint);
     }
 
-    /// Returns the fingerprints of the commands routed to this connection during its current replays.
     #[must_use]
     pub fn commands(&self) -> Option<&HashSet<u128>> {
         self.commands.as_deref()
     }
 
-    /// Clears the recorded commands after the last replay.
     pub fn forget_commands(&mut self) {
         self.commands = None;
     }

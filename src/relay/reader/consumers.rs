@@ -41,19 +41,15 @@ use crate::relay::reader::subscription::{
 use crate::relay::reader::subscriptions::Subscriptions;
 use crate::relay::shared::Shared;
 
-/// The close reason for a slow consumer.
 pub const REASON_SLOW: &str = "slow-consumer";
 /// The shortest reconnect delay. An `EventSource` keeps using the last delay that it was sent.
 const RETRY_MS_MIN: u64 = 500;
 
-/// The close reason for a shutdown.
 pub const REASON_SHUTDOWN: &str = "shutting-down";
 
-/// The parameters of a subscription.
 #[derive(Debug)]
 pub struct SubscriptionSpec {
     pub filter: Filter,
-    /// The highest capture level to deliver.
     pub ceiling: Capture,
     pub from: SubscriptionStart,
     /// Whether live delivery follows the replay.
@@ -83,7 +79,6 @@ impl SubscriptionSpec {
     }
 }
 
-/// The consumers of one core, with their subscriptions and delivery classes.
 #[derive(Debug)]
 pub struct Consumers {
     shared: Arc<Shared>,
@@ -138,7 +133,6 @@ impl Consumers {
         &self.classes
     }
 
-    /// Returns the next consumer that was disconnected for being slow or for a lapsed token.
     pub fn take_disconnected(&mut self) -> Option<ConnId> {
         self.disconnected.pop()
     }
@@ -272,7 +266,6 @@ impl Consumers {
         }
     }
 
-    /// Adds a pending frame for a class's members. `at` is the event's session and position.
     pub fn add(&mut self, class: ClassId, run: Run, room: Room, at: Option<(Arc<str>, Position)>) {
         self.classes.add(class, run, room, at);
     }
@@ -459,7 +452,6 @@ impl Consumers {
         (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.name(session, self.shared.limits.sessions_max))
     }
 
-    /// Compacts a consumer's own position log, all of whose frames must have been pushed.
     pub fn compact_positions(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         let (before, now) = consumer.compact_positions(out);

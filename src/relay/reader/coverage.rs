@@ -41,7 +41,6 @@ pub struct Coverage {
     candidates: Vec<ClassId>,
 }
 
-/// Subscriptions of one class.
 #[derive(Debug)]
 struct FilterGroup {
     filter: Arc<Filter>,
@@ -74,7 +73,6 @@ impl Coverage {
         Self { groups, session: 0, candidates: Vec::new() }
     }
 
-    /// Moves on to the page's next session.
     pub fn next_session(&mut self) {
         self.session += 1;
     }

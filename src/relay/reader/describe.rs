@@ -10,7 +10,6 @@ use crate::relay::reader::subscription::Subscription;
 
 /// A filter that uses more memory than this is not shown.
 const FILTER_BYTES_SHOWN: usize = 16 << 10;
-/// Maximum subscriptions listed for one consumer.
 const SUBSCRIPTIONS_SHOWN: usize = 64;
 
 /// Returns an excerpt of a consumer's first filter, or `None` if there is none or it is too large.

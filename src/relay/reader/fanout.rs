@@ -21,7 +21,6 @@ use crate::relay::reader::class::{ClassId, ClassKey};
 use crate::relay::reader::consumer::room_for;
 use crate::relay::reader::consumers::Consumers;
 
-/// An individual subscription that matches the current event.
 #[derive(Debug, Clone, Copy)]
 struct IndividualMatch {
     conn: ConnId,
@@ -33,10 +32,8 @@ struct IndividualMatch {
     cursors: Option<bool>,
 }
 
-/// How far the delivery of a batch has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FanoutProgress {
-    /// All events are delivered.
     Complete,
     /// The budget is spent. The `TurnBudget` records where to continue.
     Partial,

@@ -16,12 +16,10 @@ use crate::relay::shared::Shared;
 /// Consumers that get a heartbeat in one event loop iteration.
 const CONSUMERS_PER_STEP: usize = 64;
 
-/// The heartbeat schedule of one core.
 #[derive(Debug, Default)]
 pub(super) struct CursorHeartbeat {
     /// When to ask the owners next. `None` while the core has no cursor subscriptions.
     probe_at: Option<Deadline>,
-    /// Owners that have not answered yet.
     unanswered: usize,
     /// Consumers that have not had this interval's heartbeat yet, each with its [`Consumers::shared_bytes`].
     due: Vec<(ConnId, Option<u64>)>,

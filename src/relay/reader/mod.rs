@@ -41,7 +41,6 @@ use replay::Replays;
 use subscription::{Replay, Subscription};
 use subscriptions::Subscriptions;
 
-/// Delivers events to the consumers on one core.
 #[derive(Debug)]
 pub struct Reader {
     shared: Arc<Shared>,
@@ -85,7 +84,6 @@ impl Reader {
         self.registered.pop_front()
     }
 
-    /// Returns the next consumer that was disconnected for being slow or for a lapsed token.
     pub fn take_disconnected(&mut self) -> Option<ConnId> {
         self.consumers.take_disconnected()
     }
@@ -133,7 +131,6 @@ impl Reader {
         }
     }
 
-    /// Returns when [`Reader::send_heartbeats`] next has something to do.
     pub fn next_deadline(&self) -> Option<Deadline> {
         self.heartbeat.next_deadline()
     }
@@ -150,12 +147,10 @@ impl Reader {
         }
     }
 
-    /// Prepares for shutdown.
     pub fn on_drain(&mut self, sent: &mut RelayMailQueue) {
         self.heartbeat.on_drain(sent, &self.shared);
     }
 
-    /// Records that an owner's fan-out has been received up to `arrival`.
     fn note_arrival(&mut self, owner: CoreId, arrival: u64) {
         if let Some(newest) = self.arrived.get_mut(usize::from(owner.0)) {
             *newest = (*newest).max(arrival);
@@ -245,7 +240,6 @@ impl Reader {
         Some(subscription.conn())
     }
 
-    /// Removes a closed connection and its subscriptions.
     pub fn remove_consumer(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
         // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
         // longer be reported.
@@ -278,7 +272,6 @@ impl Reader {
         }
     }
 
-    /// Continues delivering a batch of live events, within the budget `slice`.
     pub fn fan_out(&mut self, out: &mut dyn Outbox, fanout: &Fanout, slice: &mut TurnBudget) -> FanoutProgress {
         self.note_arrival(fanout.owner, fanout.arrival);
         self.live.fan_out(out, &mut self.consumers, &mut self.frames, fanout, slice)
@@ -289,7 +282,6 @@ impl Reader {
         fanout::prepare(&self.consumers, &mut self.frames, fanout, self.shared.budgets.lowered_bytes)
     }
 
-    /// Queues each class's pending frames for its members.
     pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
         self.consumers.flush_classes(out);
     }
@@ -314,8 +306,6 @@ impl Reader {
         self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, page);
     }
 
-    /// Queues a frame that must not be dropped, or disconnects the consumer if it does not fit. Returns whether it was
-    /// queued.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         self.consumers.push_frame(out, conn, bytes)
     }
@@ -338,7 +328,6 @@ impl Reader {
         taken
     }
 
-    /// Disconnects a slow consumer.
     pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         self.consumers.disconnect_slow(out, conn);
     }
@@ -365,7 +354,6 @@ impl Reader {
         work
     }
 
-    /// Ends a connection whose token has lapsed.
     pub(super) fn end_access(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
         self.consumers.end_access(out, conn, lapse);
     }

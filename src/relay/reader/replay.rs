@@ -28,7 +28,6 @@ use crate::relay::shared::Shared;
 /// A page's frames are queued in pieces of about this size, which fit in shared delivery blocks. A longer piece would
 /// need a dedicated block.
 const RUN_BYTES: usize = 32 << 10;
-/// Maximum page buffers kept for reuse.
 const PAGE_MEMORY_KEPT: usize = 4;
 
 /// One core's replay delivery, with buffers that are reused for each page.
@@ -36,7 +35,6 @@ const PAGE_MEMORY_KEPT: usize = 4;
 pub struct Replays {
     shared: Arc<Shared>,
     metrics: Arc<CoreMetrics>,
-    /// Frames of the page being delivered.
     frames: Vec<u8>,
     /// The buffers of delivered pages, for the next requests.
     memory: Vec<PageMemory>,
@@ -162,7 +160,6 @@ impl Replays {
     }
 }
 
-/// The state for delivering one page.
 struct PageDelivery<'a> {
     out: &'a mut dyn Outbox,
     consumers: &'a mut Consumers,
@@ -319,7 +316,6 @@ impl<'a> PageDelivery<'a> {
         true
     }
 
-    /// Queues the pending frames.
     fn push(&mut self) {
         if !self.pending.is_empty()
             && let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn)
@@ -362,7 +358,6 @@ impl<'a> PageDelivery<'a> {
     }
 }
 
-/// Returns a session's name from a page.
 fn text(page: &Page, name: (u32, u32)) -> &str {
     std::str::from_utf8(page.slice(name)).unwrap_or_default()
 }

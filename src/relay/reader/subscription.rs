@@ -49,13 +49,11 @@ pub struct CursorReplay {
     pub opening: Option<String>,
     /// The resume point, if the cursor belongs to a known timeline.
     pub point: Option<Arc<ResumePoint>>,
-    /// The gap to report before the replay.
     pub gap: Option<GapReason>,
     /// The first round that the owners read.
     pub round: ResumeRound,
     /// Each owner's arrival number at registration. A stream with `live=0` ends there.
     pub snapshots: Box<[u64]>,
-    /// The timeline of those numbers.
     pub timeline: Arc<CursorTimeline>,
 }
 
@@ -79,7 +77,6 @@ impl CursorReplay {
     }
 }
 
-/// The state of a subscription's replay.
 #[derive(Debug)]
 pub struct Replay {
     /// The cursor for each owner. Its `snapshot` is set when that owner registers the subscription.
@@ -88,7 +85,6 @@ pub struct Replay {
     pub live: bool,
     /// The last gap reported in each session, to avoid repeating it.
     pub announced: HashMap<Box<str>, Position>,
-    /// Set for a cursor subscription.
     pub cursors: Option<Box<CursorReplay>>,
 }
 
@@ -176,7 +172,6 @@ impl ReplayedEvents {
         }
     }
 
-    /// Returns the position requested in a session.
     #[must_use]
     pub fn asked(&self, session: &str) -> Option<&Asked> {
         match self {
@@ -190,14 +185,18 @@ fn find<'a>(asked: &'a [Asked], session: &str) -> Option<&'a Asked> {
     asked.binary_search_by(|asked| (*asked.session).cmp(session)).ok().and_then(|at| asked.get(at))
 }
 
-/// A subscription's stage in its life cycle.
 #[derive(Debug)]
 enum Stage {
     /// The owners in `waiting` have not confirmed yet.
-    Registering { waiting: CoreMask, replay: Option<Box<Replay>> },
+    Registering {
+        waiting: CoreMask,
+        replay: Option<Box<Replay>>,
+    },
     /// The owners in `live` are fully replayed, and their events are delivered live.
-    Replaying { live: CoreMask, replay: Box<Replay> },
-    /// All owners' events are delivered live.
+    Replaying {
+        live: CoreMask,
+        replay: Box<Replay>,
+    },
     Live,
 }
 
@@ -210,7 +209,6 @@ pub enum PendingGap {
     Before(Position),
 }
 
-/// A subscription of this core.
 #[derive(Debug)]
 pub struct Subscription {
     conn: ConnId,
@@ -306,7 +304,6 @@ impl Subscription {
         self.membership
     }
 
-    /// Replaces the membership and returns the previous one.
     pub fn replace_membership(&mut self, membership: ClassMembership) -> ClassMembership {
         std::mem::replace(&mut self.membership, membership)
     }
@@ -319,7 +316,6 @@ impl Subscription {
         }
     }
 
-    /// Returns whether every owner has confirmed the subscription.
     #[must_use]
     pub fn is_registered(&self) -> bool {
         !matches!(self.stage, Stage::Registering { .. })
@@ -358,7 +354,6 @@ impl Subscription {
         }
     }
 
-    /// Returns whether all owners' events are delivered live.
     #[must_use]
     pub fn is_live(&self) -> bool {
         matches!(self.stage, Stage::Live)
@@ -385,7 +380,6 @@ impl Subscription {
         }
     }
 
-    /// Returns the replay if it is running.
     pub fn replay_mut(&mut self) -> Option<&mut Replay> {
         match &mut self.stage {
             Stage::Replaying { replay, .. } => Some(replay),
@@ -424,13 +418,11 @@ impl Subscription {
         self.gap_checks.get_or_insert_default().insert(name, gap).is_none()
     }
 
-    /// Returns the number of pending gap checks.
     #[must_use]
     pub fn pending_gap_checks(&self) -> usize {
         self.gap_checks.as_ref().map_or(0, |gap_checks| gap_checks.len())
     }
 
-    /// Removes and returns a session's pending gap check.
     pub fn take_gap_check(&mut self, session: &str) -> Option<PendingGap> {
         let gap_checks = self.gap_checks.as_mut()?;
         let asked = gap_checks.remove(session)?;

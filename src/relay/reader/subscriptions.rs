@@ -20,7 +20,6 @@ use crate::relay::reader::subscription::Subscription;
 /// A connection with more subscriptions than this gets an index by id instead of a linear search.
 const SUBSCRIPTIONS_SEARCHED: usize = 8;
 
-/// Consumers and their subscriptions.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     consumers: ByConn<Consumer>,
@@ -61,7 +60,6 @@ impl Subscriptions {
         self.slab.get_mut(sub)
     }
 
-    /// Stores a subscription and adds it to its consumer.
     pub fn insert(&mut self, subscription: Subscription) -> SubRef {
         let (conn, weight) = (subscription.conn(), subscription.weight());
         let sub = self.slab.insert(subscription);
@@ -109,7 +107,6 @@ impl Subscriptions {
         self.of(conn).iter().copied().filter(is_named).collect()
     }
 
-    /// Returns a connection's subscriptions in order of creation.
     #[must_use]
     pub fn of(&self, conn: ConnId) -> &[SubRef] {
         self.consumers.get(conn).map(Consumer::subs).unwrap_or_default()

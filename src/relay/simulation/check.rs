@@ -7,7 +7,6 @@ use super::world::{WITNESS, World};
 
 /// The events that the witness received, which define the order of arrival.
 pub(super) struct Arrivals {
-    /// The number of copies of each event.
     counts: HashMap<usize, usize>,
     /// The index of each event's first copy.
     places: HashMap<usize, usize>,

@@ -35,7 +35,6 @@ impl ModelFilter {
     }
 }
 
-/// A published event.
 #[derive(Debug, Clone)]
 pub(super) struct PublishedEvent {
     pub(super) raw: String,
@@ -55,7 +54,6 @@ pub(super) struct PublishedEvent {
     pub(super) resent: bool,
 }
 
-/// Where a subscription begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Start {
     Now,
@@ -76,7 +74,6 @@ pub(super) struct Sub {
     pub(super) ended: bool,
 }
 
-/// A message that a client received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Item {
     Event(usize),
@@ -130,7 +127,6 @@ impl Client {
         self.rest = rest[at..].to_vec();
     }
 
-    /// Returns the received events in order.
     pub(super) fn events(&self) -> impl Iterator<Item = usize> {
         self.log.iter().filter_map(|item| if let Item::Event(event) = item { Some(*event) } else { None })
     }

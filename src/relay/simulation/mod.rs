@@ -27,7 +27,6 @@ use crate::protocol::simulation::machine::Machine;
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::Ask;
 
-/// The number of seeds in a test run.
 const SEEDS: u64 = 300;
 const STEPS: usize = 400;
 
@@ -43,7 +42,6 @@ fn relays(cores: usize, limits: &Limits, random: &mut Random) -> Machine<Relay> 
     })
 }
 
-/// Percent-encodes a query value.
 fn query(text: &str) -> String {
     text.bytes().fold(String::new(), |mut encoded, byte| {
         let _infallible = write!(encoded, "%{byte:02X}");
@@ -51,7 +49,6 @@ fn query(text: &str) -> String {
     })
 }
 
-/// Returns a POST request with an NDJSON body.
 fn publish(lines: Vec<u8>) -> Ask {
     Ask::with_body("POST /events", "Content-Type: application/x-ndjson\r\n", [lines])
 }

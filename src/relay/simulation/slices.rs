@@ -31,7 +31,6 @@ fn received(machine: &mut Machine<Relay>, at: At) -> String {
     String::from_utf8_lossy(&std::mem::take(&mut machine.socket(at).unwrap().received)).into_owned()
 }
 
-/// Returns the numbers of the events in `text`, in order.
 fn events(text: &str) -> Vec<usize> {
     let ids = text.split(r#""id":"e"#).skip(1);
     ids.map(|rest| rest.split('"').next().unwrap().parse().unwrap()).collect()

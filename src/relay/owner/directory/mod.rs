@@ -242,7 +242,6 @@ impl Directory {
         self.names.get(name).copied()
     }
 
-    /// Returns a session's name.
     #[cfg(test)]
     pub fn name(&self, id: SessionId) -> Option<&Arc<str>> {
         self.find(id).map(|session| &session.name)
@@ -308,7 +307,6 @@ impl Directory {
         })
     }
 
-    /// Returns a session's buffer or tombstone.
     pub(crate) fn find_kept(&self, name: &str) -> Option<Kept<'_>> {
         match self.session(name) {
             Some(id) => Some(Kept::Held(id, self.buffer(id)?)),
@@ -369,7 +367,6 @@ impl Directory {
 
     // ── Slots ──
 
-    /// Returns the id of the session in an occupied slot.
     fn id(&self, slot: u32) -> SessionId {
         SessionId { slot, generation: self.slots[slot as usize].as_ref().map_or(0, |session| session.generation) }
     }

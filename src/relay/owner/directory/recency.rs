@@ -16,7 +16,6 @@ struct Link {
     newer: u32,
 }
 
-/// Slots ordered by tick.
 #[derive(Debug)]
 pub(super) struct Recency {
     links: Vec<Link>,
@@ -96,14 +95,12 @@ impl Recency {
         self.newest = slot;
     }
 
-    /// Returns each tick and slot, oldest first.
     pub(super) fn ascending(&self) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
         std::iter::successors(follow(self.oldest), move |&slot| follow(self.link(slot).newer))
             .map(|slot| (self.link(slot).tick, slot))
     }
 
-    /// Returns each tick and slot, newest first.
     pub(super) fn descending(&self) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
         std::iter::successors(follow(self.newest), move |&slot| follow(self.link(slot).older))

@@ -46,7 +46,6 @@ impl Tombstones {
         self.forgotten_arrival = self.forgotten_arrival.max(arrival);
     }
 
-    /// Returns the tombstones in name order, starting at `name`.
     pub(super) fn from(&self, name: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Marks)> {
         self.entries.names_from(name)
     }
@@ -75,7 +74,6 @@ impl Tombstones {
         self.entries.insert(name, marks);
     }
 
-    /// Removes a session's tombstone, if any.
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, name: &str) {
         if self.entries.remove(name).is_some() {
             self.release(pool, name);

@@ -14,7 +14,6 @@ use crate::relay::reader::class::{ClassId, ClassMembership};
 use crate::relay::reader::consumers::Consumers;
 
 impl Consumers {
-    /// Returns the cursor of this core's live consumers.
     pub(crate) fn cursor_mut(&mut self) -> &mut LiveCursor {
         &mut self.cursor
     }
@@ -91,7 +90,6 @@ impl Consumers {
         self.send_notice(out, sub, |binding, id| cursor::position(binding, id, &text, true));
     }
 
-    /// Tells a cursor subscription that it may have missed events.
     pub(crate) fn send_gap(&mut self, out: &mut dyn Outbox, sub: SubRef, reason: GapReason) {
         self.metrics.replay_exhausted.increment();
         self.send_notice(out, sub, |binding, id| cursor::gap(binding, id, reason));

@@ -32,7 +32,6 @@ pub struct LogOrder {
     adopted: u64,
 }
 
-/// An event's byte range in the stream, with its key and position.
 #[derive(Debug, Clone)]
 struct Record<K> {
     frame: Range<u64>,
@@ -40,12 +39,10 @@ struct Record<K> {
     position: Position,
 }
 
-/// Positions along one stream of bytes.
 #[derive(Debug)]
 pub struct PositionLog<K> {
     records: VecDeque<Record<K>>,
     compacted: HashMap<K, (LogOrder, Position)>,
-    /// The number of positions adopted so far.
     adopted: u64,
     keys_max: usize,
     /// The number of records at which the next compaction is due.
@@ -65,7 +62,6 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         self.records.push_back(Record { frame, key, position });
     }
 
-    /// Returns whether a compaction is due.
     #[must_use]
     pub fn needs_compaction(&self) -> bool {
         self.records.len() >= self.compact_at

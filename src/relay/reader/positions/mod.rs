@@ -39,16 +39,13 @@ pub use own::OwnPositions;
 /// The bit that marks an offset as belonging to the consumer's own stream, not its class's.
 pub const OWN_MARK: u64 = 1 << 63;
 
-/// A subscription and a session name.
 type PositionKey = (SubRef, Arc<str>);
 
 /// The stream offsets up to which a consumer's bytes have been written to its socket. An offset is `u64::MAX` if none
 /// of that stream's bytes are queued.
 #[derive(Debug, Clone, Copy)]
 pub struct SentOffsets {
-    /// The offset in the class's stream.
     class: u64,
-    /// The offset in the consumer's own stream.
     own: u64,
 }
 
@@ -85,7 +82,6 @@ enum PositionSource {
     Class,
 }
 
-/// A position that was written to a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SentPosition {
     /// The order in which positions were sent.
@@ -93,7 +89,6 @@ struct SentPosition {
     position: Position,
 }
 
-/// The latest positions that one consumer was sent.
 #[derive(Debug)]
 pub struct LastSentPositions {
     to: SentOffsets,
@@ -107,7 +102,6 @@ impl LastSentPositions {
         Self { to, newest: HashMap::new() }
     }
 
-    /// Adds the positions from the consumer's own log.
     pub fn add_own(&mut self, positions: &OwnPositions) {
         positions.sent_positions(self.to, &mut |key, rank, at| self.note(key, rank, at));
     }

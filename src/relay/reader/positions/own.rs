@@ -14,7 +14,6 @@ use crate::relay::reader::positions::log::LogOrder;
 use crate::relay::reader::positions::log::PositionLog;
 use crate::relay::reader::positions::{OWN_MARK, PositionKey, PositionSource, SentOffsets};
 
-/// The positions pushed to one consumer individually, and those copied from its class.
 #[derive(Debug)]
 pub struct OwnPositions {
     /// The current offset in the stream that `log` follows.
@@ -65,7 +64,6 @@ impl OwnPositions {
         (std::mem::replace(&mut self.counted, now), now)
     }
 
-    /// Returns the bytes currently charged for this log.
     #[must_use]
     pub fn counted(&self) -> usize {
         self.counted

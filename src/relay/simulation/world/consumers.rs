@@ -138,7 +138,6 @@ impl World {
         }
     }
 
-    /// Disconnects a random client.
     pub(super) fn cut(&mut self) {
         let alive: Vec<usize> = (1..self.clients.len()).filter(|index| self.clients[*index].alive).collect();
         if !alive.is_empty() {
@@ -227,7 +226,6 @@ impl World {
         }
     }
 
-    /// Disconnects all clients.
     pub(in crate::relay::simulation) fn disconnect_all(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
             disconnect_client(client, &mut self.machine, &mut self.sent);
