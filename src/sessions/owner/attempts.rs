@@ -13,7 +13,7 @@ use super::book::flow;
 use super::book::message::{BESIDE_THE_LOG, write_attempt};
 use super::book::session::{OpenSession, start_lease};
 use super::desk::Desk;
-use super::past::{self, LoggedEvent, Posted};
+use super::history::{self, LoggedEvent, Posted};
 use super::routing::{self, cost, expired};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
@@ -48,9 +48,9 @@ pub fn make_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
             continue;
         }
         *left -= 1;
-        match past::read(desk, at, of, key.sequence) {
+        match history::read(desk, at, of, key.sequence) {
             Posted::Coming => return,
-            Posted::Gone => past::forget(desk, of, key.sequence),
+            Posted::Gone => history::forget(desk, of, key.sequence),
             Posted::Here(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
                 if !flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {

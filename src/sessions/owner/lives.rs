@@ -15,10 +15,10 @@ use crate::store::{Edit, EndedSessionRow};
 use super::book::session::{OpenSession, SessionStage};
 use super::book::{SessionEnd, dormant, flow};
 use super::desk::Desk;
+use super::history::{self, Posted};
 use super::ledger::LedgerEntry;
 use super::ledger::rows::{self, SEQUENCES_RESERVED};
 use super::matching::SubscriptionRef;
-use super::past::{self, Posted};
 use super::routing;
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
@@ -205,7 +205,7 @@ impl SessionEnding {
                 return false;
             }
             *left -= 1;
-            let posted = match past::read(desk, at, of, key.sequence) {
+            let posted = match history::read(desk, at, of, key.sequence) {
                 Posted::Coming => return false,
                 Posted::Here(logged) => {
                     *left = left.saturating_sub(routing::cost(&logged.event) - 1);

@@ -17,20 +17,20 @@
 //! Invariants: changes apply in memory at once, in message order. A client's confirmation waits for the commit.
 //! Messages to another core keep the order of their causes.
 
-mod asks;
+mod acks;
+mod admin_queries;
 mod attempts;
 pub mod book;
+mod control;
 pub mod desk;
+mod history;
 pub mod ledger;
 pub mod lives;
 pub mod matching;
 mod pages;
-mod past;
 mod posts;
 mod replays;
-mod reports;
 pub mod routing;
-mod settling;
 pub(crate) mod subscriptions;
 pub(crate) mod timeouts;
 
@@ -139,7 +139,7 @@ impl SessionOwner {
                 }
             }
             SessionMail::Detach { conn, session } => self.detach(at, from, conn, session),
-            SessionMail::Ask(ask) => self.endings.extend(reports::report(&mut self.desk, at, sent, from, &ask)),
+            SessionMail::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
             SessionMail::Store(answer) => self.hear_store(at, sent, answer),
             _ => debug_assert!(false, "mail for another role"),
         }
@@ -308,7 +308,7 @@ impl SessionOwner {
             && let Some(session) = self.desk.book.due(at.now)
         {
             left -= 1;
-            if past::ask_again(&mut self.desk, at, session) {
+            if history::ask_again(&mut self.desk, at, session) {
                 self.resume(at, sent, session);
             }
             attempts::make_due(&mut self.desk, at, session, &mut left);
@@ -350,7 +350,7 @@ impl SessionOwner {
                 repeats.into_iter().for_each(|entry| self.confirm(at, sent, entry));
             }
             StoreAnswer::Answered { token, found } => {
-                if let Some(session) = past::on_found(&mut self.desk, at, token, found) {
+                if let Some(session) = history::on_found(&mut self.desk, at, token, found) {
                     self.resume(at, sent, session);
                 }
             }
@@ -372,7 +372,7 @@ impl SessionOwner {
             | LedgerEntry::Settled(..)
             | LedgerEntry::Refused(..)
             | LedgerEntry::Redriven(..) => {}
-            LedgerEntry::SettledAgain(session, key) => _ = settling::untrack(&mut self.desk, session, key),
+            LedgerEntry::SettledAgain(session, key) => _ = acks::untrack(&mut self.desk, session, key),
             LedgerEntry::Subscribed(session, number, cause) => {
                 subscriptions::confirm(&mut self.desk, at, session, number, &cause);
                 self.replays.iter_mut().for_each(|replay| replay.confirm(session, number));
@@ -419,15 +419,15 @@ impl SessionOwner {
 fn undo(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
         LedgerEntry::Tracked(session, key) => {
-            if !settling::untrack(desk, session, key) {
+            if !acks::untrack(desk, session, key) {
                 desk.ledger.forget(session, key);
             }
         }
-        LedgerEntry::Settled(session, key, before) => settling::restore(desk, at, session, key, before),
+        LedgerEntry::Settled(session, key, before) => acks::restore(desk, at, session, key, before),
         LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) => {}
         LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
-        LedgerEntry::Redriven(letter) => reports::put_back(desk, at, *letter),
-        LedgerEntry::Refused(session, key, before) => settling::take_back(desk, at, session, key, before),
+        LedgerEntry::Redriven(letter) => admin_queries::put_back(desk, at, *letter),
+        LedgerEntry::Refused(session, key, before) => acks::take_back(desk, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => subscriptions::revoke(desk, at, session, number, &cause),
         LedgerEntry::Post { post, session, stored, mut failed } => {
             for (index, event) in stored {

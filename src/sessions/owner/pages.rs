@@ -18,7 +18,7 @@ use super::attempts::dispatch;
 use super::book::message::{BESIDE_THE_LOG, write_attempt, write_message};
 use super::book::session::{OpenSession, SessionStage, start_lease};
 use super::desk::Desk;
-use super::past::{self, LoggedEvent, Posted, Seen};
+use super::history::{self, LoggedEvent, Posted, Seen};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, EventMember, SessionEvent};
@@ -121,7 +121,7 @@ impl LogReader {
             }
             return;
         }
-        if let Some(Posted::Here(newest)) = (next > first).then(|| past::read(desk, at, self.session, next - 1)) {
+        if let Some(Posted::Here(newest)) = (next > first).then(|| history::read(desk, at, self.session, next - 1)) {
             // An id without data sets a browser's resume position but fires no event.
             let id = EventId { text: newest.event.id(), numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
@@ -133,7 +133,7 @@ impl LogReader {
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
     fn tell_exhausted(&mut self, desk: &mut Desk, at: Moment) {
         let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
-        let oldest = match past::read(desk, at, self.session, first) {
+        let oldest = match history::read(desk, at, self.session, first) {
             Posted::Here(oldest) => format!("replay-exhausted {}", oldest.event.id()),
             Posted::Coming | Posted::Gone => "replay-exhausted".to_owned(),
         };
@@ -159,7 +159,7 @@ impl LogReader {
             viewer.skips_settled_below = open.log.next();
             return Seen::At(sequence);
         }
-        past::find(desk, at, self.session, id)
+        history::find(desk, at, self.session, id)
     }
 
     /// Writes the retries that became due for events which this stream has passed, until the page is full.
@@ -234,11 +234,11 @@ impl LogReader {
 
     /// Writes a pending event that precedes the stream's position in the log.
     fn write_pending(&mut self, desk: &mut Desk, at: Moment, sequence: u64) -> PageProgress {
-        let LoggedEvent { event, mode, .. } = match past::read(desk, at, self.session, sequence) {
+        let LoggedEvent { event, mode, .. } = match history::read(desk, at, self.session, sequence) {
             Posted::Here(logged) => *logged,
             Posted::Coming => return PageProgress::Coming,
             Posted::Gone => {
-                past::forget(desk, self.session, sequence);
+                history::forget(desk, self.session, sequence);
                 return PageProgress::On;
             }
         };
@@ -263,7 +263,7 @@ impl LogReader {
             self.place.log_from = first;
             return PageProgress::On;
         }
-        match past::read(desk, at, self.session, sequence) {
+        match history::read(desk, at, self.session, sequence) {
             Posted::Coming => return PageProgress::Coming,
             Posted::Here(logged) => {
                 // A redriven event has an attempt even if it has expired.
@@ -276,7 +276,7 @@ impl LogReader {
             }
             Posted::Gone => {}
         }
-        let next = past::behind(desk, self.session, sequence);
+        let next = history::behind(desk, self.session, sequence);
         self.place = LogPlace { pending_from: next, log_from: next };
         PageProgress::On
     }

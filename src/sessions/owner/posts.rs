@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use crate::engine::service::CoreId;
 
-use super::asks::{self, EventAsk};
 use super::attempts::workers;
 use super::book::session::OpenSession;
 use super::book::{SessionEnd, SessionStanding};
+use super::control::{self, EventAsk};
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::lives::{self, SessionEnding};
 use super::matching::Origin;
 use super::routing::fanout::{BatchFanout, is_plain};
 use super::routing::{self, NotStored, admission};
-use super::{SessionOwner, settling, subscriptions};
+use super::{SessionOwner, acks, subscriptions};
 use crate::protocol::moment::Moment;
 use crate::sessions::announce;
 use crate::sessions::endpoints::LOCAL;
@@ -170,10 +170,10 @@ impl SessionOwner {
         let desk = &mut self.desk;
         match ask {
             EventAsk::Nothing | EventAsk::Heartbeat | EventAsk::Close | EventAsk::Open(None) => {}
-            EventAsk::Acknowledge(about) => settling::acknowledge(desk, at, of, asks::target(event, &about)),
-            EventAsk::Renew => settling::renew(desk, at, of, event),
+            EventAsk::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
+            EventAsk::Renew => acks::renew(desk, at, of, event),
             EventAsk::Drain(worker) => workers::drain(desk, of, &worker),
-            EventAsk::Reject(about, nack) => settling::reject(desk, at, of, asks::target(event, &about), &nack),
+            EventAsk::Reject(about, nack) => acks::reject(desk, at, of, control::target(event, &about), &nack),
             EventAsk::Subscribe => {
                 if let Some(replay) = subscriptions::subscribe(desk, at, of, event) {
                     self.replays.retain(|earlier| earlier.target() != replay.target());

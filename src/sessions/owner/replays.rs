@@ -16,10 +16,10 @@ use super::attempts;
 use super::book::flow;
 use super::book::session::start_lease;
 use super::desk::Desk;
+use super::history::{self, LoggedEvent, Posted};
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::matching::subject;
-use super::past::{self, LoggedEvent, Posted};
 use super::routing::{self, expires_at};
 use crate::protocol::moment::Moment;
 use crate::sessions::announce;
@@ -124,8 +124,8 @@ impl LogReplay {
         if desk.ledger.is_settling_delivery(self.session, key) {
             return ReplayProgress::Waits;
         }
-        let posted = past::read(desk, at, self.session, sequence);
-        let next = past::behind(desk, self.session, sequence);
+        let posted = history::read(desk, at, self.session, sequence);
+        let next = history::behind(desk, self.session, sequence);
         let missing_from = match posted {
             Posted::Coming => return ReplayProgress::Waits,
             Posted::Gone => sequence,

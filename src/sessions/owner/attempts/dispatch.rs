@@ -6,8 +6,8 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::owner::book::flow;
 use crate::sessions::owner::book::session::OpenSession;
 use crate::sessions::owner::desk::Desk;
+use crate::sessions::owner::history::{self, Posted};
 use crate::sessions::owner::matching::subject;
-use crate::sessions::owner::past::{self, Posted};
 use crate::sessions::owner::routing::cost;
 use crate::sessions::pending::queue;
 
@@ -26,9 +26,9 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
             session.deliveries.queues_mut().advance(key);
             continue;
         }
-        match past::read(desk, at, of, key.sequence) {
+        match history::read(desk, at, of, key.sequence) {
             Posted::Coming => return,
-            Posted::Gone => past::forget(desk, of, key.sequence),
+            Posted::Gone => history::forget(desk, of, key.sequence),
             Posted::Here(logged) => {
                 if flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
                     return;
