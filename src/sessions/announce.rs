@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_names_what_it_answers() {
+    fn reply_event_refers_to_its_cause() {
         let mut announcer = Announcer::new(CoreId(0));
         let cause = br#"{"aep_version":"0.1","id":"q","type":"task.started","source":"a\"b","created_at":"2026-01-01T00:00:00Z","correlation_id":"c","payload":1}"#;
         let cause = EventReader::new(TypeRule::Standard).read(cause).unwrap();
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_letter_holds_its_event_and_says_why() {
+    fn dead_letter_contains_its_event_and_error() {
         let notice = DeadLetterNotice {
             event: "e",
             subscription: "sub",

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_a_repeated_parameter_counts_and_no_name_is_local() {
+    fn session_name_is_the_first_parameter_and_defaults_to_local() {
         let name = |query: &str| session_of(target(query)).map_err(|refused| refused.status);
         let expected =
             |name: &str, tenant: Option<&str>| Ok(SessionName { name: name.into(), tenant: tenant.map(Arc::from) });
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_is_drawn_into_its_bounds() {
+    fn heartbeat_interval_is_clamped() {
         let asked = |text: &str| heartbeat(text).map(|interval| interval.as_millis());
         let expected =
             [("0", 60_000), ("1", 1000), ("1500", 1500), ("60001", 60_000), ("99999999999999999999999", 60_000)];

@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_has_its_code_and_whether_to_try_again() {
+    fn error_json_has_code_retryable_and_details() {
         let fault = SessionFault::new(ErrorCode::InvalidEnvelope, "missing required field: id");
         let expected = r#"{"code":"invalid_envelope","message":"missing required field: id","retryable":false}"#;
         assert_eq!(String::from_utf8(fault.to_json()).unwrap(), expected);

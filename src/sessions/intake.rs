@@ -32,12 +32,12 @@ const LARGE_LINE_BYTES: usize = 64 << 10;
 const PART_EVENTS: usize = 256;
 const PART_BYTES: usize = 64 << 10;
 /// A POST that awaits this many storage confirmations sends no further part.
-const STORES_UNDER_WAY: i64 = 4;
+const COMMITS_IN_FLIGHT_MAX: i64 = 4;
 /// The size limit of a part under backpressure.
 const SMALL_PART_BYTES: usize = 4 << 10;
 
 #[derive(Debug)]
-struct BodyReading {
+struct BodyParser {
     conn: ConnId,
     session: SessionName,
     lines: BodyLines,
@@ -51,18 +51,18 @@ struct BodyReading {
     is_array: bool,
 }
 
-enum ReadOut {
+enum ParseStep {
     Unfinished,
-    Whole,
+    Complete,
     /// The body is rejected without consulting the session's owner.
     Refused(Response),
     /// The body is empty or not JSON. An error about the session takes precedence.
-    NoJson(Response),
+    Malformed(Response),
 }
 
 /// A parsed POST that awaits its response.
 #[derive(Debug)]
-struct Posting {
+struct PendingPost {
     conn: ConnId,
     session: SessionName,
     opens: bool,
@@ -72,7 +72,7 @@ struct Posting {
     refusal: Option<Response>,
     /// Whether the owner has handled a part.
     is_begun: bool,
-    is_out: bool,
+    is_in_flight: bool,
     is_ready: bool,
     /// Accepted events minus those that could not be stored. Negative if the failure was reported first.
     accepted: i64,
@@ -80,7 +80,7 @@ struct Posting {
     /// Outstanding storage confirmations. Negative if one arrived before the owner announced it.
     stores: i64,
     /// The events whose receipts must be read once every owner has answered.
-    marked: Vec<IndexedEvent>,
+    to_check: Vec<IndexedEvent>,
     /// The response's records for accepted events that a full subscription could not take.
     overflowed: Vec<Vec<u8>>,
 }
@@ -100,10 +100,10 @@ pub(super) struct Overflow {
 #[derive(Debug, Default)]
 pub struct PostIntake {
     /// Requests whose body is awaited.
-    asked: ByConn<SessionName>,
-    reading: VecDeque<BodyReading>,
+    awaiting_body: ByConn<SessionName>,
+    reading: VecDeque<BodyParser>,
     /// By POST number.
-    posts: HashMap<u64, Posting>,
+    posts: HashMap<u64, PendingPost>,
     /// The POSTs whose next part may be sent.
     ready: VecDeque<u64>,
     next_post: u64,
@@ -114,18 +114,18 @@ pub struct PostIntake {
 impl PostIntake {
     /// Registers a valid request whose body has yet to arrive.
     pub fn ask(&mut self, conn: ConnId, session: SessionName) {
-        self.asked.insert(conn, session);
+        self.awaiting_body.insert(conn, session);
     }
 
     /// Forgets a request whose body will not arrive.
     pub fn forget(&mut self, conn: ConnId) {
-        self.asked.remove(conn);
+        self.awaiting_body.remove(conn);
     }
 
     /// Queues a received body for parsing.
     pub fn begin(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
-        let Some(session) = self.asked.remove(conn) else { return };
-        self.reading.push_back(BodyReading {
+        let Some(session) = self.awaiting_body.remove(conn) else { return };
+        self.reading.push_back(BodyParser {
             conn,
             session,
             lines: BodyLines::new(kind, body),
@@ -150,24 +150,24 @@ impl PostIntake {
             let read = body.read(reader, events_max, &mut left);
             budget -= given - left;
             match read {
-                ReadOut::Unfinished => self.reading.push_back(body),
-                ReadOut::Whole if body.is_array && body.events.is_empty() => {
+                ParseStep::Unfinished => self.reading.push_back(body),
+                ParseStep::Complete if body.is_array && body.events.is_empty() => {
                     self.post(body, Some(error::refusal(400, ARRAY_BODY)))
                 }
-                ReadOut::Whole => self.post(body, None),
-                ReadOut::NoJson(refusal) => self.post(body, Some(refusal)),
-                ReadOut::Refused(response) => refused.push((body.conn, response)),
+                ParseStep::Complete => self.post(body, None),
+                ParseStep::Malformed(refusal) => self.post(body, Some(refusal)),
+                ParseStep::Refused(response) => refused.push((body.conn, response)),
             }
         }
         refused
     }
 
-    fn post(&mut self, body: BodyReading, refusal: Option<Response>) {
-        let BodyReading { conn, session, events, rejected, opens, .. } = body;
+    fn post(&mut self, body: BodyParser, refusal: Option<Response>) {
+        let BodyParser { conn, session, events, rejected, opens, .. } = body;
         let (events, rejected) = if refusal.is_some() { (VecDeque::new(), Vec::new()) } else { (events, rejected) };
         let opens = refusal.is_none() && opens == Some(true);
-        let posting = Posting {
-            marked: events.iter().cloned().collect(),
+        let posting = PendingPost {
+            to_check: events.iter().cloned().collect(),
             overflowed: Vec::new(),
             conn,
             session,
@@ -175,7 +175,7 @@ impl PostIntake {
             events,
             refusal,
             is_begun: false,
-            is_out: false,
+            is_in_flight: false,
             is_ready: true,
             accepted: 0,
             rejected,
@@ -215,22 +215,25 @@ impl PostIntake {
                 return Some((conn, error::refusal(refusal.status, refusal.message)));
             }
             Ok(part) => {
-                (posting.is_begun, posting.is_out) = (true, false);
+                (posting.is_begun, posting.is_in_flight) = (true, false);
                 posting.accepted += i64::from(part.accepted);
                 posting.rejected.extend(part.rejected);
                 posting.stores += i64::from(part.stores);
             }
         }
-        self.go_on(number)
+        self.advance_post(number)
     }
 
     /// Queues the POST's next part, unless it awaits too many commits. Returns the response if it is complete.
-    fn go_on(&mut self, number: u64) -> Option<(ConnId, Response)> {
+    fn advance_post(&mut self, number: u64) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number)?;
         if posting.events.is_empty() {
             return self.finish(number);
         }
-        if !posting.is_out && posting.stores < STORES_UNDER_WAY && !std::mem::replace(&mut posting.is_ready, true) {
+        if !posting.is_in_flight
+            && posting.stores < COMMITS_IN_FLIGHT_MAX
+            && !std::mem::replace(&mut posting.is_ready, true)
+        {
             self.ready.push_back(number);
         }
         None
@@ -247,19 +250,19 @@ impl PostIntake {
                 posting.accepted -= 1;
             }
         }
-        self.go_on(number)
+        self.advance_post(number)
     }
 
     fn finish(&mut self, number: u64) -> Option<(ConnId, Response)> {
-        let posting = self.posts.get_mut(&number).filter(|posting| !posting.is_out && posting.stores == 0)?;
+        let posting = self.posts.get_mut(&number).filter(|posting| !posting.is_in_flight && posting.stores == 0)?;
         posting.rejected.sort_by_key(|(index, _)| *index);
-        let mut marked = std::mem::take(&mut posting.marked);
-        marked.retain(|(index, event)| {
+        let mut to_check = std::mem::take(&mut posting.to_check);
+        to_check.retain(|(index, event)| {
             (event.lacks_subscriber() || event.receipt().has_full())
                 && posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err()
         });
         let mut overflows: BTreeMap<CoreId, VecDeque<IndexedEvent>> = BTreeMap::new();
-        for (index, event) in marked {
+        for (index, event) in to_check {
             if event.receipt().has_full() {
                 posting.note_full(index, &event, &mut overflows);
             } else {
@@ -267,7 +270,7 @@ impl PostIntake {
             }
         }
         if overflows.is_empty() {
-            return self.posts.remove(&number).map(Posting::answer);
+            return self.posts.remove(&number).map(PendingPost::answer);
         }
         posting.stores = overflows.len() as i64;
         self.overflows.extend(overflows.into_iter().map(|(core, events)| Overflow { core, post: number, events }));
@@ -310,14 +313,14 @@ const ALL_FULL: &str =
 const ARRAY_BODY: &str =
     "the body is a JSON array; send NDJSON instead: one event per line, with Content-Type: application/x-ndjson";
 
-impl BodyReading {
-    fn read(&mut self, reader: &mut EventReader, events_max: usize, budget: &mut usize) -> ReadOut {
+impl BodyParser {
+    fn read(&mut self, reader: &mut EventReader, events_max: usize, budget: &mut usize) -> ParseStep {
         match self.lines.count(events_max, budget) {
-            None if !self.lines.is_counted() => return ReadOut::Unfinished,
-            Some(0) => return ReadOut::NoJson(error::refusal(400, "the body is empty; send at least one event")),
+            None if !self.lines.is_counted() => return ParseStep::Unfinished,
+            Some(0) => return ParseStep::Malformed(error::refusal(400, "the body is empty; send at least one event")),
             Some(lines) if lines > events_max => {
                 let rule = format!("AEP_MAX_BATCH: more than {events_max} events in one batch; split the batch");
-                return ReadOut::Refused(error::refusal(413, rule));
+                return ParseStep::Refused(error::refusal(413, rule));
             }
             _ => {}
         }
@@ -351,20 +354,22 @@ impl BodyReading {
                     self.opens.get_or_insert(false);
                     self.rejected.push((self.index, fault));
                 }
-                Err(LineFault::Json(_)) if self.is_array => return ReadOut::NoJson(error::refusal(400, ARRAY_BODY)),
+                Err(LineFault::Json(_)) if self.is_array => {
+                    return ParseStep::Malformed(error::refusal(400, ARRAY_BODY));
+                }
                 Err(LineFault::Json(fault)) => {
-                    return ReadOut::NoJson(error::refusal(400, format!("line {number}: {fault}")));
+                    return ParseStep::Malformed(error::refusal(400, format!("line {number}: {fault}")));
                 }
             }
             self.scan = None;
             self.index += 1;
             self.lines.advance();
         }
-        if self.lines.line().is_none() { ReadOut::Whole } else { ReadOut::Unfinished }
+        if self.lines.line().is_none() { ParseStep::Complete } else { ParseStep::Unfinished }
     }
 }
 
-impl Posting {
+impl PendingPost {
     /// Takes the next part, of at most `room` bytes. Returns `None` if the first event does not fit.
     fn part(&mut self, post: u64, room: usize) -> Option<PostPart> {
         let bytes = |event: &(u32, Arc<SessionEvent>)| event.1.weight();
@@ -381,7 +386,7 @@ impl Posting {
             }
             events.extend(self.events.pop_front());
         }
-        (self.is_out, self.is_ready) = (true, false);
+        (self.is_in_flight, self.is_ready) = (true, false);
         let (session, opens) = (self.session.clone(), self.opens);
         Some(PostPart {
             post,

@@ -150,7 +150,7 @@ impl Sessions {
                 SessionMail::Pause { session, from: place } => {
                     self.streams.pause(out, &mut self.sent, from, session, place)
                 }
-                SessionMail::Stream { conn, order } => self.streams.obey(out, &mut self.sent, conn, order),
+                SessionMail::Stream { conn, order } => self.streams.apply_order(out, &mut self.sent, conn, order),
                 SessionMail::Over { session } => self.streams.end(out, from, session),
                 SessionMail::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
                 SessionMail::Stored { post: Some(post), failed } => respond(out, self.intake.on_stored(post, failed)),
@@ -191,7 +191,7 @@ impl Sessions {
     }
 
     /// Sends the queued inter-core messages, each on its lane.
-    fn carry(&mut self, out: &mut dyn Post<SessionMail>) {
+    fn send_messages(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
             match mail {
                 SessionMail::Post(_) => out.mail_ingest(to, mail),
@@ -250,7 +250,7 @@ impl Sessions {
         json_response(200, Vec::new(), stats.finish())
     }
 
-    fn tell_undone(&self, out: &mut dyn Outbox) {
+    fn report_backlog(&self, out: &mut dyn Outbox) {
         let undone = Undone { ingest: self.for_owner.bytes(), fanout: self.for_clients.bytes() };
         out.tell_undone(SESSIONS.group, undone);
     }
@@ -364,7 +364,7 @@ impl Protocol for Sessions {
 
     fn on_drained(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         self.streams.on_drained(&mut self.sent, conn);
-        self.carry(out);
+        self.send_messages(out);
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
@@ -386,7 +386,7 @@ impl Protocol for Sessions {
             | SessionMail::Store(_) => self.for_owner.push(from, mail),
             _ => self.for_clients.push(from, mail),
         }
-        self.tell_undone(out.outbox());
+        self.report_backlog(out.outbox());
     }
 
     fn on_extra_mail(&mut self, _out: &mut dyn Post<SessionMail>, from: CoreId, mail: ExtraMail) {
@@ -425,10 +425,10 @@ impl Protocol for Sessions {
         self.admin.settled().for_each(|edit| self.owner.desk().ledger.keep(edit));
         let work = self.owner.run(at, &mut self.sent);
         self.admin.go_on(&mut self.sent);
-        self.carry(out);
+        self.send_messages(out);
         self.for_owner.begin_turn();
         self.for_clients.begin_turn();
-        self.tell_undone(out.outbox());
+        self.report_backlog(out.outbox());
         let reads_on = self.admin.has_work()
             || self.intake.has_work()
             || !self.for_owner.is_empty()
@@ -446,7 +446,7 @@ impl Protocol for Sessions {
         self.intake.forget(conn);
         self.admin.forget(conn);
         self.streams.leave(out.outbox(), &mut self.sent, conn);
-        self.carry(out);
+        self.send_messages(out);
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, _ending: Ending) {

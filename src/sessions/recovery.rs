@@ -80,22 +80,22 @@ pub(crate) fn recover_at<E>(
     for row in found.sessions {
         let (core, incarnation) = (core_of(&row.name), row.incarnation);
         let owner = &mut cores[core].owner;
-        let of = session(owner, row, states.get(&incarnation), at);
+        let of = restore_session(owner, row, states.get(&incarnation), at);
         subscriptions
             .remove(&incarnation)
             .into_iter()
             .flatten()
-            .for_each(|row| subscription(owner.desk(), of, row, at));
+            .for_each(|row| restore_subscription(owner.desk(), of, row, at));
         owners.insert(incarnation, (core, of));
     }
     each_pending(&mut |row| {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            delivery(cores[core].owner.desk(), of, row, at);
+            restore_delivery(cores[core].owner.desk(), of, row, at);
         }
     })?;
     for row in state.leases {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            lease(cores[core].owner.desk(), of, &row, at);
+            restore_lease(cores[core].owner.desk(), of, &row, at);
         }
     }
     for row in state.suspects {
@@ -115,7 +115,7 @@ pub(crate) fn recover_at<E>(
     }
     for row in state.rejections {
         if let Some(&(core, of)) = owners.get(&row.session) {
-            rejection(cores[core].owner.desk(), of, row, at);
+            restore_nack(cores[core].owner.desk(), of, row, at);
         }
     }
     for row in state.history.into_iter().rev() {
@@ -155,7 +155,12 @@ fn deadline(wall_ms: u64, at: Moment) -> Deadline {
 }
 
 /// Restores an open or dormant session.
-fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStateRow>, at: Moment) -> SessionRef {
+fn restore_session(
+    owner: &mut SessionOwner,
+    row: SessionRow,
+    state: Option<&SessionStateRow>,
+    at: Moment,
+) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
     // The process may have died while an earlier session of this name was ending or timing out.
     if let Some(earlier) = dormant::exact(&owner.desk().book, &wanted) {
@@ -168,7 +173,7 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
     }
     let desk = owner.desk();
     if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
-        park(desk, other, milliseconds(at.time), at);
+        restore_dormant(desk, other, milliseconds(at.time), at);
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
@@ -180,7 +185,7 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
     desk.shared.recover_session();
     let recovered = desk.book.enter(session);
     match state.and_then(|state| state.dormant_since_ms) {
-        Some(since_ms) => park(desk, recovered, since_ms, at),
+        Some(since_ms) => restore_dormant(desk, recovered, since_ms, at),
         None => lives::announce_ready(desk, at, recovered),
     }
     recovered
@@ -188,7 +193,7 @@ fn session(owner: &mut SessionOwner, row: SessionRow, state: Option<&SessionStat
 
 /// Makes a restored session dormant. No client could connect while the relay was down, so a session whose expiry has
 /// passed still gets the recovery time.
-fn park(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
+fn restore_dormant(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
     let limits = &desk.shared.limits;
     let expires_at = match deadline(since_ms + whole_ms(limits.subscription_expiry), at) {
         passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
@@ -198,7 +203,7 @@ fn park(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
 }
 
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
-fn lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow, at: Moment) {
+fn restore_lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     if session.deliveries.queues().options(row.subscription).is_some_and(|options| options.is_shared) {
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
@@ -207,7 +212,7 @@ fn lease(desk: &mut Desk, of: SessionRef, row: &LeaseRow, at: Moment) {
     }
 }
 
-fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, at: Moment) {
+fn restore_nack(desk: &mut Desk, of: SessionRef, row: RejectionRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
     let Some(pending) = session.deliveries.remove(key) else { return };
@@ -217,7 +222,7 @@ fn rejection(desk: &mut Desk, of: SessionRef, row: RejectionRow, at: Moment) {
         .track(key, pending.rejected_earlier(nack, milliseconds(at.time).saturating_sub(row.at_ms), at.now));
 }
 
-fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, at: Moment) {
+fn restore_subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, at: Moment) {
     let filter = json::value_at(&row.filter, 0).and_then(|filter| SessionFilter::read(filter).ok());
     let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
@@ -238,7 +243,7 @@ fn subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, at: Momen
     desk.subscribers.enter(&desk.book, SubscriptionRef { session: of, number: row.number });
 }
 
-fn delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, at: Moment) {
+fn restore_delivery(desk: &mut Desk, of: SessionRef, row: PendingRow, at: Moment) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&row.subscription) else { return };
     subscription.last_sequence = subscription.last_sequence.max(row.sequence);

@@ -21,12 +21,12 @@ use crate::wire::http1::chunk::StreamFraming;
 use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef, StreamOrder};
 
 /// Streams closed per iteration during shutdown.
-const GOODBYES_PER_TURN: usize = 1024;
+const CLOSED_PER_TURN: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
 
 /// Identifies a session across cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Watched {
+struct SessionAddress {
     owner: CoreId,
     session: SessionRef,
 }
@@ -40,21 +40,21 @@ struct SessionStream {
 #[derive(Debug, Clone, Copy)]
 enum StreamStage {
     /// It waits for the owner to attach it.
-    Asking,
+    Attaching,
     /// It reads pages, and requests this position once its write queue is empty. `None` while a page is in flight.
-    Reading(Watched, Option<LogPlace>),
+    Reading(SessionAddress, Option<LogPlace>),
     /// It receives live text, and has this index in its group.
-    Live(Watched, u32),
+    Live(SessionAddress, u32),
 }
 
 /// One session's streams on this core. The live ones are grouped by framing.
 #[derive(Debug, Default)]
-struct Audience {
+struct LocalStreams {
     groups: [RunGroup<ConnId>; 2],
     /// The number of streams, live or not.
     streams: usize,
     /// The live streams that must empty their write queues before the owner gets `Taken`.
-    untaken: HashSet<ConnId>,
+    undrained: HashSet<ConnId>,
     /// The session has ended, so a stream closes after its last page.
     is_over: bool,
 }
@@ -63,45 +63,45 @@ struct Audience {
 #[derive(Debug, Default)]
 pub struct Streams {
     streams: ByConn<SessionStream>,
-    audiences: HashMap<Watched, Audience>,
+    by_session: HashMap<SessionAddress, LocalStreams>,
     /// The sessions with live text that is not in the write queues yet.
-    fresh: Vec<Watched>,
+    fresh: Vec<SessionAddress>,
     /// The number of streams that wait to be attached.
-    asking: usize,
+    attaching: usize,
 }
 
 impl Streams {
     /// Registers a stream that waits for the owner to attach it.
     pub fn ask(&mut self, conn: ConnId, framing: StreamFraming) {
-        self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Asking });
-        self.asking += 1;
+        self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching });
+        self.attaching += 1;
     }
 
     /// Starts the response of an attached stream, or detaches the stream if its client has disconnected meanwhile.
     pub fn attach(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, conn: ConnId, to: Attached) {
         let Attached { session, heartbeat } = to;
-        let watched = Watched { owner, session };
+        let address = SessionAddress { owner, session };
         let Some(stream) = self.streams.get_mut(conn) else {
             sent.push_back((owner, SessionMail::Detach { conn, session }));
             return;
         };
-        stream.stage = StreamStage::Reading(watched, None);
-        self.asking -= 1;
-        self.audiences.entry(watched).or_default().streams += 1;
+        stream.stage = StreamStage::Reading(address, None);
+        self.attaching -= 1;
+        self.by_session.entry(address).or_default().streams += 1;
         out.open_event_stream(conn, event_stream(SESSIONS.group, b": heartbeat\n\n", heartbeat));
     }
 
     /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
     pub fn refuse(&mut self, conn: ConnId) -> bool {
         let was_asking = self.streams.remove(conn).is_some();
-        self.asking -= usize::from(was_asking);
+        self.attaching -= usize::from(was_asking);
         was_asking
     }
 
     /// Writes a page to a stream, which becomes live after the last one.
     pub fn read(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
         let Some(stream) = self.streams.get_mut(conn) else { return };
-        let StreamStage::Reading(watched, _) = stream.stage else { return };
+        let StreamStage::Reading(address, _) = stream.stage else { return };
         let framing = stream.framing;
         if !page.text.is_empty() {
             let mut framed = Vec::with_capacity(page.text.len() + 16);
@@ -110,68 +110,66 @@ impl Streams {
             out.push_always(conn, &framed, 0);
         }
         if page.next.is_some() {
-            stream.stage = StreamStage::Reading(watched, page.next);
+            stream.stage = StreamStage::Reading(address, page.next);
             out.notify_drained(conn);
             return;
         }
-        if self.audiences.get(&watched).is_some_and(|audience| audience.is_over) {
+        if self.by_session.get(&address).is_some_and(|local| local.is_over) {
             out.end_event_stream(conn, b"");
             return;
         }
-        self.settle(out, watched);
-        let Some(audience) = self.audiences.get_mut(&watched) else { return };
-        let place = audience.groups[index(framing)].join(conn, conn);
+        self.settle(out, address);
+        let Some(local) = self.by_session.get_mut(&address) else { return };
+        let place = local.groups[index(framing)].join(conn, conn);
         if let Some(stream) = self.streams.get_mut(conn) {
-            stream.stage = StreamStage::Live(watched, place);
+            stream.stage = StreamStage::Live(address, place);
         }
     }
 
     /// Handles an emptied write queue: requests the next page, or confirms paced live text.
     pub fn on_drained(&mut self, sent: &mut Outbound, conn: ConnId) {
         match self.streams.get_mut(conn).map(|stream| &mut stream.stage) {
-            Some(StreamStage::Reading(watched, next)) => {
+            Some(StreamStage::Reading(address, next)) => {
                 if let Some(from) = next.take() {
-                    sent.push_back((watched.owner, SessionMail::ReadOn { conn, session: watched.session, from }));
+                    sent.push_back((address.owner, SessionMail::ReadOn { conn, session: address.session, from }));
                 }
             }
-            Some(StreamStage::Live(watched, _)) => {
-                let watched = *watched;
-                self.take(sent, watched, conn);
+            Some(StreamStage::Live(address, _)) => {
+                let address = *address;
+                self.note_drained(sent, address, conn);
             }
-            Some(StreamStage::Asking) | None => {}
+            Some(StreamStage::Attaching) | None => {}
         }
     }
 
     /// Sends the owner `Taken` once all live streams of a session have emptied their write queues.
     pub fn pace(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, owner: CoreId, session: SessionRef) {
-        let watched = Watched { owner, session };
-        self.settle(out, watched);
-        let audience = self.audiences.get_mut(&watched);
-        let Some(audience) =
-            audience.filter(|audience| audience.groups.iter().any(|group| !group.members().is_empty()))
-        else {
+        let address = SessionAddress { owner, session };
+        self.settle(out, address);
+        let local = self.by_session.get_mut(&address);
+        let Some(local) = local.filter(|local| local.groups.iter().any(|group| !group.members().is_empty())) else {
             return sent.push_back((owner, SessionMail::Taken { session }));
         };
-        for member in audience.groups.iter().flat_map(RunGroup::members) {
-            audience.untaken.insert(member.conn);
+        for member in local.groups.iter().flat_map(RunGroup::members) {
+            local.undrained.insert(member.conn);
             out.notify_drained(member.conn);
         }
     }
 
     /// Stops waiting for one stream, and sends `Taken` if it was the last.
-    fn take(&mut self, sent: &mut Outbound, Watched { owner, session }: Watched, conn: ConnId) {
-        let Some(audience) = self.audiences.get_mut(&Watched { owner, session }) else { return };
-        if audience.untaken.remove(&conn) && audience.untaken.is_empty() {
+    fn note_drained(&mut self, sent: &mut Outbound, SessionAddress { owner, session }: SessionAddress, conn: ConnId) {
+        let Some(local) = self.by_session.get_mut(&SessionAddress { owner, session }) else { return };
+        if local.undrained.remove(&conn) && local.undrained.is_empty() {
             sent.push_back((owner, SessionMail::Taken { session }));
         }
     }
 
     /// Frames live text for a session's live streams. Returns their number.
     pub fn hear(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
-        let watched = Watched { owner, session };
-        let Some(audience) = self.audiences.get_mut(&watched) else { return 0 };
+        let address = SessionAddress { owner, session };
+        let Some(local) = self.by_session.get_mut(&address) else { return 0 };
         let mut listeners = 0;
-        for (framing, group) in FRAMINGS.into_iter().zip(&mut audience.groups) {
+        for (framing, group) in FRAMINGS.into_iter().zip(&mut local.groups) {
             if group.members().is_empty() {
                 continue;
             }
@@ -179,7 +177,7 @@ impl Streams {
             framing.encode(&mut framed, text);
             let run = out.write_run(SESSIONS.lane(index(framing)), &framed);
             if group.is_settled() {
-                self.fresh.push(watched);
+                self.fresh.push(address);
             }
             group.add(run, Room::Whole);
             listeners += group.members().len();
@@ -189,28 +187,28 @@ impl Streams {
 
     /// Changes the heartbeat interval of a session's streams. Returns how many streams it examined.
     pub fn set_heartbeat(&self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, interval: Duration) -> usize {
-        let mut looked = 0;
+        let mut examined = 0;
         for (conn, stream) in self.streams.iter() {
-            looked += 1;
+            examined += 1;
             match stream.stage {
-                StreamStage::Reading(watched, _) | StreamStage::Live(watched, _)
-                    if watched == (Watched { owner, session }) =>
+                StreamStage::Reading(address, _) | StreamStage::Live(address, _)
+                    if address == (SessionAddress { owner, session }) =>
                 {
                     out.set_heartbeat(conn, interval);
                 }
                 _ => {}
             }
         }
-        looked
+        examined
     }
 
     /// Closes an ended session's live streams after their queued text.
     pub fn end(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef) {
-        let watched = Watched { owner, session };
-        self.settle(out, watched);
-        let Some(audience) = self.audiences.get_mut(&watched) else { return };
-        audience.is_over = true;
-        for member in audience.groups.iter().flat_map(RunGroup::members) {
+        let address = SessionAddress { owner, session };
+        self.settle(out, address);
+        let Some(local) = self.by_session.get_mut(&address) else { return };
+        local.is_over = true;
+        for member in local.groups.iter().flat_map(RunGroup::members) {
             out.end_event_stream(member.conn, b"");
         }
     }
@@ -224,26 +222,26 @@ impl Streams {
         session: SessionRef,
         from: LogPlace,
     ) {
-        let watched = Watched { owner, session };
-        self.settle(out, watched);
-        let Some(audience) = self.audiences.get_mut(&watched) else { return };
-        let groups = std::mem::take(&mut audience.groups);
+        let address = SessionAddress { owner, session };
+        self.settle(out, address);
+        let Some(local) = self.by_session.get_mut(&address) else { return };
+        let groups = std::mem::take(&mut local.groups);
         for conn in groups.iter().flat_map(RunGroup::members).map(|member| member.conn) {
-            self.take(sent, watched, conn);
+            self.note_drained(sent, address, conn);
             if let Some(stream) = self.streams.get_mut(conn) {
-                stream.stage = StreamStage::Reading(watched, Some(from));
+                stream.stage = StreamStage::Reading(address, Some(from));
                 out.notify_drained(conn);
             }
         }
     }
 
     /// Carries out an instruction for one stream, unless the stream has gone.
-    pub(crate) fn obey(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId, order: StreamOrder) {
+    pub(crate) fn apply_order(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId, order: StreamOrder) {
         let Some(&mut SessionStream { framing, stage }) = self.streams.get_mut(conn) else { return };
         match order {
             StreamOrder::Send(text) => {
-                let StreamStage::Live(watched, _) = stage else { return };
-                self.settle(out, watched);
+                let StreamStage::Live(address, _) = stage else { return };
+                self.settle(out, address);
                 let mut framed = Vec::with_capacity(text.len() + 16);
                 framing.encode(&mut framed, &text);
                 // The owner limits how much of this is queued (`owner/book/flow.rs`).
@@ -260,14 +258,14 @@ impl Streams {
 
     /// Moves this iteration's live text to the streams' write queues.
     pub fn settle_all(&mut self, out: &mut dyn Outbox) {
-        while let Some(watched) = self.fresh.pop() {
-            self.settle(out, watched);
+        while let Some(address) = self.fresh.pop() {
+            self.settle(out, address);
         }
     }
 
-    fn settle(&mut self, out: &mut dyn Outbox, watched: Watched) {
-        let Some(audience) = self.audiences.get_mut(&watched) else { return };
-        for group in audience.groups.iter_mut().filter(|group| !group.is_settled()) {
+    fn settle(&mut self, out: &mut dyn Outbox, address: SessionAddress) {
+        let Some(local) = self.by_session.get_mut(&address) else { return };
+        for group in local.groups.iter_mut().filter(|group| !group.is_settled()) {
             let settled = group.settle(out);
             group.recycle(settled.pieces);
             for behind in settled.behind {
@@ -279,54 +277,54 @@ impl Streams {
     /// Removes a stream, and notifies the owner if it was attached.
     pub fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {
         let Some(SessionStream { framing, stage }) = self.streams.remove(conn) else { return };
-        let watched = match stage {
-            StreamStage::Asking => {
-                self.asking -= 1;
+        let address = match stage {
+            StreamStage::Attaching => {
+                self.attaching -= 1;
                 return;
             }
-            StreamStage::Reading(watched, _) => watched,
-            StreamStage::Live(watched, place) => {
-                self.settle(out, watched);
-                self.leave_group(watched, framing, place);
-                self.take(sent, watched, conn);
-                watched
+            StreamStage::Reading(address, _) => address,
+            StreamStage::Live(address, place) => {
+                self.settle(out, address);
+                self.leave_group(address, framing, place);
+                self.note_drained(sent, address, conn);
+                address
             }
         };
-        sent.push_back((watched.owner, SessionMail::Detach { conn, session: watched.session }));
-        if let Some(audience) = self.audiences.get_mut(&watched) {
-            audience.streams -= 1;
-            if audience.streams == 0 {
-                self.audiences.remove(&watched);
+        sent.push_back((address.owner, SessionMail::Detach { conn, session: address.session }));
+        if let Some(local) = self.by_session.get_mut(&address) {
+            local.streams -= 1;
+            if local.streams == 0 {
+                self.by_session.remove(&address);
             }
         }
     }
 
-    fn leave_group(&mut self, watched: Watched, framing: StreamFraming, place: u32) {
-        let Some(audience) = self.audiences.get_mut(&watched) else { return };
-        let moved = audience.groups[index(framing)].leave(place);
+    fn leave_group(&mut self, address: SessionAddress, framing: StreamFraming, place: u32) {
+        let Some(local) = self.by_session.get_mut(&address) else { return };
+        let moved = local.groups[index(framing)].leave(place);
         if let Some(stream) = moved.and_then(|conn| self.streams.get_mut(conn)) {
-            stream.stage = StreamStage::Live(watched, place);
+            stream.stage = StreamStage::Live(address, place);
         }
     }
 
     /// Returns an attached stream's session and the core that owns it.
     pub(super) fn session_of(&self, conn: ConnId) -> Option<(CoreId, SessionRef)> {
         match self.streams.get(conn)?.stage {
-            StreamStage::Reading(watched, _) | StreamStage::Live(watched, _) => Some((watched.owner, watched.session)),
-            StreamStage::Asking => None,
+            StreamStage::Reading(address, _) | StreamStage::Live(address, _) => Some((address.owner, address.session)),
+            StreamStage::Attaching => None,
         }
     }
 
     /// Returns whether any stream waits to be attached.
     #[must_use]
     pub fn is_asking(&self) -> bool {
-        self.asking > 0
+        self.attaching > 0
     }
 
     /// Returns whether no stream or related state remains.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.streams.is_empty() && self.audiences.is_empty() && self.fresh.is_empty() && self.asking == 0
+        self.streams.is_empty() && self.by_session.is_empty() && self.fresh.is_empty() && self.attaching == 0
     }
 
     /// Closes all open streams without notifying their owners. Returns the streams that still wait to be attached.
@@ -335,7 +333,7 @@ impl Streams {
         let mut attaching = Vec::new();
         for (conn, stream) in std::mem::take(self).streams.iter() {
             match stream.stage {
-                StreamStage::Asking => attaching.push(conn),
+                StreamStage::Attaching => attaching.push(conn),
                 StreamStage::Reading(..) | StreamStage::Live(..) => out.end_event_stream(conn, SHUTTING_DOWN),
             }
         }
@@ -344,7 +342,7 @@ impl Streams {
 
     /// Closes a batch of streams with a `shutting-down` comment.
     pub fn say_goodbye(&mut self, out: &mut dyn Outbox) -> Work {
-        let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(GOODBYES_PER_TURN).collect();
+        let some: Vec<ConnId> = self.streams.iter().map(|(conn, _)| conn).take(CLOSED_PER_TURN).collect();
         for conn in some {
             out.end_event_stream(conn, SHUTTING_DOWN);
             self.streams.remove(conn);

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_has_it_at_a_time() {
+    fn claim_is_exclusive_until_dropped() {
         let claims = LetterClaims::default();
         let first = claims.claim("a".to_owned());
         assert!(first.is_some() && claims.claim("a".to_owned()).is_none() && claims.claim("b".to_owned()).is_some());

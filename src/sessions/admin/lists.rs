@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_has_the_first_of_all_parts_and_no_gap() {
+    fn merged_page_has_the_lowest_keys_without_gaps() {
         let all = || vec![part(&["a", "d"], false), part(&["b", "c"], false)];
         assert_eq!(merged(9, all()), ("a b c d".to_owned(), None));
         assert_eq!(merged(3, all()), ("a b c".to_owned(), Some("c".to_owned())));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_says_what_is_wanted() {
+    fn list_query_is_parsed_and_invalid_values_get_400() {
         let read =
             |query| ListAsk::read(AdminList::Pending, Target { path: "/", query }).map_err(|refused| refused.status);
         assert_eq!(read(""), Ok(ask(100)));

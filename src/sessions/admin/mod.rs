@@ -84,7 +84,7 @@ impl Gathering for Gathered {
 }
 
 #[derive(Debug)]
-enum AskedFor {
+enum LetterQueryPurpose {
     /// List them. A given total replaces the total of all tenants.
     List(Option<u64>),
     /// Count a tenant's, then respond with this page or else with the tenant's statistics.
@@ -108,15 +108,15 @@ pub struct Admin {
     store: StoreHandle,
     gatherings: Gatherings<Gathered>,
     /// Queries to the store by token, each with the tenant that its request is confined to.
-    asked: HashMap<u64, (ConnId, AskedFor, Option<String>)>,
+    queries: HashMap<u64, (ConnId, LetterQueryPurpose, Option<String>)>,
     tokens: u64,
     /// The connections that await a response.
     clients: HashSet<ConnId>,
     /// Dead letter deletions that have not been passed to the ledger yet.
-    settled: Vec<Edit>,
+    deletions: Vec<Edit>,
     claims: LetterClaims,
     /// Claims on the dead letters that are deleted in this iteration.
-    settling: Vec<LetterClaim>,
+    deletion_claims: Vec<LetterClaim>,
 }
 
 /// The lowest store query token of the admin API. Lower tokens belong to the owner.
@@ -132,12 +132,12 @@ impl Admin {
             cores,
             store,
             gatherings: Gatherings::default(),
-            asked: HashMap::new(),
+            queries: HashMap::new(),
             tokens: FIRST_TOKEN,
             clients: HashSet::new(),
-            settled: Vec::new(),
+            deletions: Vec::new(),
             claims: shared.letters.clone(),
-            settling: Vec::new(),
+            deletion_claims: Vec::new(),
         }
     }
 
@@ -154,7 +154,7 @@ impl Admin {
 
     /// Counts a tenant's dead letters. Then responds with a page of them, or with the tenant's statistics.
     pub(crate) fn count_for(&mut self, conn: ConnId, tenant: &str, page: Option<ListAsk>) {
-        self.ask(conn, AskedFor::Count(page), Question::DeadLetterCount(tenant.to_owned()), Some(tenant));
+        self.ask(conn, LetterQueryPurpose::Count(page), Question::DeadLetterCount(tenant.to_owned()), Some(tenant));
     }
 
     /// Counts the dead letters of one session, then responds with a page of them.
@@ -162,14 +162,14 @@ impl Admin {
         let ListAsk { tenant, after, limit, .. } = ask;
         let (session, after) = (session.to_owned(), after.unwrap_or_default());
         let page = SessionLetters { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        let token = self.register(conn, AskedFor::SessionCount(page.clone()), None);
+        let token = self.register(conn, LetterQueryPurpose::SessionCount(page.clone()), None);
         self.store.query(self.core, token, StoreQuery::SessionLetterCount(page));
     }
 
     fn page_dead_letters(&mut self, conn: ConnId, ask: ListAsk, total: Option<u64>) {
         let ListAsk { tenant, after, limit, .. } = ask;
         let question = Question::DeadLetters { tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        self.ask(conn, AskedFor::List(total), question, None);
+        self.ask(conn, LetterQueryPurpose::List(total), question, None);
     }
 
     /// Starts redriving a dead letter to its own session.
@@ -194,8 +194,8 @@ impl Admin {
         tenant: Option<&str>,
     ) -> Result<(), Response> {
         let why = match tenant {
-            Some(_) => AskedFor::Ownership(Some(to_all)),
-            None => AskedFor::Redrive { claim: self.claim(id)?, to_all },
+            Some(_) => LetterQueryPurpose::Ownership(Some(to_all)),
+            None => LetterQueryPurpose::Redrive { claim: self.claim(id)?, to_all },
         };
         self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
         Ok(())
@@ -211,7 +211,11 @@ impl Admin {
 
     /// Deletes a dead letter. If `tenant` is given, the dead letter must belong to it.
     pub(crate) fn drop_within(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) -> Result<(), Response> {
-        let why = if tenant.is_some() { AskedFor::Ownership(None) } else { AskedFor::Drop(self.claim(id)?) };
+        let why = if tenant.is_some() {
+            LetterQueryPurpose::Ownership(None)
+        } else {
+            LetterQueryPurpose::Drop(self.claim(id)?)
+        };
         self.ask(conn, why, Question::DeadLetter(id.to_owned()), tenant);
         Ok(())
     }
@@ -222,16 +226,16 @@ impl Admin {
             .ok_or_else(|| error::refusal(409, "another request is resending or deleting this dead letter"))
     }
 
-    fn ask(&mut self, conn: ConnId, why: AskedFor, question: Question, tenant: Option<&str>) {
+    fn ask(&mut self, conn: ConnId, why: LetterQueryPurpose, question: Question, tenant: Option<&str>) {
         let token = self.register(conn, why, tenant);
         self.store.ask(self.core, token, question);
     }
 
     /// Records why the store is queried. Returns the token for the query.
-    fn register(&mut self, conn: ConnId, why: AskedFor, tenant: Option<&str>) -> u64 {
+    fn register(&mut self, conn: ConnId, why: LetterQueryPurpose, tenant: Option<&str>) -> u64 {
         self.clients.insert(conn);
         self.tokens += 1;
-        self.asked.insert(self.tokens, (conn, why, tenant.map(str::to_owned)));
+        self.queries.insert(self.tokens, (conn, why, tenant.map(str::to_owned)));
         self.tokens
     }
 
@@ -241,7 +245,7 @@ impl Admin {
     }
 
     fn handle_found(&mut self, token: u64, found: Option<Found>) -> Option<(ConnId, Response)> {
-        let (conn, asked, tenant) = self.asked.remove(&token)?;
+        let (conn, asked, tenant) = self.queries.remove(&token)?;
         let (mut rows, more, count) = match found {
             Some(Found::DeadLetters { rows, more }) => (rows, more, 0),
             Some(Found::Count(count)) => (Vec::new(), false, count),
@@ -249,7 +253,7 @@ impl Admin {
         };
         rows.retain(|row| tenant.is_none() || row.tenant == tenant);
         match asked {
-            AskedFor::Ownership(redrive) => {
+            LetterQueryPurpose::Ownership(redrive) => {
                 let begun = match (rows.first(), redrive) {
                     (None, _) => Err(unknown()),
                     (Some(letter), Some(to_all)) => self.redrive_to(conn, &letter.id, to_all, None),
@@ -257,32 +261,32 @@ impl Admin {
                 };
                 begun.err().map(|refusal| (conn, refusal))
             }
-            AskedFor::Count(Some(page)) => {
+            LetterQueryPurpose::Count(Some(page)) => {
                 self.page_dead_letters(conn, page, Some(count));
                 None
             }
-            AskedFor::SessionCount(page) => {
-                let token = self.register(conn, AskedFor::List(Some(count)), None);
+            LetterQueryPurpose::SessionCount(page) => {
+                let token = self.register(conn, LetterQueryPurpose::List(Some(count)), None);
                 self.store.query(self.core, token, StoreQuery::SessionLetters(page));
                 None
             }
-            AskedFor::Count(None) => {
+            LetterQueryPurpose::Count(None) => {
                 let pending = ListAsk { of: AdminList::Pending, tenant, after: None, limit: 1 };
                 self.gatherings.push(conn, Gathered::Stats(Arc::new(pending), Vec::new(), count));
                 None
             }
-            AskedFor::List(total) => {
+            LetterQueryPurpose::List(total) => {
                 Some((conn, lists::dead_letters(total.unwrap_or(self.store.dead_letters()), &rows, more).response()))
             }
-            AskedFor::Redrive { claim, to_all } => {
+            LetterQueryPurpose::Redrive { claim, to_all } => {
                 let Some(letter) = rows.into_iter().next().map(Arc::new) else { return Some((conn, unknown())) };
                 let redrive = Gathered::Redrive { letter, claim, is_afresh: to_all, taken: 0, is_refused: false };
                 self.gatherings.push(conn, redrive);
                 None
             }
-            AskedFor::Drop(claim) => {
+            LetterQueryPurpose::Drop(claim) => {
                 let Some(letter) = rows.into_iter().next() else { return Some((conn, unknown())) };
-                self.settle(letter.id, claim);
+                self.delete_letter(letter.id, claim);
                 Some((conn, no_content()))
             }
         }
@@ -291,7 +295,7 @@ impl Admin {
     /// Releases this iteration's claims, and starts the next query of all cores if none is running. Must be called
     /// after the ledger's commit.
     pub fn go_on(&mut self, sent: &mut Outbound) {
-        self.settling.clear();
+        self.deletion_claims.clear();
         if let Some(ask) = self.gatherings.begin(self.cores) {
             self.send(sent, &ask);
         }
@@ -339,7 +343,7 @@ impl Admin {
                 Some((conn, error::refusal(409, why)))
             }
             NextAsk::Answer(conn, Gathered::Redrive { letter, claim, taken, .. }) => {
-                self.settle(letter.id.clone(), claim);
+                self.delete_letter(letter.id.clone(), claim);
                 let mut body = ObjectWriter::default();
                 body.string("id", &letter.id);
                 body.number("subscriptions", taken as u64);
@@ -348,14 +352,14 @@ impl Admin {
         }
     }
 
-    fn settle(&mut self, letter: String, claim: LetterClaim) {
-        self.settled.push(Edit::DropDeadLetter(letter));
-        self.settling.push(claim);
+    fn delete_letter(&mut self, letter: String, claim: LetterClaim) {
+        self.deletions.push(Edit::DropDeadLetter(letter));
+        self.deletion_claims.push(claim);
     }
 
     /// Takes the dead letter deletions. They must be committed in this iteration, after any redriven deliveries.
     pub fn settled(&mut self) -> impl Iterator<Item = Edit> + '_ {
-        self.settled.drain(..)
+        self.deletions.drain(..)
     }
 
     /// Returns the number of stored dead letters.
@@ -378,7 +382,7 @@ impl Admin {
     /// Returns whether no request is in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.asked.is_empty() && self.gatherings.is_empty()
+        self.queries.is_empty() && self.gatherings.is_empty()
     }
 
     /// Returns whether a cross-core query is ready to start.

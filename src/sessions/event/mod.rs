@@ -29,12 +29,12 @@ use splice::Splice;
 
 /// A byte range in an event's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Place {
+struct TextRange {
     start: u32,
     end: u32,
 }
 
-impl Place {
+impl TextRange {
     const fn value_of(member: &MemberSpan) -> Self {
         Self { start: member.value_start, end: member.value_end }
     }
@@ -92,8 +92,8 @@ pub struct SessionEvent {
     text: Box<str>,
     /// The length of the event itself, at the start of `text`.
     json_bytes: u32,
-    members: [Place; MEMBERS],
-    payload: Place,
+    members: [TextRange; MEMBERS],
+    payload: TextRange,
     splice: Splice,
     /// In Unix milliseconds.
     expires_at: Option<i64>,
@@ -110,7 +110,7 @@ impl SessionEvent {
     /// Returns the event as posted, or compacted if it had line breaks.
     #[must_use]
     pub fn json(&self) -> &str {
-        Place { start: 0, end: self.json_bytes }.of(&self.text)
+        TextRange { start: 0, end: self.json_bytes }.of(&self.text)
     }
 
     /// Returns an unescaped member, or `None` if it is absent or null.

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 
 use super::receipt::TrackingReceipt;
 use super::splice::Splice;
-use super::{EventMember, MEMBERS, Place, SessionEvent, TypeRule};
+use super::{EventMember, MEMBERS, SessionEvent, TextRange, TypeRule};
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::retry::RetryPolicy;
@@ -17,7 +17,7 @@ use crate::wire::rfc3339;
 /// The maximum length of `id` and `tenant_id`, in bytes.
 const ID_BYTES_MAX: usize = 256;
 /// The most characters of client input that an error message quotes.
-const SHOWN_MAX: usize = 64;
+const QUOTED_CHARS_MAX: usize = 64;
 /// The capacity that the member list keeps between events, so that one huge event does not pin memory.
 const KEPT_MEMBERS_MAX: usize = 1024;
 
@@ -210,8 +210,8 @@ struct Envelope<'a> {
     json: &'a str,
     /// Unescaped strings and the publisher's `delivery` members. They follow `json` in the event's text.
     more: String,
-    texts: [Place; MEMBERS],
-    payload: Place,
+    texts: [TextRange; MEMBERS],
+    payload: TextRange,
     /// The index of the member `delivery`.
     delivery: Option<usize>,
     has_credential: bool,
@@ -222,7 +222,7 @@ struct Envelope<'a> {
 
 impl<'a> Envelope<'a> {
     fn new(json: &'a str) -> Self {
-        let (texts, payload) = ([Place::default(); MEMBERS], Place::default());
+        let (texts, payload) = ([TextRange::default(); MEMBERS], TextRange::default());
         Self {
             json,
             more: String::new(),
@@ -237,11 +237,11 @@ impl<'a> Envelope<'a> {
 
     /// Locates the known members. Rejects repeated names, and string members of another type.
     fn find(&mut self, members: &[MemberSpan]) -> Result<(), SessionFault> {
-        let repeated = |name: &str| Err(invalid(format!("repeated member: {}", shown(name))));
+        let repeated = |name: &str| Err(invalid(format!("repeated member: {}", quote_input(name))));
         let mut seen = 0_u32;
         let mut others = HashSet::new();
         for (index, member) in members.iter().enumerate() {
-            let written = Place { start: member.name_start, end: member.name_end }.of(self.json);
+            let written = TextRange { start: member.name_start, end: member.name_end }.of(self.json);
             // A name with a lone surrogate cannot be unescaped, so it is compared as written.
             let name = if member.name_escaped { json::unescape(written).or(Err(written)) } else { Ok(written.into()) };
             let Some(known) = name.as_deref().ok().and_then(KnownMember::named) else {
@@ -257,7 +257,7 @@ impl<'a> Envelope<'a> {
             seen |= bit;
             match known {
                 KnownMember::Text(text) => self.texts[text as usize] = self.string(member, written)?,
-                KnownMember::Payload => self.payload = Place::value_of(member),
+                KnownMember::Payload => self.payload = TextRange::value_of(member),
                 KnownMember::Delivery => self.delivery = Some(index),
                 KnownMember::Authorization => self.has_credential = true,
             }
@@ -266,28 +266,28 @@ impl<'a> Envelope<'a> {
     }
 
     /// Returns the range of a string member's unescaped text. Null counts as absent.
-    fn string(&mut self, member: &MemberSpan, name: &str) -> Result<Place, SessionFault> {
+    fn string(&mut self, member: &MemberSpan, name: &str) -> Result<TextRange, SessionFault> {
         match member.kind {
-            Kind::Null => return Ok(Place::default()),
+            Kind::Null => return Ok(TextRange::default()),
             Kind::String => {}
             _ => return Err(invalid(format!("{name} must be a string"))),
         }
-        let written = Place { start: member.value_start + 1, end: member.value_end - 1 };
+        let written = TextRange { start: member.value_start + 1, end: member.value_end - 1 };
         if !member.value_escaped {
             return Ok(written);
         }
         let start = self.end();
         json::unescape_into(written.of(self.json), &mut self.more)
             .map_err(|_| invalid(format!("{name} must not hold invalid Unicode (a lone surrogate)")))?;
-        Ok(Place { start, end: self.end() })
+        Ok(TextRange { start, end: self.end() })
     }
 
     /// Returns a string member, or `""` if it is absent.
     fn text(&self, member: EventMember) -> &str {
-        let Place { start, end } = self.texts[member as usize];
+        let TextRange { start, end } = self.texts[member as usize];
         match start.checked_sub(self.json.len() as u32) {
-            Some(start) => Place { start, end: end - self.json.len() as u32 }.of(&self.more),
-            None => Place { start, end }.of(self.json),
+            Some(start) => TextRange { start, end: end - self.json.len() as u32 }.of(&self.more),
+            None => TextRange { start, end }.of(self.json),
         }
     }
 
@@ -317,7 +317,7 @@ impl<'a> Envelope<'a> {
     }
 
     fn expires_at(&self) -> Result<Option<i64>, SessionFault> {
-        if self.texts[EventMember::ExpiresAt as usize] == Place::default() {
+        if self.texts[EventMember::ExpiresAt as usize] == TextRange::default() {
             return Ok(None);
         }
         let time = rfc3339::unix_ms(self.text(EventMember::ExpiresAt));
@@ -332,7 +332,7 @@ impl<'a> Envelope<'a> {
             Some(posted) if posted.kind != Kind::Null => return Err(invalid("delivery must be an object")),
             _ => return Ok((splice, None)),
         };
-        let text = Place::value_of(posted).of(self.json);
+        let text = TextRange::value_of(posted).of(self.json);
         let (start, mut retry) = (self.end(), None);
         for member in (Value { kind: posted.kind, text, start: posted.value_start as usize }).members() {
             let value = Some(member.value).filter(|value| value.kind != Kind::Null);
@@ -355,7 +355,7 @@ impl<'a> Envelope<'a> {
                 }
             }
         }
-        Ok((splice.keeping(Place { start, end: self.end() }), retry.map(Box::new)))
+        Ok((splice.keeping(TextRange { start, end: self.end() }), retry.map(Box::new)))
     }
 
     fn end(&self) -> u32 {
@@ -376,7 +376,7 @@ impl<'a> Envelope<'a> {
         }
         let kind = self.text(EventMember::Type);
         if !types.admits(kind) {
-            let message = format!("unknown event type: {}", shown(kind));
+            let message = format!("unknown event type: {}", quote_input(kind));
             return Err(SessionFault::new(ErrorCode::InvalidEventType, message));
         }
         Ok(())
@@ -391,6 +391,6 @@ fn read_mode(mode: Value<'_>) -> Result<DeliveryMode, SessionFault> {
 }
 
 /// Escapes and shortens client input for an error message.
-fn shown(word: &str) -> String {
-    word.escape_debug().take(SHOWN_MAX).collect()
+fn quote_input(word: &str) -> String {
+    word.escape_debug().take(QUOTED_CHARS_MAX).collect()
 }

@@ -2,7 +2,7 @@
 //!
 //! The position is found once, during parsing. Each delivery then only copies a few slices.
 
-use super::Place;
+use super::TextRange;
 use crate::sessions::mode::DeliveryMode;
 use crate::wire::json::{self, Kind, MemberSpan};
 
@@ -26,33 +26,35 @@ pub(crate) struct AttemptStamp {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Splice {
     /// A null `delivery` and an adjacent comma, which are omitted.
-    dropped: Place,
+    dropped: TextRange,
     /// The value of the posted `delivery`, or else the empty range after the last member.
-    replaced: Place,
+    replaced: TextRange,
     /// The publisher's own `delivery` members, each preceded by a comma.
-    kept: Place,
+    kept: TextRange,
 }
 
 impl Splice {
     /// Locates the ranges. `end` is the offset of the closing brace, and `index` is that of `delivery` in `members`.
     pub(super) fn find(end: u32, members: &[MemberSpan], index: Option<usize>) -> Self {
-        let behind = Self { replaced: Place { start: end, end }, ..Self::default() };
+        let behind = Self { replaced: TextRange { start: end, end }, ..Self::default() };
         let Some((index, delivery)) = index.and_then(|index| Some((index, members.get(index)?))) else {
             return behind;
         };
         if delivery.kind != Kind::Null {
-            return Self { replaced: Place::value_of(delivery), ..Self::default() };
+            return Self { replaced: TextRange::value_of(delivery), ..Self::default() };
         }
         let before = index.checked_sub(1).and_then(|before| members.get(before));
         let dropped = match (before, members.get(index + 1)) {
-            (Some(before), _) => Place { start: before.value_end, end: delivery.value_end },
-            (None, next) => Place { start: delivery.name_start - 1, end: next.map_or(end, |next| next.name_start - 1) },
+            (Some(before), _) => TextRange { start: before.value_end, end: delivery.value_end },
+            (None, next) => {
+                TextRange { start: delivery.name_start - 1, end: next.map_or(end, |next| next.name_start - 1) }
+            }
         };
         Self { dropped, ..behind }
     }
 
     /// Sets the text that follows the relay's members.
-    pub(super) const fn keeping(self, kept: Place) -> Self {
+    pub(super) const fn keeping(self, kept: TextRange) -> Self {
         Self { kept, ..self }
     }
 
@@ -66,7 +68,7 @@ impl Splice {
         attempt: Option<AttemptStamp>,
     ) {
         let Self { dropped, replaced, kept } = *self;
-        let mut copy = |start, end| out.extend_from_slice(Place { start, end }.of(text).as_bytes());
+        let mut copy = |start, end| out.extend_from_slice(TextRange { start, end }.of(text).as_bytes());
         copy(0, dropped.start);
         copy(dropped.end, replaced.start);
         if replaced.start == replaced.end {
@@ -89,6 +91,6 @@ impl Splice {
         }
         out.extend_from_slice(kept.of(text).as_bytes());
         out.push(b'}');
-        out.extend_from_slice(Place { start: replaced.end, end: json_bytes }.of(text).as_bytes());
+        out.extend_from_slice(TextRange { start: replaced.end, end: json_bytes }.of(text).as_bytes());
     }
 }

@@ -68,14 +68,14 @@ fn every_member_is_read() {
 }
 
 #[test]
-fn what_is_absent_is_nothing() {
+fn absent_members_are_none() {
     let event = event(&event_with("payload", "null"));
     assert_eq!((event.member(EventMember::Target), event.expires_at(), event.retry()), (None, None, None));
     assert_eq!((event.payload().kind, event.payload().text), (Kind::Null, "null"), "a payload may be null");
 }
 
 #[test]
-fn what_is_no_json_refuses_the_body() {
+fn invalid_json_rejects_the_whole_body() {
     let good = event_with("payload", "1");
     let expected = [
         ([b"\xEF\xBB\xBF", good.as_bytes()].concat(), JsonFaultKind::ByteOrderMark),
@@ -130,7 +130,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
 }
 
 #[test]
-fn each_required_member_is_missed() {
+fn missing_required_member_is_named() {
     for (name, _) in REQUIRED {
         let missing = (ErrorCode::InvalidEnvelope, format!("missing required field: {name}"));
         let others: Vec<_> = REQUIRED.into_iter().filter(|(other, _)| *other != name).collect();
@@ -143,7 +143,7 @@ fn each_required_member_is_missed() {
 }
 
 #[test]
-fn members_are_told_apart_by_their_unescaped_names() {
+fn repeated_members_are_detected_after_unescaping() {
     let with = |more: &str| event_with("payload", &format!("1,{more}"));
     assert_eq!(event(&event_with("id", r#""e1","\u0074arget":"x""#)).member(EventMember::Target), Some("x"));
     for (more, name) in [
@@ -206,7 +206,7 @@ fn events_about_deliveries_and_sessions_are_never_tracked() {
 }
 
 #[test]
-fn the_relays_members_take_their_place() {
+fn delivery_members_are_inserted_or_replaced() {
     let stamped = r#""mode":"at_least_once","sequence":7,"cursor":"c\"7""#;
     for (posted, expected) in [
         (r#"{"a":1}"#, r#"{"a":1,"delivery":{NEW}}"#),
@@ -233,7 +233,7 @@ fn the_relays_members_take_their_place() {
 }
 
 #[test]
-fn a_pretty_printed_event_stands_on_one_line() {
+fn pretty_printed_event_is_compacted() {
     let pretty = " {\r\n  \"delivery\": {\n \"x y\": 1 }, \n".to_owned() + &object(&REQUIRED)[1..] + "\r\n";
     let expected = r#"{"delivery":{"x y":1},"#.to_owned() + &object(&REQUIRED)[1..];
     assert_eq!(event(&pretty).json(), expected);
@@ -241,7 +241,7 @@ fn a_pretty_printed_event_stands_on_one_line() {
 }
 
 #[test]
-fn slices_come_to_what_one_go_comes_to() {
+fn sliced_scan_equals_single_pass() {
     let seen = |event: Result<SessionEvent, LineFault>| event.map(|event| format!("{event:?}"));
     for line in [
         event_with("target", r#""\u00fc""#),
@@ -257,7 +257,7 @@ fn slices_come_to_what_one_go_comes_to() {
 }
 
 #[test]
-fn what_an_event_weighs_is_what_it_keeps() {
+fn weight_includes_unescaped_strings() {
     let plain = event(&event_with("target", r#""ab""#));
     let escaped = event(&event_with("target", r#""\u0061b""#));
     assert_eq!(plain.weight(), size_of::<SessionEvent>() + plain.json().len());
@@ -322,7 +322,7 @@ fn posted_delivery() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn delivered_is_what_was_posted_but_for_the_relays_members(
+    fn delivery_changes_only_the_relays_members(
         delivery in prop::option::of(posted_delivery()),
         other in value(3),
         at in 0_usize..=7,

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standard_types_are_sorted_and_have_the_form_of_all() {
+    fn standard_types_are_sorted_and_valid_as_open_types() {
         assert!(STANDARD.is_sorted_by(|one, next| one < next));
         for kind in STANDARD {
             assert!(TypeRule::Standard.admits(kind) && TypeRule::Open.admits(kind), "{kind}");

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_is_a_segment_and_at_the_end_any_number_of_them() {
+    fn star_matches_one_segment_or_all_trailing_ones() {
         for (pattern, covered, others) in [
             ("*", &["a", "a.b", "a.b.c"][..], &[][..]),
             ("a.b", &["a.b"], &["a", "a.c", "a.b.c", "b.a.b"]),
@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_within_a_segment_is_no_pattern_nor_is_an_empty_segment() {
+    fn partial_star_and_empty_segment_are_invalid() {
         for pattern in ["task.**", "**", "ta*k", "task*", "*task.a", "", ".", "task.", ".*", "a..b"] {
             assert!(!is_valid(pattern), "{pattern}");
         }

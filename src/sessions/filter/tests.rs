@@ -22,7 +22,7 @@ const EVENT: Subject<'_> = Subject {
 };
 
 #[test]
-fn all_members_must_match_and_of_each_any_value() {
+fn filter_needs_one_matching_value_per_member() {
     for (payload, matches) in [
         (r#"{"types":"task.created"}"#, true),
         (r#"{"types":["memory.*","task.*"]}"#, true),
@@ -81,7 +81,7 @@ fn index_of(payloads: &[&str]) -> FilterIndex<usize> {
 }
 
 #[test]
-fn the_most_selective_member_decides_who_is_looked_at() {
+fn candidates_depend_on_the_most_selective_member() {
     let index = index_of(&[
         r#"{"types":"*","task_id":"task_02"}"#,
         r#"{"types":"no","task_id":"task_01"}"#,
@@ -98,7 +98,7 @@ fn the_most_selective_member_decides_who_is_looked_at() {
 }
 
 #[test]
-fn a_subscription_that_leaves_takes_nobody_along() {
+fn removing_a_subscription_keeps_the_others() {
     let mut index = index_of(&[r#"{"types":["task.*","task.created"]}"#, r#"{"types":"task.*"}"#]);
     index.remove(&read(r#"{"types":["task.created","task.*"]}"#).unwrap(), 0);
     let mut found = Vec::new();
@@ -123,7 +123,7 @@ fn payloads() -> impl Strategy<Value = Json> {
 
 proptest! {
     #[test]
-    fn the_index_and_the_filters_find_what_a_walk_over_all_finds(
+    fn index_agrees_with_a_linear_search(
         payloads in prop::collection::vec(payloads(), 0..30),
         gone in prop::collection::vec(any::<bool>(), 30),
         kind in "([ab]\\.){0,3}[ab]",

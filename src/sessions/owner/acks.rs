@@ -13,7 +13,7 @@ use crate::sessions::pending::lease::AnswerTarget;
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 
 /// Scanning this many ledger entries costs as much as one delivery.
-const LOOKS_PER_DELIVERY: usize = 64;
+const ENTRIES_PER_DELIVERY: usize = 64;
 
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
 pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: AnswerTarget<'_>) {
@@ -21,7 +21,7 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
     let (event, settled) = (target.event_id, session.deliveries.settle(target));
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
-        desk.spent += desk.ledger.waiting() / LOOKS_PER_DELIVERY;
+        desk.spent += desk.ledger.waiting() / ENTRIES_PER_DELIVERY;
         for key in desk.ledger.settling(of, event) {
             rows::settled(session, key).for_each(|edit| desk.ledger.post(edit, None));
             desk.ledger.wait(LedgerEntry::SettledAgain(of, key));
@@ -106,7 +106,7 @@ pub fn untrack(desk: &mut Desk, of: SessionRef, key: PendingKey) -> bool {
 }
 
 /// Rolls back a nack, unless another attempt has begun since.
-pub fn take_back(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
+pub fn undo_nack(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey, before: Pending) {
     let now = desk.book.get(of).and_then(|session| session.deliveries.get(key));
     if now.is_some_and(|now| now.attempts() == before.attempts()) {
         restore(desk, at, of, key, before);

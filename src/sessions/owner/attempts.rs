@@ -13,7 +13,7 @@ use super::book::flow;
 use super::book::message::{BESIDE_THE_LOG, write_attempt};
 use super::book::session::{OpenSession, start_lease};
 use super::desk::Desk;
-use super::history::{self, LoggedEvent, Posted};
+use super::history::{self, LogRead, LoggedEvent};
 use super::routing::{self, cost, expired};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
@@ -29,7 +29,7 @@ pub const HELD_TIME: Duration = Duration::from_millis(100);
 const TIMERS_PER_DELIVERY: usize = 64;
 
 /// Handles a session's due deliveries, within the work limit `left`.
-pub fn make_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
+pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
     let mut timers = 0;
     while *left > 0
         && let Some(session) = desk.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
@@ -49,12 +49,12 @@ pub fn make_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize) {
         }
         *left -= 1;
         match history::read(desk, at, of, key.sequence) {
-            Posted::Coming => return,
-            Posted::Gone => history::forget(desk, of, key.sequence),
-            Posted::Here(logged) => {
+            LogRead::Loading => return,
+            LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
+            LogRead::Available(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
                 if !flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
-                    make(desk, at, of, &logged);
+                    retry_or_dead_letter(desk, at, of, &logged);
                 }
             }
         }
@@ -76,7 +76,7 @@ fn defer(session: &mut OpenSession, at: Moment, key: PendingKey) -> bool {
 }
 
 /// Retries or dead-letters the first due delivery, whose event is `logged`.
-fn make(desk: &mut Desk, at: Moment, of: SessionRef, logged: &LoggedEvent) {
+fn retry_or_dead_letter(desk: &mut Desk, at: Moment, of: SessionRef, logged: &LoggedEvent) {
     let Some(session) = desk.book.get_mut(of) else { return };
     match session.deliveries.take_due(at.now) {
         None => {}

@@ -17,7 +17,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// What a posted event asks the relay to do.
 #[derive(Debug)]
-pub enum EventAsk<'a> {
+pub enum ControlAction<'a> {
     /// An ordinary event, which is only delivered.
     Nothing,
     /// `session.heartbeat`, which only keeps the session alive.
@@ -39,7 +39,7 @@ pub enum EventAsk<'a> {
     Close,
 }
 
-impl<'a> EventAsk<'a> {
+impl<'a> ControlAction<'a> {
     /// Classifies an event.
     ///
     /// # Errors

@@ -35,26 +35,26 @@ pub struct LoggedEvent {
 
 /// The result of reading a logged event.
 #[derive(Debug)]
-pub enum Posted {
-    Here(Box<LoggedEvent>),
+pub enum LogRead {
+    Available(Box<LoggedEvent>),
     /// It is being read from the database.
-    Coming,
+    Loading,
     /// It is no longer retained.
-    Gone,
+    Missing,
 }
 
 /// The result of searching a session's log for an event id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum IdLookup {
     /// At this sequence.
     At(u64),
-    Nowhere,
+    NotFound,
     /// The database is being searched.
-    Coming,
+    Loading,
 }
 
 /// Reads the event with this sequence.
-pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Posted {
+pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
     let mut text = Vec::new();
     let note = desk.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
     let (mode, expires) = match note {
@@ -64,23 +64,23 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Poste
                 text.extend_from_slice(&row.posted);
                 (DeliveryMode::of(&row.mode).unwrap_or_default(), None)
             }
-            Ok(None) => return Posted::Gone,
-            Err(Coming) => return Posted::Coming,
+            Ok(None) => return LogRead::Missing,
+            Err(Loading) => return LogRead::Loading,
         },
     };
-    let Some(event) = desk.announcer.read_again(&text) else { return Posted::Gone };
+    let Some(event) = desk.announcer.read_again(&text) else { return LogRead::Missing };
     // The database stores no monotonic deadline, so it is computed again from the event.
     let expires_at: Option<Deadline> = expires.unwrap_or_else(|| expires_at(&event, at));
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
-    Posted::Here(Box::new(LoggedEvent { event, mode, is_expired }))
+    LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired }))
 }
 
 /// Returns an event from the cached query result, or starts a query.
-fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, Coming> {
+fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, Loading> {
     // A future sequence must not be cached as missing.
     let Some(session) = desk.book.get_mut(of).filter(|session| sequence < session.log.next()) else { return Ok(None) };
     if session.fetched.is_coming {
-        return Err(Coming);
+        return Err(Loading);
     }
     if session.reserved == 0 || session.fetched.sequences.contains(&sequence) {
         return Ok(session.fetched.rows.iter().find(|row| row.sequence == sequence).cloned());
@@ -89,12 +89,12 @@ fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventR
     let sequences = sequence..session.log.first().max(sequence + 1);
     let (session, bytes_max) = (session.incarnation, FETCHED_BYTES);
     desk.ledger.ask(Question::Events { session, sequences: sequences.clone(), bytes_max }, (of, sequences));
-    Err(Coming)
+    Err(Loading)
 }
 
 /// Returns the next sequence that may hold an event, after `sequence` has been read. A crash leaves a gap of billions.
 #[must_use]
-pub fn behind(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
+pub fn next_sequence(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
     let next = sequence + 1;
     let Some(session) = desk.book.get(of).filter(|session| next < session.log.first()) else { return next };
     let Fetched { sequences, rows, .. } = &session.fetched;
@@ -106,23 +106,23 @@ pub fn behind(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
 }
 
 /// Finds the oldest event with this id in a session's log.
-pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> Seen {
+pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> IdLookup {
     let alike: Vec<u64> = desk.book.with_id(of, id).collect();
-    let is_it = |posted| matches!(posted, Posted::Here(logged) if logged.event.id() == id);
+    let is_it = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
     let in_memory = alike.into_iter().find(|sequence| is_it(read(desk, at, of, *sequence)));
-    let Some(session) = desk.book.get_mut(of) else { return Seen::Nowhere };
+    let Some(session) = desk.book.get_mut(of) else { return IdLookup::NotFound };
     if session.oldest() == session.log.first() {
-        return in_memory.map_or(Seen::Nowhere, Seen::At);
+        return in_memory.map_or(IdLookup::NotFound, IdLookup::At);
     }
     // A match in the database is older, and so takes precedence.
     match &session.fetched.sought {
-        _ if session.fetched.is_coming => Seen::Coming,
-        Some((sought, found)) if sought == id => found.or(in_memory).map_or(Seen::Nowhere, Seen::At),
+        _ if session.fetched.is_coming => IdLookup::Loading,
+        Some((sought, found)) if sought == id => found.or(in_memory).map_or(IdLookup::NotFound, IdLookup::At),
         _ => {
             session.fetched = Fetched { is_coming: true, sought: Some((id.to_owned(), None)), ..Fetched::default() };
             let question = Question::SequenceOf { session: session.incarnation, event_id: id.to_owned() };
             desk.ledger.ask(question, (of, 0..0));
-            Seen::Coming
+            IdLookup::Loading
         }
     }
 }
@@ -152,7 +152,7 @@ pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -
 }
 
 /// Clears a failed query once its retry is due, so that the next read repeats it. Returns whether it did.
-pub fn ask_again(desk: &mut Desk, at: Moment, of: SessionRef) -> bool {
+pub fn retry_failed_read(desk: &mut Desk, at: Moment, of: SessionRef) -> bool {
     let Some(session) = desk.book.get_mut(of) else { return false };
     let is_time = session.fetched.again_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_time {
@@ -162,7 +162,7 @@ pub fn ask_again(desk: &mut Desk, at: Moment, of: SessionRef) -> bool {
 }
 
 /// Removes the pending deliveries of an event that is no longer retained.
-pub fn forget(desk: &mut Desk, of: SessionRef, sequence: u64) {
+pub fn drop_deliveries(desk: &mut Desk, of: SessionRef, sequence: u64) {
     let Some(session) = desk.book.get_mut(of) else { return };
     for key in session.deliveries.page(PendingKey { sequence, subscription: 0 }, sequence, usize::MAX) {
         session.deliveries.remove(key);
@@ -171,4 +171,4 @@ pub fn forget(desk: &mut Desk, of: SessionRef, sequence: u64) {
 }
 
 /// A query is in flight.
-struct Coming;
+struct Loading;

@@ -15,7 +15,7 @@ use crate::store::{Edit, EndedSessionRow};
 use super::book::session::{OpenSession, SessionStage};
 use super::book::{SessionEnd, dormant, flow};
 use super::desk::Desk;
-use super::history::{self, Posted};
+use super::history::{self, LogRead};
 use super::ledger::LedgerEntry;
 use super::ledger::rows::{self, SEQUENCES_RESERVED};
 use super::matching::SubscriptionRef;
@@ -206,12 +206,12 @@ impl SessionEnding {
             }
             *left -= 1;
             let posted = match history::read(desk, at, of, key.sequence) {
-                Posted::Coming => return false,
-                Posted::Here(logged) => {
+                LogRead::Loading => return false,
+                LogRead::Available(logged) => {
                     *left = left.saturating_sub(routing::cost(&logged.event) - 1);
                     logged.event.json().to_owned()
                 }
-                Posted::Gone => "null".to_owned(),
+                LogRead::Missing => "null".to_owned(),
             };
             let session = desk.book.get_mut(of);
             if let Some(pending) = session.and_then(|session| session.deliveries.remove(key)) {

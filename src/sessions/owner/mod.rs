@@ -61,7 +61,7 @@ pub use ledger::rows::SEQUENCES_RESERVED;
 
 /// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
 /// flushed early once it exceeds the core's session memory divided by this number.
-const FRESH_PART: usize = 8;
+const UNFLUSHED_DIVISOR: usize = 8;
 /// Events that replays examine per iteration.
 const REPLAYED_PER_TURN: usize = 1024;
 
@@ -85,9 +85,9 @@ pub struct SessionOwner {
     /// When `endings` is tried again, while dead letters cannot be written.
     held_until: Option<Deadline>,
     /// The number of `Stored` replies that other owners owe for the relay's own events.
-    unheard: usize,
+    awaited_replies: usize,
     /// Whether the last message is only partly handled.
-    is_within: bool,
+    is_mid_message: bool,
     /// Whether the process is shutting down, so that timers and replays no longer run.
     is_draining: bool,
 }
@@ -106,8 +106,8 @@ impl SessionOwner {
             timers: TimerBudget::default(),
             posting: None,
             held_until: None,
-            unheard: 0,
-            is_within: false,
+            awaited_replies: 0,
+            is_mid_message: false,
             is_draining: false,
         }
     }
@@ -140,11 +140,11 @@ impl SessionOwner {
             }
             SessionMail::Detach { conn, session } => self.detach(at, from, conn, session),
             SessionMail::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
-            SessionMail::Store(answer) => self.hear_store(at, sent, answer),
+            SessionMail::Store(answer) => self.on_store_answer(at, sent, answer),
             _ => debug_assert!(false, "mail for another role"),
         }
-        self.tell(at, sent);
-        self.is_within = rest.is_some() && self.fanout.is_none();
+        self.route_announcements(at, sent);
+        self.is_mid_message = rest.is_some() && self.fanout.is_none();
         rest
     }
 
@@ -168,7 +168,7 @@ impl SessionOwner {
 
     /// Records that another owner has handled one of the relay's own events.
     pub fn on_heard(&mut self) {
-        self.unheard -= 1;
+        self.awaited_replies -= 1;
     }
 
     /// Ends an iteration: runs due timers and replays, flushes live text, and commits the ledger.
@@ -178,19 +178,19 @@ impl SessionOwner {
         let is_held = !self.endings.is_empty() && !self.desk.ledger.admits() && !self.is_draining;
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
         if !is_held {
-            self.go_on_ending(at, sent, &mut left);
+            self.advance_endings(at, sent, &mut left);
         }
         let mut work = Work::Idle;
         if !self.is_draining {
-            self.pass_time(at, sent, left);
+            self.run_timers(at, sent, left);
             work = self.replay(at);
         }
         if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.desk)) {
             work = Work::Left;
         }
-        self.tell(at, sent);
-        let fresh_max = self.desk.shared.limits.session_bytes_max / self.desk.shared.owners.cores() / FRESH_PART;
-        if !self.is_within || self.desk.book.fresh_bytes() > fresh_max {
+        self.route_announcements(at, sent);
+        let fresh_max = self.desk.shared.limits.session_bytes_max / self.desk.shared.owners.cores() / UNFLUSHED_DIVISOR;
+        if !self.is_mid_message || self.desk.book.fresh_bytes() > fresh_max {
             self.desk.book.flush(sent);
         }
         self.timers.end_turn(!self.is_draining && self.desk.book.due(at.now).is_some());
@@ -199,8 +199,8 @@ impl SessionOwner {
     }
 
     /// Routes the relay's own queued events.
-    fn tell(&mut self, at: Moment, sent: &mut Outbound) {
-        self.unheard += routing::spread_told(&mut self.desk, at, sent);
+    fn route_announcements(&mut self, at: Moment, sent: &mut Outbound) {
+        self.awaited_replies += routing::spread_told(&mut self.desk, at, sent);
     }
 
     /// Attaches a stream, opening the session if necessary, and sends its first page.
@@ -223,7 +223,7 @@ impl SessionOwner {
         if let Some(interval) = heartbeat {
             lives::set_heartbeat(&mut self.desk, at, sent, session, interval);
         }
-        self.tell(at, sent);
+        self.route_announcements(at, sent);
         workers::attach(&mut self.desk, session, (core, conn), worker);
         let Some(open) = self.desk.book.get(session) else { return };
         let attached = Ok(Attached { session, heartbeat: open.heartbeat });
@@ -283,7 +283,7 @@ impl SessionOwner {
     }
 
     /// Continues the ending sessions and subscriptions, within the work limit `left`.
-    fn go_on_ending(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
+    fn advance_endings(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
         for _ in 0..self.endings.len() {
             let Some(mut ending) = self.endings.pop_front() else { break };
             if !ending.go_on(&mut self.desk, at, left) {
@@ -293,7 +293,7 @@ impl SessionOwner {
             // The session's final event.
             if let Some((session, last)) = ending.last() {
                 self.desk.announcer.say(session, last, true);
-                self.tell(at, sent);
+                self.route_announcements(at, sent);
                 lives::close(&mut self.desk, sent, session);
             }
             if let Some(asked) = ending.asked() {
@@ -303,15 +303,15 @@ impl SessionOwner {
     }
 
     /// Runs the due timers of sessions, within the work limit `left`.
-    fn pass_time(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
+    fn run_timers(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
         while left > 0
             && let Some(session) = self.desk.book.due(at.now)
         {
             left -= 1;
-            if history::ask_again(&mut self.desk, at, session) {
+            if history::retry_failed_read(&mut self.desk, at, session) {
                 self.resume(at, sent, session);
             }
-            attempts::make_due(&mut self.desk, at, session, &mut left);
+            attempts::handle_due(&mut self.desk, at, session, &mut left);
             dispatch::send_queued(&mut self.desk, at, session);
             routing::trim_history(&mut self.desk, at, session);
             timeouts::check(self, at, sent, session);
@@ -333,7 +333,7 @@ impl SessionOwner {
         if left == 0 { Work::Left } else { Work::Idle }
     }
 
-    fn hear_store(&mut self, at: Moment, sent: &mut Outbound, answer: StoreAnswer) {
+    fn on_store_answer(&mut self, at: Moment, sent: &mut Outbound, answer: StoreAnswer) {
         match answer {
             StoreAnswer::Committed { ticket } => {
                 for entry in self.desk.ledger.settle(ticket) {
@@ -346,7 +346,7 @@ impl SessionOwner {
                 let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
                 let (repeats, failed): (Vec<_>, Vec<_>) =
                     self.desk.ledger.settle(ticket).into_iter().partition(is_repeat);
-                failed.into_iter().rev().for_each(|entry| undo(&mut self.desk, at, sent, entry));
+                failed.into_iter().rev().for_each(|entry| roll_back(&mut self.desk, at, sent, entry));
                 repeats.into_iter().for_each(|entry| self.confirm(at, sent, entry));
             }
             StoreAnswer::Answered { token, found } => {
@@ -391,7 +391,7 @@ impl SessionOwner {
     /// Returns whether no commit, reply or ending is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.unheard == 0 && self.endings.is_empty() && self.desk.ledger.is_idle()
+        self.awaited_replies == 0 && self.endings.is_empty() && self.desk.ledger.is_idle()
     }
 
     #[cfg(test)]
@@ -416,7 +416,7 @@ impl SessionOwner {
 }
 
 /// Rolls back a ledger entry whose commit failed.
-fn undo(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
+fn roll_back(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
         LedgerEntry::Tracked(session, key) => {
             if !acks::untrack(desk, session, key) {
@@ -427,7 +427,7 @@ fn undo(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
         LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) => {}
         LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
         LedgerEntry::Redriven(letter) => admin_queries::put_back(desk, at, *letter),
-        LedgerEntry::Refused(session, key, before) => acks::take_back(desk, at, session, key, before),
+        LedgerEntry::Refused(session, key, before) => acks::undo_nack(desk, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => subscriptions::revoke(desk, at, session, number, &cause),
         LedgerEntry::Post { post, session, stored, mut failed } => {
             for (index, event) in stored {

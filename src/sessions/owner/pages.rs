@@ -18,7 +18,7 @@ use super::attempts::dispatch;
 use super::book::message::{BESIDE_THE_LOG, write_attempt, write_message};
 use super::book::session::{OpenSession, SessionStage, start_lease};
 use super::desk::Desk;
-use super::history::{self, LoggedEvent, Posted, Seen};
+use super::history::{self, IdLookup, LogRead, LoggedEvent};
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, EventMember, SessionEvent};
@@ -37,7 +37,7 @@ pub struct LogReader {
     conn: ConnId,
     place: LogPlace,
     /// The `Last-Event-ID` whose position has yet to be found.
-    seeks: Option<Box<[u8]>>,
+    resume_id: Option<Box<[u8]>>,
     /// The page so far.
     text: Vec<u8>,
 }
@@ -47,7 +47,7 @@ enum PageProgress {
     /// An event was written or skipped.
     On,
     /// The next event is being read from the database.
-    Coming,
+    Loading,
     /// The stream has caught up.
     Over,
 }
@@ -63,8 +63,8 @@ impl LogReader {
         last_event_id: Option<Box<[u8]>>,
     ) -> Self {
         let place = LogPlace::beginning(0);
-        let mut reader = Self { session, core, conn, place, seeks: last_event_id, text: Vec::new() };
-        if reader.seeks.is_none() {
+        let mut reader = Self { session, core, conn, place, resume_id: last_event_id, text: Vec::new() };
+        if reader.resume_id.is_none() {
             reader.find_place(desk, at);
         }
         reader
@@ -73,7 +73,7 @@ impl LogReader {
     /// Creates the reader for a stream that continues at `place`.
     #[must_use]
     pub const fn go_on(session: SessionRef, (core, conn): (CoreId, ConnId), place: LogPlace) -> Self {
-        Self { session, core, conn, place, seeks: None, text: Vec::new() }
+        Self { session, core, conn, place, resume_id: None, text: Vec::new() }
     }
 
     #[must_use]
@@ -88,7 +88,7 @@ impl LogReader {
 
     /// Builds the next page. Returns `None` during a database read, after which it must be called again.
     pub fn make_page(&mut self, desk: &mut Desk, at: Moment) -> Option<LogPage> {
-        if matches!(self.write_missed(desk, at), PageProgress::Coming) {
+        if matches!(self.write_missed(desk, at), PageProgress::Loading) {
             return None;
         }
         let mut examined = 0;
@@ -101,7 +101,7 @@ impl LogReader {
             match self.write_next(desk, at) {
                 PageProgress::On => {}
                 PageProgress::Over => break None,
-                PageProgress::Coming => return None,
+                PageProgress::Loading => return None,
             }
         };
         Some(LogPage { text: std::mem::take(&mut self.text), next })
@@ -116,12 +116,14 @@ impl LogReader {
             let is_trimmed = first > open.begins;
             self.place = LogPlace::beginning(first);
             if is_trimmed {
-                self.tell_exhausted(desk, at);
+                self.write_exhausted(desk, at);
                 self.write_ready(desk, at);
             }
             return;
         }
-        if let Some(Posted::Here(newest)) = (next > first).then(|| history::read(desk, at, self.session, next - 1)) {
+        if let Some(LogRead::Available(newest)) =
+            (next > first).then(|| history::read(desk, at, self.session, next - 1))
+        {
             // An id without data sets a browser's resume position but fires no event.
             let id = EventId { text: newest.event.id(), numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
@@ -131,11 +133,11 @@ impl LogReader {
     }
 
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
-    fn tell_exhausted(&mut self, desk: &mut Desk, at: Moment) {
+    fn write_exhausted(&mut self, desk: &mut Desk, at: Moment) {
         let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
         let oldest = match history::read(desk, at, self.session, first) {
-            Posted::Here(oldest) => format!("replay-exhausted {}", oldest.event.id()),
-            Posted::Coming | Posted::Gone => "replay-exhausted".to_owned(),
+            LogRead::Available(oldest) => format!("replay-exhausted {}", oldest.event.id()),
+            LogRead::Loading | LogRead::Missing => "replay-exhausted".to_owned(),
         };
         sse::encode_comment(&mut self.text, StreamFraming::UntilClose, oldest.as_bytes());
     }
@@ -151,13 +153,13 @@ impl LogReader {
     }
 
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains it.
-    fn find(&self, desk: &mut Desk, at: Moment, id: &str) -> Seen {
+    fn find(&self, desk: &mut Desk, at: Moment, id: &str) -> IdLookup {
         if let Some(open) = desk.book.get_mut(self.session)
             && let Some(sequence) = announce::cursor_in(id).and_then(|cursor| open.sequence_of(cursor))
             && let Some(viewer) = open.viewers.get_mut(self.conn())
         {
             viewer.skips_settled_below = open.log.next();
-            return Seen::At(sequence);
+            return IdLookup::At(sequence);
         }
         history::find(desk, at, self.session, id)
     }
@@ -174,7 +176,7 @@ impl LogReader {
             let pending = desk.book.get(self.session).and_then(|open| open.deliveries.get(key));
             if pending.is_some_and(|pending| pending.next_retry_at().is_none()) {
                 progress = self.write_pending(desk, at, key.sequence);
-                if matches!(progress, PageProgress::Coming) {
+                if matches!(progress, PageProgress::Loading) {
                     break;
                 }
             }
@@ -202,18 +204,18 @@ impl LogReader {
     }
 
     fn write_next(&mut self, desk: &mut Desk, at: Moment) -> PageProgress {
-        if let Some(id) = &self.seeks {
+        if let Some(id) = &self.resume_id {
             let seen = self.find(desk, at, std::str::from_utf8(id).unwrap_or_default());
-            if seen == Seen::Coming {
-                return PageProgress::Coming;
+            if seen == IdLookup::Loading {
+                return PageProgress::Loading;
             }
-            self.seeks = None;
+            self.resume_id = None;
             self.place = LogPlace::beginning(match seen {
-                Seen::At(sequence) => sequence + 1,
-                Seen::Nowhere | Seen::Coming => desk.book.get(self.session).map_or(0, OpenSession::oldest),
+                IdLookup::At(sequence) => sequence + 1,
+                IdLookup::NotFound | IdLookup::Loading => desk.book.get(self.session).map_or(0, OpenSession::oldest),
             });
-            if seen == Seen::Nowhere {
-                self.tell_exhausted(desk, at);
+            if seen == IdLookup::NotFound {
+                self.write_exhausted(desk, at);
             }
         }
         let Some(open) = desk.book.get(self.session) else { return PageProgress::Over };
@@ -235,10 +237,10 @@ impl LogReader {
     /// Writes a pending event that precedes the stream's position in the log.
     fn write_pending(&mut self, desk: &mut Desk, at: Moment, sequence: u64) -> PageProgress {
         let LoggedEvent { event, mode, .. } = match history::read(desk, at, self.session, sequence) {
-            Posted::Here(logged) => *logged,
-            Posted::Coming => return PageProgress::Coming,
-            Posted::Gone => {
-                history::forget(desk, self.session, sequence);
+            LogRead::Available(logged) => *logged,
+            LogRead::Loading => return PageProgress::Loading,
+            LogRead::Missing => {
+                history::drop_deliveries(desk, self.session, sequence);
                 return PageProgress::On;
             }
         };
@@ -259,13 +261,13 @@ impl LogReader {
         let first = desk.book.get(self.session).map_or(0, OpenSession::oldest);
         if sequence < first {
             // Trimmed while the stream was reading.
-            self.tell_exhausted(desk, at);
+            self.write_exhausted(desk, at);
             self.place.log_from = first;
             return PageProgress::On;
         }
         match history::read(desk, at, self.session, sequence) {
-            Posted::Coming => return PageProgress::Coming,
-            Posted::Here(logged) => {
+            LogRead::Loading => return PageProgress::Loading,
+            LogRead::Available(logged) => {
                 // A redriven event has an attempt even if it has expired.
                 let attempt = self.write_attempts(desk, at, sequence, &logged.event);
                 if attempt.is_some() || self.shows(desk, sequence, &logged) {
@@ -274,9 +276,9 @@ impl LogReader {
                     write_attempt(&mut self.text, &logged.event, true, &stamp, attempt);
                 }
             }
-            Posted::Gone => {}
+            LogRead::Missing => {}
         }
-        let next = history::behind(desk, self.session, sequence);
+        let next = history::next_sequence(desk, self.session, sequence);
         self.place = LogPlace { pending_from: next, log_from: next };
         PageProgress::On
     }

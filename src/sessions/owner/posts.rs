@@ -11,7 +11,7 @@ use crate::engine::service::CoreId;
 use super::attempts::workers;
 use super::book::session::OpenSession;
 use super::book::{SessionEnd, SessionStanding};
-use super::control::{self, EventAsk};
+use super::control::{self, ControlAction};
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::lives::{self, SessionEnding};
@@ -46,7 +46,7 @@ impl SessionOwner {
     ) -> Option<Box<PostPart>> {
         let post = PostRef { core: from, post: Some(part.post) };
         let found = find(&mut self.desk, at, &part);
-        self.tell(at, sent);
+        self.route_announcements(at, sent);
         match found {
             Ok(Some(session)) => {
                 self.posting = self.desk.book.get(session).map(|open| (session, open.tenant.clone()));
@@ -108,7 +108,7 @@ impl SessionOwner {
                     }
                 }
             }
-            self.tell(at, sent);
+            self.route_announcements(at, sent);
         }
         self.desk.book.review(of);
     }
@@ -144,56 +144,56 @@ impl SessionOwner {
                 "tenant_id: the event names a different tenant from the one that its session belongs to",
             ));
         }
-        let ask = EventAsk::of(event)?;
-        if matches!(ask, EventAsk::Close) {
+        let action = ControlAction::of(event)?;
+        if matches!(action, ControlAction::Close) {
             self.endings.push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Closed, Arc::clone(event)));
             return Ok(());
         }
-        let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: ask.is_logged(event) };
+        let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: action.is_logged(event) };
         if routing::deliver(desk, at, event, &origin) == Err(NotStored) {
             refuse(desk, at, of, event);
             return Err(not_stored());
         }
-        self.do_as_asked(at, sent, of, event, ask);
+        self.apply_control(at, sent, of, event, action);
         Ok(())
     }
 
     /// Carries out the request in an event that has been delivered.
-    fn do_as_asked(
+    fn apply_control(
         &mut self,
         at: Moment,
         sent: &mut Outbound,
         of: SessionRef,
         event: &Arc<SessionEvent>,
-        ask: EventAsk<'_>,
+        action: ControlAction<'_>,
     ) {
         let desk = &mut self.desk;
-        match ask {
-            EventAsk::Nothing | EventAsk::Heartbeat | EventAsk::Close | EventAsk::Open(None) => {}
-            EventAsk::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
-            EventAsk::Renew => acks::renew(desk, at, of, event),
-            EventAsk::Drain(worker) => workers::drain(desk, of, &worker),
-            EventAsk::Reject(about, nack) => acks::reject(desk, at, of, control::target(event, &about), &nack),
-            EventAsk::Subscribe => {
+        match action {
+            ControlAction::Nothing | ControlAction::Heartbeat | ControlAction::Close | ControlAction::Open(None) => {}
+            ControlAction::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
+            ControlAction::Renew => acks::renew(desk, at, of, event),
+            ControlAction::Drain(worker) => workers::drain(desk, of, &worker),
+            ControlAction::Reject(about, nack) => acks::reject(desk, at, of, control::target(event, &about), &nack),
+            ControlAction::Subscribe => {
                 if let Some(replay) = subscriptions::subscribe(desk, at, of, event) {
                     self.replays.retain(|earlier| earlier.target() != replay.target());
                     self.replays.push(replay);
                 }
             }
-            EventAsk::Cancel(id) => {
+            ControlAction::Cancel(id) => {
                 let named = desk.book.get(of).zip(id).and_then(|(session, id)| subscriptions::named(session, &id));
                 if let Some(number) = named {
                     let fault = SessionFault::new(ErrorCode::SessionClosed, "subscription cancelled");
                     self.endings.push_back(SessionEnding::of_subscriptions(desk, of, vec![number], &fault));
                 }
             }
-            EventAsk::Capabilities => {
+            ControlAction::Capabilities => {
                 if let Some(session) = desk.book.get(of) {
                     let payload = lives::capabilities(desk, session);
                     routing::tell(desk, at, of, "capabilities.declared", Some(event), &payload);
                 }
             }
-            EventAsk::Open(Some(heartbeat)) => lives::set_heartbeat(desk, at, sent, of, heartbeat),
+            ControlAction::Open(Some(heartbeat)) => lives::set_heartbeat(desk, at, sent, of, heartbeat),
         }
     }
 
@@ -290,7 +290,7 @@ fn opening(part: &PostPart) -> Option<(SessionName, Option<Duration>)> {
     let is_local = &*part.session.name == LOCAL;
     let opened = part.events.iter().find(|(_, event)| event.kind() == "session.opened").filter(|_| part.opens);
     let Some((_, opened)) = opened else { return is_local.then(|| (part.session.clone(), None)) };
-    let Ok(EventAsk::Open(heartbeat)) = EventAsk::of(opened) else { return None };
+    let Ok(ControlAction::Open(heartbeat)) = ControlAction::of(opened) else { return None };
     let named = opened.member(EventMember::TenantId);
     let tenant = match (&part.session.tenant, named) {
         (Some(tenant), Some(named)) if **tenant != *named => return None,

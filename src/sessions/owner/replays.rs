@@ -16,7 +16,7 @@ use super::attempts;
 use super::book::flow;
 use super::book::session::start_lease;
 use super::desk::Desk;
-use super::history::{self, LoggedEvent, Posted};
+use super::history::{self, LogRead, LoggedEvent};
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::matching::subject;
@@ -44,7 +44,7 @@ pub struct LogReplay {
     replayed: u64,
     last: u64,
     /// The cores whose streams have not written the last page.
-    untaken: CoreMask,
+    undrained: CoreMask,
     /// Whether the subscription has been confirmed to the client.
     is_confirmed: bool,
     /// The highest sequence that was no longer retained.
@@ -66,7 +66,7 @@ impl LogReplay {
     /// Creates a replay of the sequences between `after` and `end`, both exclusive.
     #[must_use]
     pub fn new(session: SessionRef, subscription: u32, cause: Arc<SessionEvent>, after: u64, end: u64) -> Self {
-        let (next, untaken) = (after + 1, CoreMask::NONE);
+        let (next, undrained) = (after + 1, CoreMask::NONE);
         Self {
             session,
             subscription,
@@ -76,7 +76,7 @@ impl LogReplay {
             end,
             replayed: 0,
             last: after,
-            untaken,
+            undrained,
             is_confirmed: false,
             gap: None,
         }
@@ -89,7 +89,7 @@ impl LogReplay {
     /// Records that the session's streams on `core` have emptied their write queues.
     pub fn on_taken(&mut self, session: SessionRef, core: CoreId) {
         if self.session == session {
-            self.untaken.remove(core);
+            self.undrained.remove(core);
         }
     }
 
@@ -106,11 +106,11 @@ impl LogReplay {
             return ReplayProgress::Over;
         }
         if !session.viewers.has_live() {
-            self.untaken = CoreMask::NONE;
+            self.undrained = CoreMask::NONE;
             return ReplayProgress::Waits;
         }
         let has_room = session.deliveries.len() < desk.shared.limits.session_pending_max.div_ceil(2);
-        if !self.is_confirmed || !self.untaken.is_empty() || !has_room {
+        if !self.is_confirmed || !self.undrained.is_empty() || !has_room {
             return ReplayProgress::Waits;
         }
         // Below the start of the log, the database may still have events that are pending.
@@ -125,11 +125,11 @@ impl LogReplay {
             return ReplayProgress::Waits;
         }
         let posted = history::read(desk, at, self.session, sequence);
-        let next = history::behind(desk, self.session, sequence);
+        let next = history::next_sequence(desk, self.session, sequence);
         let missing_from = match posted {
-            Posted::Coming => return ReplayProgress::Waits,
-            Posted::Gone => sequence,
-            Posted::Here(logged) => {
+            LogRead::Loading => return ReplayProgress::Waits,
+            LogRead::Missing => sequence,
+            LogRead::Available(logged) => {
                 if flow::pause_if_behind(&mut desk.book, self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
@@ -182,7 +182,7 @@ impl LogReplay {
             && desk.book.show_attempt(self.session, event, false, &stamp, attempt) >= desk.shared.limits.page_bytes()
             && let Some(session) = desk.book.get_mut(self.session)
         {
-            self.untaken = session.viewers.pace();
+            self.undrained = session.viewers.pace();
         }
         desk.book.review(self.session);
     }

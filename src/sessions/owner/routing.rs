@@ -52,9 +52,9 @@ pub fn deliver(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origi
         return Err(NotStored);
     }
     if is_tracked && admission::admit(desk, at, event, origin.session, &mut matched) {
-        spread(desk, at, event, &Origin { is_logged: false, ..origin.clone() }, &matched);
+        append_to_logs(desk, at, event, &Origin { is_logged: false, ..origin.clone() }, &matched);
     } else {
-        spread(desk, at, event, origin, &matched);
+        append_to_logs(desk, at, event, origin, &matched);
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ fn subscription_of(desk: &Desk, letter: &DeadLetterRow, event: &SessionEvent) ->
     Some(Matched { by: SubscriptionRef { session, number }, mode: known.mode })
 }
 
-fn spread(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origin, matched: &[Matched]) {
+fn append_to_logs(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Origin, matched: &[Matched]) {
     let own = origin.session.filter(|_| origin.is_logged);
     if let Some(own) = own.filter(|own| matched.iter().all(|matched| matched.by.session != *own)) {
         append(desk, at, own, event, &[], expires_at(event, at));
@@ -278,7 +278,7 @@ pub fn spread_told(desk: &mut Desk, at: Moment, sent: &mut Outbound) -> usize {
         let Some(tenant) = desk.book.get(session).map(|session| session.tenant.clone()) else { continue };
         let origin = Origin { session: Some(session), tenant, is_logged };
         let matched = desk.subscribers.matching(&desk.book, &event, &origin);
-        spread(desk, at, &event, &origin, &matched);
+        append_to_logs(desk, at, &event, &origin, &matched);
         asked += route(desk, sent, PostRef { core: desk.core, post: None }, &origin.tenant, &[(0, event)]);
     }
     asked

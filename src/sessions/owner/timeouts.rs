@@ -32,7 +32,7 @@ pub(super) fn check(owner: &mut SessionOwner, at: Moment, sent: &mut Outbound, o
         return owner.endings.push_back(SessionEnding::of_session(&mut owner.desk, at, of, SessionEnd::Left, last));
     }
     owner.desk.announcer.say(of, last, true);
-    owner.tell(at, sent);
+    owner.route_announcements(at, sent);
     owner.stalled.remove(&of);
     make_dormant(&mut owner.desk, at, of);
     while let Some(oldest) = dormant::excess(&owner.desk.book) {

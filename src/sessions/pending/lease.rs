@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::queue::{self, WorkerId};
 use super::retry::RetryPolicy;
-use super::{ALIKE_MAX, Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms};
+use super::{Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX};
 use crate::base::time::Now;
 
 /// The properties of an event that its lease depends on.
@@ -127,7 +127,7 @@ impl Deliveries {
     pub(crate) fn renew(&mut self, causation_id: Option<&str>, task_id: Option<&str>, now: Now) -> usize {
         let mut keys: Vec<_> = causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_of(id)).collect();
         if let Some(hash) = task_id.map(task_hash) {
-            let named = self.tasks.starting_at((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(ALIKE_MAX);
+            let named = self.tasks.starting_at((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(SAME_ID_MAX);
             keys.extend(named.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription }));
         }
         let mut examined = keys.len();
@@ -160,7 +160,7 @@ impl Deliveries {
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.
     fn restart_timeout(&mut self, key: PendingKey, now: Now) -> bool {
         self.extend_timeout(key);
-        let is_running = self.get(key).is_some_and(|entry| entry.is_under_way(now));
+        let is_running = self.get(key).is_some_and(|entry| entry.is_in_flight(now));
         if is_running {
             self.change(key, |entry| entry.fails_at = now.after(entry.policy().ack_timeout()));
         }

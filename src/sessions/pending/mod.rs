@@ -26,7 +26,7 @@ use retry::RetryPolicy;
 const NEVER: Deadline = Deadline(u64::MAX);
 
 /// The most pending deliveries that may share one event id. An ack examines all of them.
-const ALIKE_MAX: usize = 1024;
+const SAME_ID_MAX: usize = 1024;
 
 /// Identifies a delivery within its session. Keys sort in delivery order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -268,7 +268,7 @@ impl Pending {
         is_exhausted || self.nack().is_some_and(|nack| !nack.retryable)
     }
 
-    fn is_under_way(&self, now: Now) -> bool {
+    fn is_in_flight(&self, now: Now) -> bool {
         self.fails_at != NEVER && !self.fails_at.is_due(now)
     }
 
@@ -342,7 +342,7 @@ impl Deliveries {
         self.extend_timeout(key);
         let entry = self.get(key).filter(|entry| !entry.is_over(now))?;
         let again = entry.attempts > 0;
-        if !entry.is_under_way(now) {
+        if !entry.is_in_flight(now) {
             if entry.next_retry_at().is_some_and(|at| !at.is_due(now)) {
                 return None;
             }
@@ -383,7 +383,7 @@ impl Deliveries {
             self.extend_timeout(key);
         }
         let concerns = |entry: &Pending| {
-            !entry.is_over(now) && (!nack.retryable || entry.is_under_way(now) || entry.is_interrupted)
+            !entry.is_over(now) && (!nack.retryable || entry.is_in_flight(now) || entry.is_interrupted)
         };
         keys.retain(|&key| self.get(key).is_some_and(concerns));
         let before = keys.iter().filter_map(|&key| Some((key, self.get(key)?.clone()))).collect();
@@ -486,7 +486,7 @@ impl Deliveries {
     #[must_use]
     pub fn has_enough_of(&self, event_id: &str) -> bool {
         let hash = self.hash(event_id);
-        self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(ALIKE_MAX - 1).is_some()
+        self.ids.starting_at((hash, 0, 0)).take_while(move |(id, ())| id.0 == hash).nth(SAME_ID_MAX - 1).is_some()
     }
 
     /// Returns whether no delivery is pending.

@@ -190,7 +190,7 @@ pub(crate) fn configure(deliveries: &mut Deliveries, subscription: u32, options:
         let key = PendingKey { sequence, subscription };
         deliveries.extend_timeout(key);
         deliveries.change(key, |entry| {
-            entry.lease = if entry.is_under_way(now) { QueueLease::Held } else { QueueLease::Ended };
+            entry.lease = if entry.is_in_flight(now) { QueueLease::Held } else { QueueLease::Ended };
         });
     }
 }
@@ -269,7 +269,7 @@ pub(crate) fn release(deliveries: &mut Deliveries, worker: WorkerId, why: Depart
     let mut held: Vec<_> = held_by(deliveries, worker).into_iter().map(|(_, key)| key).collect();
     held.retain(|&key| {
         deliveries.extend_timeout(key);
-        deliveries.get(key).is_some_and(|entry| entry.is_under_way(now))
+        deliveries.get(key).is_some_and(|entry| entry.is_in_flight(now))
     });
     let has_failed = why == Departure::Failure;
     for (index, &key) in held.iter().enumerate() {

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_grow_up_to_their_bound() {
+    fn delays_grow_up_to_the_maximum() {
         assert_eq!(delays(RetryPolicy::default(), 7), [1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
         let slow = RetryPolicy { backoff_ms: 100, backoff_multiplier: 1.5, ..RetryPolicy::default() };
         assert_eq!(delays(slow, 5), [100, 150, 225, 338, 507], "rounded up, never early");
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_drawn_into_their_bounds_over_the_defaults() {
+    fn members_are_clamped_and_override_the_defaults() {
         let default = RetryPolicy::default();
         assert_eq!(read("{}"), Ok(default));
         assert_eq!(read(r#"{"max_attempts":null,"other":"x"}"#), Ok(default));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_no_policy() {
+    fn non_numeric_members_are_rejected() {
         for retry in [r#"{"max_attempts":"3"}"#, r#"{"backoff_ms":true}"#, "[]", "3", r#"{"ack_timeout_ms":{}}"#] {
             assert_eq!(read(retry), Err(NoPolicy), "{retry}");
         }

@@ -51,7 +51,7 @@ fn assert_bare(deliveries: &Deliveries) {
 }
 
 #[test]
-fn an_attempt_fails_backs_off_and_is_followed_until_the_last() {
+fn unanswered_attempts_back_off_then_become_a_dead_letter() {
     let mut deliveries = begun(entry("a"));
     assert_eq!(deliveries.next_at(), Some(Deadline(150)), "100 for the ack, 50 of back-off");
     assert_eq!(take(&mut deliveries, 149), None);
@@ -90,7 +90,7 @@ fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
 }
 
 #[test]
-fn a_nack_fails_the_attempt_under_way_and_no_other() {
+fn nack_fails_only_the_attempt_in_flight() {
     let mut deliveries = begun(entry("a"));
     assert_eq!(keys(&deliveries.reject("a", &nack(true), Now(30))), [key(1, 7)]);
     assert_eq!(deliveries.next_at(), Some(Deadline(80)), "the back-off runs from the nack");
@@ -148,7 +148,7 @@ fn without_a_stream_a_due_attempt_waits_uncounted() {
 }
 
 #[test]
-fn a_stream_that_attaches_gets_the_attempt_under_way_or_the_next() {
+fn new_stream_gets_the_current_attempt_or_the_next() {
     let mut deliveries = begun(entry("a"));
     let repeated = deliveries.begin_attempt(key(1, 7), Now(99), WALL + 99);
     assert_eq!(repeated, Some(Attempt { number: 1, again: true }));
@@ -161,7 +161,7 @@ fn a_stream_that_attaches_gets_the_attempt_under_way_or_the_next() {
 }
 
 #[test]
-fn an_ack_or_a_nack_that_was_not_stored_is_undone() {
+fn unstored_ack_or_nack_is_rolled_back() {
     let mut deliveries = begun(entry("a"));
     for (at, before) in deliveries.acknowledge("a") {
         deliveries.restore(at, before, Now(20));
@@ -177,7 +177,7 @@ fn an_ack_or_a_nack_that_was_not_stored_is_undone() {
 }
 
 #[test]
-fn after_a_restart_the_last_attempt_has_its_whole_time_again() {
+fn restart_gives_the_last_attempt_a_full_timeout() {
     let mut deliveries = Deliveries::default();
     deliveries.track(key(1, 0), entry("a").resumed(2, WALL, Now(10)));
     deliveries.track(key(2, 0), entry("b").resumed(0, 0, Now(10)));
@@ -188,7 +188,7 @@ fn after_a_restart_the_last_attempt_has_its_whole_time_again() {
 }
 
 #[test]
-fn what_is_due_comes_oldest_first() {
+fn due_deliveries_come_oldest_first() {
     let mut deliveries = Deliveries::default();
     for (sequence, begins) in [(1, 30), (2, 10), (3, 20), (4, 10)] {
         deliveries.track(key(sequence, 0), entry("a"));
@@ -215,7 +215,7 @@ fn pages_go_by_sequence_across_subscriptions() {
 }
 
 #[test]
-fn a_subscription_has_its_count_its_cursor_and_its_end() {
+fn subscription_count_and_cursor_follow_acks_and_removal() {
     let mut deliveries = Deliveries::default();
     for (at, previous) in [(key(3, 1), 0), (key(5, 1), 3), (key(8, 1), 5), (key(8, 2), 6)] {
         deliveries.track(at, Pending::new(&at.sequence.to_string(), policy(), None, previous));
@@ -234,14 +234,14 @@ fn a_subscription_has_its_count_its_cursor_and_its_end() {
 }
 
 #[test]
-fn an_id_used_over_and_over_has_enough_until_it_is_settled() {
+fn repeated_event_id_is_limited_until_acknowledged() {
     let mut deliveries = Deliveries::default();
-    for sequence in 1..=ALIKE_MAX as u64 {
+    for sequence in 1..=SAME_ID_MAX as u64 {
         assert!(!deliveries.has_enough_of("a"));
         deliveries.track(key(sequence, 0), entry("a"));
     }
     assert!(deliveries.has_enough_of("a") && !deliveries.has_enough_of("b"));
-    assert_eq!(deliveries.acknowledge("a").len(), ALIKE_MAX);
+    assert_eq!(deliveries.acknowledge("a").len(), SAME_ID_MAX);
     assert!(!deliveries.has_enough_of("a"));
     assert_bare(&deliveries);
 }
@@ -297,7 +297,7 @@ struct Modelled {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum State {
     Waits,
-    UnderWay { until: u64 },
+    InFlight { until: u64 },
     BackOff { until: u64 },
     Over(GivenUp),
 }
@@ -310,7 +310,7 @@ impl Modelled {
     }
 
     fn pass(&mut self, now: u64) {
-        if let State::UnderWay { until } = self.state
+        if let State::InFlight { until } = self.state
             && until <= now
         {
             self.fail(until, GivenUp::NoAck);
@@ -326,10 +326,10 @@ impl Modelled {
         match self.state {
             State::Over(_) => return None,
             State::BackOff { until } if now < until => return None,
-            State::UnderWay { .. } => {}
+            State::InFlight { .. } => {}
             State::Waits | State::BackOff { .. } => {
                 self.attempts += 1;
-                self.state = State::UnderWay { until: now + self.policy.ack_timeout_ms };
+                self.state = State::InFlight { until: now + self.policy.ack_timeout_ms };
             }
         }
         Some(Attempt { number: self.attempts, again })
@@ -341,7 +341,7 @@ impl Modelled {
         match self.state {
             State::Over(_) => return false,
             _ if !retryable => self.state = State::Over(GivenUp::Nacked),
-            State::UnderWay { .. } => self.fail(now, GivenUp::Nacked),
+            State::InFlight { .. } => self.fail(now, GivenUp::Nacked),
             State::Waits | State::BackOff { .. } => return false,
         }
         true
@@ -524,7 +524,7 @@ impl Pair {
 
 proptest! {
     #[test]
-    fn deliveries_go_as_the_model_says(steps in prop::collection::vec(steps(), 1..80)) {
+    fn deliveries_agree_with_the_model(steps in prop::collection::vec(steps(), 1..80)) {
         let mut pair = Pair::default();
         for step in steps {
             pair.step(step);

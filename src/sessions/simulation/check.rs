@@ -3,7 +3,7 @@
 use std::ops::Bound::Excluded;
 
 use super::listener::{Mark, Place};
-use super::model::{Fate, Sent, Subscription, number};
+use super::model::{PostOutcome, Sent, Subscription, number};
 use super::world::{Logged, World};
 
 impl World {
@@ -29,7 +29,7 @@ impl World {
                 let is_redriven = event.is_some_and(|event| self.redriven.contains(&event));
                 let is_promised = !is_redriven && sent.is_some_and(Sent::is_promised);
                 // An unconfirmed event may exist only in memory, so a restart or an eviction can lose it.
-                let is_in_memory = missed.heard >= self.began && self.is_roomy;
+                let is_in_memory = missed.heard >= self.began && self.has_large_logs;
                 let is_lost = !is_in_memory && !is_promised;
                 let is_timeout = sent.is_none() && ["session.closed", "session.error"].contains(&&*missed.kind);
                 let may = is_lost
@@ -77,11 +77,11 @@ impl World {
             let must = is_own || subscriptions().any(|one| self.must_get(one, sent));
             let may = is_own || subscriptions().any(|one| self.may_get(one, sent));
             let is_kept =
-                self.is_roomy || subscriptions().any(|one| one.mode == "replayable" && self.stands(one, sent));
+                self.has_large_logs || subscriptions().any(|one| one.mode == "replayable" && self.stands(one, sent));
             let is_there =
                 is_kept && sent.is_promised() && !sent.expires && sent.begun > self.began && !self.may_end(session);
             let least = usize::from(must && is_there && !sent.has_overflowed && !self.is_queued(session, sent.kind));
-            let most = usize::from(may && sent.fate != Fate::Rejected);
+            let most = usize::from(may && sent.outcome != PostOutcome::Rejected);
             let most = if self.redriven.contains(&event) { usize::MAX } else { most };
             assert!((least..=most).contains(&times), "{times} times in {session}: {event} {sent:?}");
         }
@@ -115,7 +115,7 @@ impl World {
     /// Returns whether the subscription was confirmed before the event was posted.
     fn stands(&self, subscription: &Subscription, sent: &Sent) -> bool {
         let request = &self.sent[subscription.request];
-        subscription.id.is_some() && request.fate == Fate::Taken && request.answered < sent.begun
+        subscription.id.is_some() && request.outcome == PostOutcome::Accepted && request.answered < sent.begun
     }
 
     /// Returns whether a crash lost edits that the store had not been able to write.
@@ -126,7 +126,9 @@ impl World {
     /// Returns whether the subscription matches the event and may have existed when it arrived.
     fn may_get(&self, subscription: &Subscription, sent: &Sent) -> bool {
         let request = &self.sent[subscription.request];
-        let is_end = |end: &Sent| end.fate == Fate::Taken && request.answered < end.begun && end.answered < sent.begun;
+        let is_end = |end: &Sent| {
+            end.outcome == PostOutcome::Accepted && request.answered < end.begun && end.answered < sent.begun
+        };
         let is_over = subscription.cancelled.is_some_and(|event| is_end(&self.sent[event])) && !self.is_lost();
         request.begun <= sent.answered && !is_over && self.is_for(subscription, sent)
     }

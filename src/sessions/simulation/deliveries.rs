@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::model::{Fate, Reply, Sent, Subscription, is_overflow, number};
+use super::model::{PostOutcome, Reply, Sent, Subscription, is_overflow, number};
 use super::world::{WALL_MS, World};
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::store::{DeadLetterRow, Edit, PendingRow, PolicyRow};
@@ -49,7 +49,7 @@ impl Attempts {
 impl World {
     /// Returns whether tracked subscriptions outlast every timeout of this run.
     fn subscriptions_last(&self) -> bool {
-        !self.is_fleeting || !self.limits.subscription_expiry.is_zero()
+        !self.has_short_timeouts || !self.limits.subscription_expiry.is_zero()
     }
 
     /// Checks that every accepted event that matches a tracked subscription is stored as pending, acknowledged or dead.
@@ -62,10 +62,11 @@ impl World {
         for subscription in self.subscriptions.iter().filter(|one| one.is_tracked() && self.subscriptions_last()) {
             let Some(id) = &subscription.id else { continue };
             for (event, sent) in self.sent.iter().enumerate().filter(|(event, _)| !self.redriven.contains(event)) {
-                let must = sent.fate == Fate::Taken && sent.is_trackable() && self.must_get(subscription, sent);
+                let must =
+                    sent.outcome == PostOutcome::Accepted && sent.is_trackable() && self.must_get(subscription, sent);
                 let is_missing = must && !stored.contains(&format!("{id} e{event}"));
-                let is_lost =
-                    is_missing && self.acks(subscription.session, event).all(|ack| ack.fate == Fate::Rejected);
+                let is_lost = is_missing
+                    && self.acks(subscription.session, event).all(|ack| ack.outcome == PostOutcome::Rejected);
                 assert!(!is_lost, "lost: {event} {sent:?} for {subscription:?}");
             }
         }
@@ -87,7 +88,7 @@ impl World {
                 assert!(letters.len() <= 1 || self.redriven.contains(&event), "{letters:?}");
                 let made = letters.first().map(|letter| letter.created_at_ms - WALL_MS);
                 let may_return = self.may_return(subscription);
-                if sent.fate == Fate::Failed && self.has_one_core() && !may_return && !sent.has_overflowed {
+                if sent.outcome == PostOutcome::Failed && self.has_one_core() && !may_return && !sent.has_overflowed {
                     assert!(
                         made.is_none_or(|made| made <= sent.answered),
                         "what is not pending is given up: {event} {sent:?} {letters:?}"
@@ -98,16 +99,20 @@ impl World {
                 let is_unrelated =
                     may_return || self.redriven.contains(&event) || letters.iter().any(|one| is_overflow(one));
                 if let (Some(made), Some(acked), false) = (made, self.settled(subscription, event), is_unrelated) {
-                    assert!(made <= acked, "a second outcome at {made} of {event} {sent:?}: {:?}", self.said(event));
+                    assert!(
+                        made <= acked,
+                        "a second outcome at {made} of {event} {sent:?}: {:?}",
+                        self.replies_to(event)
+                    );
                 }
-                let must = sent.fate == Fate::Taken
+                let must = sent.outcome == PostOutcome::Accepted
                     && self.subscriptions_last()
                     && self.must_get(subscription, sent)
                     && !self.may_be_acknowledged(subscription, event);
                 assert!(
                     !must || made.or(acked).is_some(),
                     "no outcome: {event} {sent:?} for {subscription:?}: {:?}",
-                    self.said(event)
+                    self.replies_to(event)
                 );
             }
         }
@@ -125,13 +130,14 @@ impl World {
         }
         for event in dropped {
             let mut acks = (0..self.sessions.len()).flat_map(|session| self.acks(session, event));
-            let has_outcome = acks.any(|ack| ack.fate != Fate::Rejected) || held.values().any(|held| *held == event);
+            let has_outcome =
+                acks.any(|ack| ack.outcome != PostOutcome::Rejected) || held.values().any(|held| *held == event);
             assert!(has_outcome || self.is_lost(), "a dead letter is gone, and nothing came of it: {event}");
         }
     }
 
     /// Returns the acks and nacks that were posted for an event.
-    fn said(&self, event: usize) -> Vec<&Sent> {
+    fn replies_to(&self, event: usize) -> Vec<&Sent> {
         let replies = self.replies.iter().filter(|reply| number(&reply.event) == Some(event));
         replies.filter_map(|reply| reply.sent).map(|sent| &self.sent[sent]).collect()
     }
@@ -158,12 +164,14 @@ impl World {
     /// failed to store it.
     fn may_be_acknowledged(&self, subscription: &Subscription, event: usize) -> bool {
         let mut acks = self.acks(subscription.session, event);
-        acks.any(|ack| ack.fate == Fate::Unknown || (ack.fate == Fate::Failed && !self.has_one_core()))
+        acks.any(|ack| {
+            ack.outcome == PostOutcome::Unknown || (ack.outcome == PostOutcome::Failed && !self.has_one_core())
+        })
     }
 
     /// Returns when an ack of the event was first confirmed in the subscription's session.
     fn acknowledged(&self, subscription: &Subscription, event: usize) -> Option<u64> {
-        let taken = self.acks(subscription.session, event).filter(|ack| ack.fate == Fate::Taken);
+        let taken = self.acks(subscription.session, event).filter(|ack| ack.outcome == PostOutcome::Accepted);
         taken.map(|ack| ack.answered).min()
     }
 
@@ -175,7 +183,7 @@ impl World {
                 && (reply.is_exact || !self.may_be_unsent(subscription, event))
         };
         let acks = self.replies.iter().filter(is_binding).filter_map(|reply| reply.sent).map(|sent| &self.sent[sent]);
-        acks.filter(|ack| ack.fate == Fate::Taken).map(|ack| ack.answered).min()
+        acks.filter(|ack| ack.outcome == PostOutcome::Accepted).map(|ack| ack.answered).min()
     }
 
     /// Returns whether a client may have an event that this subscription's queue still holds back.
@@ -224,7 +232,7 @@ impl World {
                 assert!(
                     acked.is_none_or(|acked| *last <= WALL_MS + acked),
                     "{key:?} of {event} is sent at {last}: {:?}",
-                    self.said(*event)
+                    self.replies_to(*event)
                 );
             }
             assert!(begun.len() <= policy.max_attempts as usize, "{key:?} of {event}: {begun:?}");

@@ -14,7 +14,7 @@ pub(super) struct Place {
 
 /// A received SSE message.
 #[derive(Debug, Clone)]
-pub(super) struct Told {
+pub(super) struct SseMessage {
     pub(super) id: String,
     pub(super) kind: String,
     pub(super) data: String,
@@ -50,7 +50,7 @@ impl Listener {
         Self { at, session, last_id, marks, tasks: VecDeque::new(), rest: Vec::new(), text: String::new() }
     }
 
-    pub(super) fn hear(&mut self, bytes: &[u8]) -> Vec<Told> {
+    pub(super) fn collect(&mut self, bytes: &[u8]) -> Vec<SseMessage> {
         self.rest.extend_from_slice(bytes);
         while let Some(len) = chunk_len(&self.rest).filter(|len| *len <= self.rest.len()) {
             let chunk: Vec<u8> = self.rest.drain(..len).collect();
@@ -62,7 +62,7 @@ impl Listener {
         text.split_terminator("\n\n").filter_map(|message| self.read(message)).collect()
     }
 
-    fn read(&mut self, message: &str) -> Option<Told> {
+    fn read(&mut self, message: &str) -> Option<SseMessage> {
         if let Some(comment) = message.strip_prefix(": ") {
             if comment.starts_with("replay-exhausted") {
                 self.marks.push(Mark::Exhausted);
@@ -90,7 +90,7 @@ impl Listener {
         assert!(id.is_none_or(|id| id == named), "{message}");
         let kind = field("event: ").unwrap().to_owned();
         self.tasks.extend(kind.starts_with("task.").then(|| named.to_owned()));
-        Some(Told { id: named.to_owned(), kind, data: data.to_owned(), place })
+        Some(SseMessage { id: named.to_owned(), kind, data: data.to_owned(), place })
     }
 }
 

@@ -73,7 +73,7 @@ fn run_seeds(seeds: u64, run: fn(&mut World)) {
 }
 
 #[test]
-fn another_process_goes_on_where_one_has_ended() {
+fn guarantees_hold_across_restarts() {
     run_seeds(SEEDS, |world| {
         for _ in 0..3 {
             (0..STEPS / 4).for_each(|_| world.step());
@@ -87,7 +87,7 @@ fn another_process_goes_on_where_one_has_ended() {
 }
 
 #[test]
-fn programs_are_told_what_the_contract_promises() {
+fn guarantees_hold_for_random_clients() {
     run_seeds(SEEDS, |world| {
         (0..STEPS).for_each(|_| world.step());
         world.settle();
@@ -110,7 +110,7 @@ fn long_tasks_deploys_restarts_and_retrying_producers_run_every_task_once() {
 }
 
 #[test]
-fn a_poison_task_dies_alone() {
+fn only_the_poison_task_becomes_a_dead_letter() {
     run_seeds(SEEDS / 8, |world| world.run_fleet(true));
 }
 

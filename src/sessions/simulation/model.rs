@@ -7,11 +7,11 @@ use crate::store::DeadLetterRow;
 
 /// The outcome of a posted event, as its client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum PostOutcome {
     /// No response has arrived.
     Unknown,
     /// It was accepted, and stored if necessary.
-    Taken,
+    Accepted,
     Rejected,
     /// It was refused because the tracked subscriptions were full. Others may have received it.
     Full,
@@ -25,7 +25,7 @@ pub(super) struct Sent {
     pub(super) kind: &'static str,
     pub(super) begun: u64,
     pub(super) answered: u64,
-    pub(super) fate: Fate,
+    pub(super) outcome: PostOutcome,
     /// Whether it has `expires_at`.
     pub(super) expires: bool,
     /// Whether the response named a full subscription, which got a dead letter instead.
@@ -40,7 +40,7 @@ impl Sent {
     /// Returns whether the response guarantees that the event is logged. A subscription request is confirmed on the
     /// stream instead, and `session.closed` is routed only after the session has ended.
     pub(super) fn is_promised(&self) -> bool {
-        self.fate == Fate::Taken && !["subscription.requested", "session.closed"].contains(&self.kind)
+        self.outcome == PostOutcome::Accepted && !["subscription.requested", "session.closed"].contains(&self.kind)
     }
 
     /// Returns whether it is an application event rather than a control event.
@@ -50,14 +50,14 @@ impl Sent {
 }
 
 #[derive(Debug)]
-pub(super) struct Named {
+pub(super) struct SimulatedSession {
     pub(super) name: String,
     pub(super) tenant: Option<&'static str>,
     /// The event that closed it.
     pub(super) closed: Option<usize>,
 }
 
-impl Named {
+impl SimulatedSession {
     pub(super) fn new(name: String, tenant: Option<&'static str>) -> Self {
         Self { name, tenant, closed: None }
     }

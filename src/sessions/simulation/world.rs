@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use super::begin;
 use super::listener::{Listener, Place};
-use super::model::{Named, Reply, Sent, Subscription};
+use super::model::{Reply, Sent, SimulatedSession, Subscription};
 use crate::engine::service::Admits;
 use crate::limits::Limits;
 use crate::protocol::simulation::machine::{At, Machine};
@@ -53,15 +53,15 @@ pub(super) struct World {
     /// Each session has exactly one stream, which is never slow, so every due attempt is sent.
     pub(super) is_steady: bool,
     /// Logs are never trimmed.
-    pub(super) is_roomy: bool,
+    pub(super) has_large_logs: bool,
     /// The grace period and idle timeout are short.
-    pub(super) is_fleeting: bool,
+    pub(super) has_short_timeouts: bool,
     pub(super) limits: Limits,
     /// Milliseconds since the run began.
     pub(super) clock: u64,
     /// When the current process started.
     pub(super) began: u64,
-    pub(super) sessions: Vec<Named>,
+    pub(super) sessions: Vec<SimulatedSession>,
     pub(super) sent: Vec<Sent>,
     pub(super) subscriptions: Vec<Subscription>,
     pub(super) listeners: Vec<Listener>,
@@ -80,22 +80,22 @@ impl World {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random(seed);
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
-        let (is_roomy, is_fleeting) = (random.chance(2, 3), random.chance(1, 4));
-        let is_steady = !is_fleeting && random.chance(1, 4);
-        let limits = limits(&mut random, is_roomy, is_fleeting);
+        let (has_large_logs, has_short_timeouts) = (random.chance(2, 3), random.chance(1, 4));
+        let is_steady = !has_short_timeouts && random.chance(1, 4);
+        let limits = limits(&mut random, has_large_logs, has_short_timeouts);
         let store = SteppedStore::new();
         let nothing = Recovered { sessions: Vec::new(), subscriptions: Vec::new() };
         let keys = (random.next(), random.next());
         let machine = begin(keys, cores, &limits, &store, nothing, at(0));
         let named = [("s0", Some("a")), ("s1", Some("a")), ("s2", Some("b")), ("s3", None), ("local", None)];
-        let sessions = named.map(|(name, tenant)| Named::new(name.to_owned(), tenant));
+        let sessions = named.map(|(name, tenant)| SimulatedSession::new(name.to_owned(), tenant));
         let mut world = Self {
             machine,
             random,
             store,
             is_steady,
-            is_roomy,
-            is_fleeting,
+            has_large_logs,
+            has_short_timeouts,
             limits,
             clock: 0,
             began: 0,
@@ -134,13 +134,13 @@ impl World {
             18 => self.clock += self.random.below(400),
             19 if self.random.chance(1, 6) => self.renew(),
             20 if self.random.chance(1, 6) => self.redrive(),
-            21 if self.is_fleeting && self.random.chance(1, 4) => self.stay_away(),
+            21 if self.has_short_timeouts && self.random.chance(1, 4) => self.stay_away(),
             _ => {
                 let core = self.random.index(self.machine.cores.len());
                 self.turn(core);
             }
         }
-        self.hear();
+        self.collect();
     }
 
     fn turn(&mut self, core: usize) {
@@ -159,7 +159,7 @@ impl World {
     }
 
     /// Advances the run's clock past that of every core.
-    fn look_at_clock(&mut self) {
+    fn sync_clock(&mut self) {
         let latest = self.machine.cores.iter().map(|core| core.out.now.0).max().unwrap();
         self.clock = self.clock.max(self.began + latest) + 1;
     }
@@ -187,7 +187,7 @@ impl World {
 
     /// Returns whether a session may have been closed or timed out.
     pub(super) fn may_end(&self, session: usize) -> bool {
-        self.is_fleeting || self.sessions[session].closed.is_some()
+        self.has_short_timeouts || self.sessions[session].closed.is_some()
     }
 
     fn open_sessions(&self) -> Vec<usize> {
@@ -204,7 +204,7 @@ impl World {
         self.close(session);
         if !self.sessions[session].is_local() {
             let (name, tenant) = (format!("s{}", self.sessions.len()), self.sessions[session].tenant);
-            self.sessions.push(Named::new(name, tenant));
+            self.sessions.push(SimulatedSession::new(name, tenant));
             self.logs.push(BTreeMap::new());
         }
     }
@@ -236,15 +236,15 @@ impl World {
 }
 
 /// Draws small limits and short timeouts.
-fn limits(random: &mut Random, is_roomy: bool, is_fleeting: bool) -> Limits {
+fn limits(random: &mut Random, has_large_logs: bool, has_short_timeouts: bool) -> Limits {
     Limits {
         write_queue_bytes_max: 2_000 + random.index(20_000),
         session_pending_max: if random.chance(1, 4) { 2 + random.index(10) } else { 100_000 },
-        session_bytes_max: if is_roomy || random.chance(1, 2) { 256 << 20 } else { 400 << 10 },
-        session_grace_time: Duration::from_millis(if is_fleeting { 300 } else { 30_000 }),
-        session_idle_time: Duration::from_millis(if is_fleeting { 600 } else { 300_000 }),
+        session_bytes_max: if has_large_logs || random.chance(1, 2) { 256 << 20 } else { 400 << 10 },
+        session_grace_time: Duration::from_millis(if has_short_timeouts { 300 } else { 30_000 }),
+        session_idle_time: Duration::from_millis(if has_short_timeouts { 600 } else { 300_000 }),
         subscription_expiry: if random.chance(1, 4) { Duration::ZERO } else { Limits::default().subscription_expiry },
-        buffer_events_max: if is_roomy { 10_000 } else { 2 + random.index(30) },
+        buffer_events_max: if has_large_logs { 10_000 } else { 2 + random.index(30) },
         ..Limits::default()
     }
 }

@@ -6,7 +6,7 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::owner::book::flow;
 use crate::sessions::owner::book::session::OpenSession;
 use crate::sessions::owner::desk::Desk;
-use crate::sessions::owner::history::{self, Posted};
+use crate::sessions::owner::history::{self, LogRead};
 use crate::sessions::owner::matching::subject;
 use crate::sessions::owner::routing::cost;
 use crate::sessions::pending::queue;
@@ -27,9 +27,9 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
             continue;
         }
         match history::read(desk, at, of, key.sequence) {
-            Posted::Coming => return,
-            Posted::Gone => history::forget(desk, of, key.sequence),
-            Posted::Here(logged) => {
+            LogRead::Loading => return,
+            LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
+            LogRead::Available(logged) => {
                 if flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
                     return;
                 }

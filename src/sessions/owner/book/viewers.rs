@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fresh_text_is_for_the_cores_of_live_streams() {
+    fn queued_text_goes_only_to_cores_with_live_streams() {
         let conn = |slot| ConnId { slot, generation: 0 };
         let (one, two) = (CoreId(1), CoreId(2));
         let mut viewers = Viewers::default();

@@ -88,9 +88,9 @@ pub struct Ledger {
     /// The event ids with a repeated ack since the last commit.
     settled_again: HashSet<(SessionRef, String)>,
     merged: Vec<MergedReplies>,
-    questions: u64,
+    last_token: u64,
     /// The session and sequences of each running query, by token.
-    asked: HashMap<u64, (SessionRef, Range<u64>)>,
+    queries: HashMap<u64, (SessionRef, Range<u64>)>,
 }
 
 impl Ledger {
@@ -110,8 +110,8 @@ impl Ledger {
             entries: VecDeque::new(),
             settled_again: HashSet::new(),
             merged: Vec::new(),
-            questions: 0,
-            asked: HashMap::new(),
+            last_token: 0,
+            queries: HashMap::new(),
         }
     }
 
@@ -286,14 +286,14 @@ impl Ledger {
     /// Queries the store for a session. Commits first, so that the query sees the latest changes.
     pub fn ask(&mut self, question: Question, about: (SessionRef, Range<u64>)) {
         self.commit();
-        self.questions += 1;
-        self.asked.insert(self.questions, about);
-        self.store.ask(self.core, self.questions, question);
+        self.last_token += 1;
+        self.queries.insert(self.last_token, about);
+        self.store.ask(self.core, self.last_token, question);
     }
 
     /// Takes the session and sequences that a query was about.
     pub fn answered(&mut self, token: u64) -> Option<(SessionRef, Range<u64>)> {
-        self.asked.remove(&token)
+        self.queries.remove(&token)
     }
 
     /// Returns whether no change or entry is outstanding.

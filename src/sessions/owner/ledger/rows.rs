@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replayable_log_keeps_its_window_and_its_number() {
+    fn replayable_log_is_trimmed_by_age_and_count() {
         let mut session = session_at(1);
         assert_eq!(trim(&mut session, Now(0)), None, "not replayable");
         session.replayable_since = Some(1);

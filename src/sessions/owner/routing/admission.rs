@@ -71,7 +71,7 @@ fn note_full(desk: &mut Desk, at: Moment, event: &SessionEvent, of: Subscription
     let full =
         FullSubscription { core: desk.core, id: Arc::from(&*subscription.id), session: Arc::clone(&session.name) };
     if !event.receipt().note_full(full) {
-        give_up(desk, at, event, of);
+        dead_letter_overflow(desk, at, event, of);
     }
 }
 
@@ -91,14 +91,14 @@ pub(crate) fn overflow(desk: &mut Desk, at: Moment, event: &SessionEvent) -> Res
             event.receipt().note_duplicate();
         } else {
             desk.ledger.remember(incarnation, fingerprint, at, &desk.shared);
-            give_up(desk, at, event, of);
+            dead_letter_overflow(desk, at, event, of);
         }
     }
     Ok(())
 }
 
 /// Stores a dead letter for an event that was never pending.
-fn give_up(desk: &mut Desk, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
+fn dead_letter_overflow(desk: &mut Desk, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
     desk.spent += cost(event);
     // Sequence 0 stands for an event that is not in the log.
     let key = PendingKey { sequence: 0, subscription: of.number };

@@ -4,11 +4,11 @@ use serde_json::Value;
 
 use super::World;
 use crate::engine::service::Response;
-use crate::sessions::simulation::listener::{Told, first};
-use crate::sessions::simulation::model::{Fate, Reply, number};
+use crate::sessions::simulation::listener::{SseMessage, first};
+use crate::sessions::simulation::model::{PostOutcome, Reply, number};
 
 impl World {
-    pub(super) fn hear_answers(&mut self) {
+    pub(super) fn collect_responses(&mut self) {
         for post in (0..self.posts.len()).rev() {
             let at = self.posts[post].at;
             let Some(response) = self.machine.socket(at).unwrap().answers.pop_front() else { continue };
@@ -28,7 +28,7 @@ impl World {
         let is_closed = self.may_end(self.sent[events[0]].session);
         if is_closed && response.status == 410 {
             for &event in events {
-                (self.sent[event].fate, self.sent[event].answered) = (Fate::Rejected, self.clock);
+                (self.sent[event].outcome, self.sent[event].answered) = (PostOutcome::Rejected, self.clock);
             }
             return;
         }
@@ -40,36 +40,36 @@ impl World {
             sent.answered = self.clock;
             sent.has_overflowed =
                 body["overflowed"].as_array().into_iter().flatten().any(|one| one["event_index"] == index);
-            sent.fate = match error.map(|error| error["error"]["code"].as_str().unwrap()) {
-                None => Fate::Taken,
-                Some("internal_error") => Fate::Failed,
-                Some("rate_limited") => Fate::Full,
-                Some("session_closed") if is_closed => Fate::Rejected,
-                Some("invalid_event_type") if sent.kind == "custom.foo" => Fate::Rejected,
+            sent.outcome = match error.map(|error| error["error"]["code"].as_str().unwrap()) {
+                None => PostOutcome::Accepted,
+                Some("internal_error") => PostOutcome::Failed,
+                Some("rate_limited") => PostOutcome::Full,
+                Some("session_closed") if is_closed => PostOutcome::Rejected,
+                Some("invalid_event_type") if sent.kind == "custom.foo" => PostOutcome::Rejected,
                 Some(_) => panic!("{error:?} for {sent:?}"),
             };
         }
-        let taken = events.iter().filter(|event| self.sent[**event].fate == Fate::Taken).count();
+        let taken = events.iter().filter(|event| self.sent[**event].outcome == PostOutcome::Accepted).count();
         assert_eq!((&body["accepted"], &body["rejected"]), (&taken.into(), &errors.len().into()));
-        let failed = events.iter().any(|event| self.sent[*event].fate == Fate::Failed);
+        let failed = events.iter().any(|event| self.sent[*event].outcome == PostOutcome::Failed);
         assert_eq!(response.status, if failed { 500 } else { 202 });
     }
 
     /// Records a confirmed subscription, and may plan an ack or nack for a tracked event.
-    pub(super) fn learn(&mut self, session: usize, told: &Told) {
-        if told.kind == "subscription.created" {
-            let cause = first(&told.data, "\"causation_id\":\"").and_then(number).unwrap();
-            let id = first(&told.data, "\"subscription_id\":\"").map(str::to_owned);
+    pub(super) fn learn(&mut self, session: usize, message: &SseMessage) {
+        if message.kind == "subscription.created" {
+            let cause = first(&message.data, "\"causation_id\":\"").and_then(number).unwrap();
+            let id = first(&message.data, "\"subscription_id\":\"").map(str::to_owned);
             if let Some(created) = self.subscriptions.iter_mut().find(|created| created.request == cause) {
-                (created.id, created.created) = (id, told.place.clone());
+                (created.id, created.created) = (id, message.place.clone());
             }
         }
-        let is_tracked = !told.data.contains(r#""mode":"best_effort""#);
-        if let Some(place) = told.place.as_ref().filter(|_| is_tracked && self.random.chance(2, 3)) {
+        let is_tracked = !message.data.contains(r#""mode":"best_effort""#);
+        if let Some(place) = message.place.as_ref().filter(|_| is_tracked && self.random.chance(2, 3)) {
             let refuses = self.random.chance(1, 4).then(|| self.random.chance(4, 5));
             self.replies.push(Reply {
                 session,
-                event: told.id.clone(),
+                event: message.id.clone(),
                 sequence: place.sequence,
                 process: self.began,
                 is_exact: false,

@@ -14,8 +14,8 @@ impl World {
         for _ in 0..100 {
             (0..self.machine.cores.len()).for_each(|core| self.wake(core));
             self.machine.rest(&mut self.random);
-            self.look_at_clock();
-            self.hear();
+            self.sync_clock();
+            self.collect();
             if self.store.is_idle() {
                 return;
             }
@@ -84,7 +84,7 @@ impl World {
                 }
             }
             // The next deadline is the short idle timeout, far before the ack timeouts.
-            self.clock += if self.is_fleeting { self.random.below(30_000) } else { 0 };
+            self.clock += if self.has_short_timeouts { self.random.below(30_000) } else { 0 };
             self.advance();
         }
         let stuck = self.store.texts("SELECT name FROM pending JOIN session ON incarnation = session");
@@ -101,7 +101,7 @@ impl World {
         }
         self.answer_all();
         assert!(is_left || self.listeners.is_empty(), "streams end with their session");
-        (0..self.listeners.len()).rev().for_each(|listener| self.part(listener));
+        (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_listener(listener));
         self.rest();
         while self.advance() {}
         for table in ["session", "subscription", "pending", "event"] {

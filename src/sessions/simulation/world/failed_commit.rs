@@ -2,7 +2,7 @@
 
 use super::World;
 use crate::limits::Limits;
-use crate::sessions::simulation::model::Fate;
+use crate::sessions::simulation::model::PostOutcome;
 
 const WORKER: usize = 0;
 const PUBLISHER: usize = 1;
@@ -33,8 +33,9 @@ impl World {
         self.step_store(1);
         self.answer_all();
 
-        let count = |fate| self.sent.iter().filter(|sent| sent.kind == "task.started" && sent.fate == fate).count();
-        let (accepted, failed) = (count(Fate::Taken), count(Fate::Failed));
+        let count =
+            |outcome| self.sent.iter().filter(|sent| sent.kind == "task.started" && sent.outcome == outcome).count();
+        let (accepted, failed) = (count(PostOutcome::Accepted), count(PostOutcome::Failed));
         assert!(accepted > 0 && failed > 0 && accepted + failed == EVENTS, "{accepted} accepted, {failed} failed");
         assert_eq!(
             self.store.texts("SELECT sequence || ' ' || subscription FROM pending").len(),

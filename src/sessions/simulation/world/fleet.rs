@@ -209,7 +209,7 @@ impl World {
 
     fn receive(&mut self, worker: &mut FleetWorker) {
         let received = std::mem::take(&mut self.machine.socket(worker.stream.at).unwrap().received);
-        let tasks = worker.stream.hear(&received).into_iter().filter(|told| told.kind == "task.submitted");
+        let tasks = worker.stream.collect(&received).into_iter().filter(|told| told.kind == "task.submitted");
         for task in tasks.map(|told| serde_json::from_str::<Value>(&told.data).unwrap()) {
             eprintln!("{} ms: {} gets {} as {}", self.clock, worker.name, task["payload"], task["delivery"]);
             worker.tasks.push_back(task);

@@ -41,14 +41,14 @@ impl World {
                 machine.post(usize::from(core.0), 1, SessionMail::Store(answer));
             }
         });
-        self.look_at_clock();
+        self.sync_clock();
         for core in &mut self.machine.cores {
             core.out.sockets.values_mut().for_each(|socket| {
                 socket.window = usize::MAX;
                 socket.flush();
             });
         }
-        self.hear();
+        self.collect();
         assert!(self.posts.is_empty(), "what was taken in is answered");
         assert!(self.listeners.is_empty(), "every stream is ended");
         while !self.store.is_idle() {

@@ -4,7 +4,7 @@ use super::{Post, World};
 use crate::protocol::moment::date_time;
 use crate::protocol::simulation::socket::Ask;
 use crate::sessions::simulation::listener::Place;
-use crate::sessions::simulation::model::{Fate, Sent, Subscription, number};
+use crate::sessions::simulation::model::{PostOutcome, Sent, Subscription, number};
 use crate::store::Edit;
 
 const KINDS: [&str; 3] = ["task.started", "task.failed", "tool.call.started"];
@@ -39,7 +39,7 @@ impl World {
             kind,
             begun: self.clock,
             answered: 0,
-            fate: Fate::Unknown,
+            outcome: PostOutcome::Unknown,
             expires,
             has_overflowed: false,
         });

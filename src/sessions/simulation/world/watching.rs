@@ -2,7 +2,7 @@
 
 use super::{Logged, World};
 use crate::protocol::simulation::socket::Ask;
-use crate::sessions::simulation::listener::{Listener, Mark, Told, first};
+use crate::sessions::simulation::listener::{Listener, Mark, SseMessage, first};
 
 impl World {
     /// Opens a stream, either new or from a disconnected listener's position.
@@ -35,12 +35,12 @@ impl World {
         match self.random.below(3) {
             0 => self.machine.overflow(at),
             1 => self.machine.hang_up(at),
-            _ => self.part(listener),
+            _ => self.disconnect_listener(listener),
         }
     }
 
     /// Disconnects a listener.
-    pub(super) fn part(&mut self, listener: usize) {
+    pub(super) fn disconnect_listener(&mut self, listener: usize) {
         let listener = self.listeners.swap_remove(listener);
         self.wake(listener.at.core);
         let _unseen = self.machine.disconnect(listener.at);
@@ -55,28 +55,28 @@ impl World {
     }
 
     /// Collects the received responses and messages, and removes closed streams.
-    pub(super) fn hear(&mut self) {
-        self.hear_answers();
+    pub(super) fn collect(&mut self) {
+        self.collect_responses();
         for listener in (0..self.listeners.len()).rev() {
             let at = self.listeners[listener].at;
             let socket = self.machine.socket(at).unwrap();
             let (received, answer) = (std::mem::take(&mut socket.received), socket.answers.pop_front());
             let is_over = answer.is_some() || (socket.is_closing() && socket.queued == 0);
             let session = self.listeners[listener].session;
-            for told in self.listeners[listener].hear(&received) {
-                self.take_told(session, told);
+            for message in self.listeners[listener].collect(&received) {
+                self.record_message(session, message);
             }
             if is_over {
-                self.part(listener);
+                self.disconnect_listener(listener);
             }
         }
     }
 
-    pub(super) fn take_told(&mut self, session: usize, told: Told) {
-        self.learn(session, &told);
-        let Some(place) = told.place else { return };
-        let of = first(&told.data, "\"session_id\":\"").map(str::to_owned);
-        let logged = Logged { id: told.id, kind: told.kind, of, heard: self.clock };
+    pub(super) fn record_message(&mut self, session: usize, message: SseMessage) {
+        self.learn(session, &message);
+        let Some(place) = message.place else { return };
+        let of = first(&message.data, "\"session_id\":\"").map(str::to_owned);
+        let logged = Logged { id: message.id, kind: message.kind, of, heard: self.clock };
         let known = self.logs[session].entry(place).or_insert_with(|| logged.clone());
         assert_eq!((&known.id, &known.kind), (&logged.id, &logged.kind), "a sequence is used once");
     }

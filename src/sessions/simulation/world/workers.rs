@@ -14,7 +14,7 @@ const TASKS_PER_BATCH: usize = 20;
 impl World {
     /// All clients disconnect for up to an hour.
     pub(super) fn stay_away(&mut self) {
-        (0..self.listeners.len()).rev().for_each(|listener| self.part(listener));
+        (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_listener(listener));
         self.clock += 60_000 + self.random.below(3_600_000);
     }
 
@@ -43,7 +43,7 @@ impl World {
             assert_eq!(self.listeners.len(), workers, "no worker is disconnected");
             // In a shared queue, a disconnection is a failure. `fleet.rs` covers those.
             if workers == 1 && self.random.chance(1, 8) {
-                self.part(0);
+                self.disconnect_listener(0);
                 self.listen(WORKER, None);
                 self.catch_up();
             }
