@@ -254,60 +254,60 @@ impl Sessions {
         let undone = Undone { ingest: self.for_owner.bytes(), fanout: self.for_clients.bytes() };
         out.tell_undone(SESSIONS.group, undone);
     }
+
+    /// Handles a request. With a `tenant`, it sees and changes nothing of other tenants.
+    fn serve(
+        &mut self,
+        out: &mut dyn Post<SessionMail>,
+        conn: ConnId,
+        endpoint: SessionEndpoint,
+        request: &Request<'_>,
+        tenant: Option<&str>,
+    ) -> Verdict {
+        let verdict = match endpoint {
+            SessionEndpoint::Publish => self.publish(conn, request, tenant),
+            SessionEndpoint::Stream => self.stream(out, conn, request, tenant),
+            SessionEndpoint::Stats => Ok(match tenant {
+                None => Verdict::Respond(self.stats()),
+                Some(tenant) => {
+                    self.admin.count_for(conn, tenant, None);
+                    Verdict::Later
+                }
+            }),
+            SessionEndpoint::List(of) => ListAsk::read(of, request.target).and_then(|ask| {
+                let ask = ListAsk { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
+                if of == AdminList::DeadLetters
+                    && let Some(session) = endpoints::name_in(request.target, "session_id")?
+                {
+                    self.admin.list_session_letters(conn, &session, ask);
+                    return Ok(Verdict::Later);
+                }
+                match (of, tenant) {
+                    (AdminList::DeadLetters, Some(tenant)) => self.admin.count_for(conn, tenant, Some(ask)),
+                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
+                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
+                }
+                Ok(Verdict::Later)
+            }),
+            SessionEndpoint::Redrive => endpoints::redrives_to_all(request.target)
+                .and_then(|to_all| self.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all, tenant))
+                .map(|()| Verdict::Later),
+            SessionEndpoint::Unsubscribe => {
+                self.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
+                Ok(Verdict::Later)
+            }
+            SessionEndpoint::Drop => {
+                self.admin.drop_within(conn, request.segment.unwrap_or_default(), tenant).map(|()| Verdict::Later)
+            }
+        };
+        verdict.unwrap_or_else(Verdict::Respond)
+    }
 }
 
 fn respond(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>) {
     if let Some((conn, response)) = answer {
         out.respond(conn, response);
     }
-}
-
-/// Handles a request. With a `tenant`, it sees and changes nothing of other tenants.
-fn serve(
-    sessions: &mut Sessions,
-    out: &mut dyn Post<SessionMail>,
-    conn: ConnId,
-    endpoint: SessionEndpoint,
-    request: &Request<'_>,
-    tenant: Option<&str>,
-) -> Verdict {
-    let verdict = match endpoint {
-        SessionEndpoint::Publish => sessions.publish(conn, request, tenant),
-        SessionEndpoint::Stream => sessions.stream(out, conn, request, tenant),
-        SessionEndpoint::Stats => Ok(match tenant {
-            None => Verdict::Respond(sessions.stats()),
-            Some(tenant) => {
-                sessions.admin.count_for(conn, tenant, None);
-                Verdict::Later
-            }
-        }),
-        SessionEndpoint::List(of) => ListAsk::read(of, request.target).and_then(|ask| {
-            let ask = ListAsk { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
-            if of == AdminList::DeadLetters
-                && let Some(session) = endpoints::name_in(request.target, "session_id")?
-            {
-                sessions.admin.list_session_letters(conn, &session, ask);
-                return Ok(Verdict::Later);
-            }
-            match (of, tenant) {
-                (AdminList::DeadLetters, Some(tenant)) => sessions.admin.count_for(conn, tenant, Some(ask)),
-                (AdminList::DeadLetters, None) => sessions.admin.list_dead_letters(conn, ask),
-                (AdminList::Pending | AdminList::Subscriptions, _) => sessions.admin.list(conn, ask),
-            }
-            Ok(Verdict::Later)
-        }),
-        SessionEndpoint::Redrive => endpoints::redrives_to_all(request.target)
-            .and_then(|to_all| sessions.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all, tenant))
-            .map(|()| Verdict::Later),
-        SessionEndpoint::Unsubscribe => {
-            sessions.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
-            Ok(Verdict::Later)
-        }
-        SessionEndpoint::Drop => {
-            sessions.admin.drop_within(conn, request.segment.unwrap_or_default(), tenant).map(|()| Verdict::Later)
-        }
-    };
-    verdict.unwrap_or_else(Verdict::Respond)
 }
 
 impl Protocol for Sessions {
@@ -325,7 +325,7 @@ impl Protocol for Sessions {
         endpoint: SessionEndpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        serve(self, out, conn, endpoint, request, None)
+        self.serve(out, conn, endpoint, request, None)
     }
 
     fn on_scoped_request(
@@ -337,7 +337,7 @@ impl Protocol for Sessions {
         principal: &Arc<Principal>,
     ) -> Verdict {
         match endpoints::granted_tenant(endpoint, request.target, principal) {
-            Ok(tenant) => serve(self, out, conn, endpoint, request, tenant),
+            Ok(tenant) => self.serve(out, conn, endpoint, request, tenant),
             Err(refused) => Verdict::Respond(error::access_refused(refused)),
         }
     }

@@ -20,14 +20,14 @@ use super::filter::SessionFilter;
 use super::mail::{SessionName, SessionRef};
 use super::mode::DeliveryMode;
 use super::owner::book::session::{Dormancy, HistorySpan, OpenSession, SessionStage, SessionSubscription};
-use super::owner::book::{SessionEnd, SessionStanding, dormant};
+use super::owner::book::{SessionEnd, SessionStanding};
 use super::owner::desk::Desk;
 use super::owner::ledger::recent::Fingerprint;
 use super::owner::ledger::rows;
 use super::owner::matching::SubscriptionRef;
-use super::owner::{SEQUENCES_RESERVED, SessionOwner, lives, routing, subscriptions, timeouts};
+use super::owner::{SEQUENCES_RESERVED, SessionOwner, lives, routing, subscriptions};
 use super::pending::retry::RetryPolicy;
-use super::pending::{Nack, Pending, PendingKey, queue};
+use super::pending::{Nack, Pending, PendingKey};
 use crate::protocol::moment::{Moment, milliseconds};
 
 /// Restores each core's sessions, subscriptions and pending deliveries. `cores` must hold all cores, in order.
@@ -163,13 +163,8 @@ fn restore_session(
 ) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
     // The process may have died while an earlier session of this name was ending or timing out.
-    if let Some(earlier) = dormant::exact(&owner.desk().book, &wanted) {
-        timeouts::expire(
-            owner,
-            at,
-            earlier,
-            "the session was already closing or timing out before the relay restarted",
-        );
+    if let Some(earlier) = owner.desk().book.find_exact(&wanted) {
+        owner.expire(at, earlier, "the session was already closing or timing out before the relay restarted");
     }
     let desk = owner.desk();
     if let SessionStanding::Open(other) = desk.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
@@ -199,7 +194,7 @@ fn restore_dormant(desk: &mut Desk, of: SessionRef, since_ms: u64, at: Moment) {
         passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
         later => later,
     };
-    dormant::park(&mut desk.book, of, Dormancy { since_ms, expires_at });
+    desk.book.make_dormant(of, Dormancy { since_ms, expires_at });
 }
 
 /// Reserves a shared delivery for the named worker that held it, which may still be running it.
@@ -227,7 +222,7 @@ fn restore_subscription(desk: &mut Desk, of: SessionRef, row: SubscriptionRow, a
     let (Some(session), Some(filter)) = (desk.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let mode = DeliveryMode::of(&row.mode).unwrap_or_default();
-    queue::configure(&mut session.deliveries, row.number, subscriptions::stored_options(&row.filter, mode), at.now);
+    session.deliveries.configure(row.number, subscriptions::stored_options(&row.filter, mode), at.now);
     let subscription = SessionSubscription {
         id: row.id.into(),
         source: row.source.into(),

@@ -3,7 +3,6 @@
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::store::{Edit, ExtraEdit, RejectionRow};
 
-use super::book::flow;
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
@@ -66,7 +65,7 @@ fn note_alive(desk: &mut Desk, at: Moment, of: SessionRef) {
     let has_backlog = !session.deliveries.is_empty();
     if session.viewers.note_backlog(has_backlog, at.now) {
         for (stream, _) in session.viewers.all() {
-            flow::order(&mut desk.book, of, stream, StreamOrder::TolerateStalls(has_backlog));
+            desk.book.order_stream(of, stream, StreamOrder::TolerateStalls(has_backlog));
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::sessions::admin::lists::{AdminList, ListAsk, ListPart};
 use crate::sessions::admin::questions::{AdminAsk, AdminPart};
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mail::{Outbound, SessionMail};
-use crate::sessions::pending::{PendingKey, progress};
+use crate::sessions::pending::PendingKey;
 use crate::store::{DeadLetterRow, Edit};
 
 /// Deliveries looked up at a time.
@@ -127,8 +127,8 @@ fn list_pending(at: Moment, ask: &ListAsk, session_key: &str, session: &OpenSess
 fn pending(at: Moment, session: &OpenSession, key: PendingKey) -> Option<Vec<u8>> {
     let delivery = session.deliveries.get(key)?;
     let subscription = session.subscriptions.get(&key.subscription)?;
-    let next = progress::next_retry_at(&session.deliveries, delivery)
-        .map(|next| next.0.saturating_sub(at.now.0) + milliseconds(at.time));
+    let next =
+        session.deliveries.next_retry_at(delivery).map(|next| next.0.saturating_sub(at.now.0) + milliseconds(at.time));
     let mut record = ObjectWriter::with_capacity(192);
     record.string("event_id", delivery.event_id());
     record.string("subscription_id", &subscription.id);

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use crate::store::{Edit, ExtraEdit, LeaseRow};
 
-use super::book::flow;
 use super::book::message::{BESIDE_THE_LOG, write_attempt};
 use super::book::session::{OpenSession, start_lease};
 use super::desk::Desk;
@@ -20,7 +19,7 @@ use crate::sessions::announce;
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::event::DeliveryStamp;
 use crate::sessions::mail::{SessionRef, StreamOrder};
-use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey, queue};
+use crate::sessions::pending::{DueDelivery, GivenUp, Pending, PendingKey};
 
 /// The delay before dead letters are tried again while the store rejects writes.
 pub const HELD_TIME: Duration = Duration::from_millis(100);
@@ -53,7 +52,7 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
             LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
             LogRead::Available(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
-                if !flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
+                if !desk.book.pause_if_behind(of, logged.event.json().len()) {
                     retry_or_dead_letter(desk, at, of, &logged);
                 }
             }
@@ -112,7 +111,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
         // A retry avoids the worker that failed.
         let failed = session.deliveries.get(key).and_then(Pending::worker);
         let cost = |worker| (Some(worker) == failed, queues.load(worker));
-        picked = session.viewers.pick(queue::has_room(&session.deliveries, key), cost);
+        picked = session.viewers.pick(session.deliveries.has_room(key), cost);
         if picked.is_none() {
             return;
         }
@@ -141,7 +140,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
     if let Some((stream, worker)) = picked {
-        queue::assign(&mut session.deliveries, key, worker);
+        session.deliveries.assign(key, worker);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
             desk.ledger.write_extra(ExtraEdit::SaveLease(LeaseRow {
                 session: session.incarnation,
@@ -156,7 +155,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
         let mut text = Vec::new();
         messages.for_each(|(event, has_id, stamp, lease)| write_attempt(&mut text, event, has_id, &stamp, lease));
         session.viewers.note_sent(text.len());
-        flow::order(&mut desk.book, of, stream, StreamOrder::Send(text));
+        desk.book.order_stream(of, stream, StreamOrder::Send(text));
     } else {
         messages.for_each(|(event, has_id, stamp, lease)| _ = desk.book.show_attempt(of, event, has_id, &stamp, lease));
     }

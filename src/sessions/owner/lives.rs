@@ -12,8 +12,8 @@ use crate::base::time::Deadline;
 use crate::engine::service::CoreId;
 use crate::store::{Edit, EndedSessionRow};
 
+use super::book::SessionEnd;
 use super::book::session::{OpenSession, SessionStage};
-use super::book::{SessionEnd, dormant, flow};
 use super::desk::Desk;
 use super::history::{self, LogRead};
 use super::ledger::LedgerEntry;
@@ -43,7 +43,7 @@ pub fn open(
             message: "tenant_id: not allowed for the default session \"local\"".into(),
         });
     }
-    let dormant = dormant::candidates(&desk.book, wanted);
+    let dormant = desk.book.dormant_candidates(wanted);
     if dormant.len() > 1 {
         let message = "tenant_id: required, because several tenants have a timed-out session of this name".into();
         return Err(PostRefusal { status: 400, message });
@@ -59,7 +59,7 @@ pub fn open(
             (session.last_client, session.last_traffic, session.stays_until) = (at.now, at.now, Deadline(0));
             session.heartbeat = heartbeat.unwrap_or(session.heartbeat);
         }
-        dormant::wake(&mut desk.book, of);
+        desk.book.reopen(of);
         of
     } else {
         let heartbeat = heartbeat.unwrap_or(desk.shared.limits.session_heartbeat);
@@ -257,7 +257,7 @@ pub(super) fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
 /// Ends a session's streams and deletes it from the database, after its final event has been routed.
 pub fn close(desk: &mut Desk, sent: &mut Outbound, of: SessionRef) {
     for (stream, _) in desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default() {
-        flow::order(&mut desk.book, of, stream, StreamOrder::TolerateStalls(false));
+        desk.book.order_stream(of, stream, StreamOrder::TolerateStalls(false));
     }
     desk.book.flush(sent);
     let Some(session) = desk.book.get_mut(of) else { return };

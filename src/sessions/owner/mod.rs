@@ -32,7 +32,7 @@ mod posts;
 mod replays;
 pub mod routing;
 pub(crate) mod subscriptions;
-pub(crate) mod timeouts;
+mod timeouts;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -314,7 +314,7 @@ impl SessionOwner {
             attempts::handle_due(&mut self.desk, at, session, &mut left);
             dispatch::send_queued(&mut self.desk, at, session);
             routing::trim_history(&mut self.desk, at, session);
-            timeouts::check(self, at, sent, session);
+            self.check_timeouts(at, sent, session);
             self.desk.book.review(session);
         }
     }

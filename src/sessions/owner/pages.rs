@@ -24,7 +24,7 @@ use crate::sessions::announce;
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, EventMember, SessionEvent};
 use crate::sessions::mail::{LogPage, LogPlace, SessionRef};
 use crate::sessions::mode::DeliveryMode;
-use crate::sessions::pending::{PendingKey, queue};
+use crate::sessions::pending::PendingKey;
 
 /// Events examined for one page. Skipped events add no bytes, so the page size alone does not limit the work.
 const EVENTS_PER_PAGE: usize = 1024;
@@ -221,7 +221,7 @@ impl LogReader {
         let Some(open) = desk.book.get(self.session) else { return PageProgress::Over };
         let LogPlace { pending_from, log_from } = self.place;
         if pending_from < log_from {
-            let first = queue::next_for_every_stream(&open.deliveries, pending_from);
+            let first = open.deliveries.next_for_every_stream(pending_from);
             let Some(first) = first.filter(|first| *first < log_from) else {
                 self.place.pending_from = log_from;
                 return PageProgress::On;

@@ -78,7 +78,7 @@ impl SessionOwner {
         let tenant = session.tenant.clone();
         let (origin, mut may_batch) = (Origin { session: Some(of), tenant: tenant.clone(), is_logged: true }, true);
         while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
-            if let Some(count) = start_batch(self, at, &part.events, &origin, &mut may_batch) {
+            if let Some(count) = self.start_batch(at, &part.events, &origin, &mut may_batch) {
                 part.outcome.accepted += count as u32;
                 part.taken.extend(part.events.drain(..count));
                 continue;
@@ -207,7 +207,7 @@ impl SessionOwner {
         let origin = Origin { session: None, tenant: routed.tenant.clone(), is_logged: true };
         let mut may_batch = true;
         while self.desk.spent < DELIVERIES_PER_PART && self.fanout.is_none() {
-            if let Some(count) = start_batch(self, at, &routed.events, &origin, &mut may_batch) {
+            if let Some(count) = self.start_batch(at, &routed.events, &origin, &mut may_batch) {
                 routed.events.drain(..count);
                 continue;
             }
@@ -236,23 +236,23 @@ impl SessionOwner {
         }
         None
     }
-}
 
-/// Starts delivering the first of `events` as a batch, and returns how many. A failed plan clears `may_batch`, so that
-/// the following events are not matched twice.
-fn start_batch(
-    owner: &mut SessionOwner,
-    at: Moment,
-    events: &VecDeque<(u32, Arc<SessionEvent>)>,
-    origin: &Origin,
-    may_batch: &mut bool,
-) -> Option<usize> {
-    events.front().filter(|(_, event)| *may_batch && is_plain(event, origin))?;
-    let batch = BatchFanout::plan(&mut owner.desk, events, origin);
-    *may_batch = batch.is_some();
-    let count = batch.as_ref()?.events();
-    owner.fanout = batch?.advance(&mut owner.desk, at);
-    Some(count)
+    /// Starts delivering the first of `events` as a batch, and returns how many. A failed plan clears `may_batch`, so that
+    /// the following events are not matched twice.
+    fn start_batch(
+        &mut self,
+        at: Moment,
+        events: &VecDeque<(u32, Arc<SessionEvent>)>,
+        origin: &Origin,
+        may_batch: &mut bool,
+    ) -> Option<usize> {
+        events.front().filter(|(_, event)| *may_batch && is_plain(event, origin))?;
+        let batch = BatchFanout::plan(&mut self.desk, events, origin);
+        *may_batch = batch.is_some();
+        let count = batch.as_ref()?.events();
+        self.fanout = batch?.advance(&mut self.desk, at);
+        Some(count)
+    }
 }
 
 /// Emits `event.rejected` in a session, for an event that could not be stored.

@@ -13,7 +13,6 @@ use crate::protocol::owners::CoreMask;
 use crate::store::Edit;
 
 use super::attempts;
-use super::book::flow;
 use super::book::session::start_lease;
 use super::desk::Desk;
 use super::history::{self, LogRead, LoggedEvent};
@@ -130,7 +129,7 @@ impl LogReplay {
             LogRead::Loading => return ReplayProgress::Waits,
             LogRead::Missing => sequence,
             LogRead::Available(logged) => {
-                if flow::pause_if_behind(&mut desk.book, self.session, logged.event.json().len()) {
+                if desk.book.pause_if_behind(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
                 if !logged.is_expired {

@@ -19,7 +19,6 @@ use crate::base::time::Deadline;
 use crate::store::{DeadLetterRow, Edit};
 
 use super::book::session::start_lease;
-use super::book::{dormant, flow};
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
@@ -92,7 +91,7 @@ pub fn redrive(
 /// Finds a dead letter's subscription, or else a matching tracked one with the same tenant and session name.
 fn subscription_of(desk: &Desk, letter: &DeadLetterRow, event: &SessionEvent) -> Option<Matched> {
     let name = SessionName { name: letter.session.as_str().into(), tenant: letter.tenant.as_deref().map(Arc::from) };
-    let session = dormant::exact(&desk.book, &name)?;
+    let session = desk.book.find_exact(&name)?;
     let subscriptions = desk.book.get(session)?.subscriptions.iter();
     let alive = subscriptions.filter(|(_, known)| !known.is_over && known.mode.is_tracked());
     let matching = alive.filter(|(_, known)| known.filter.matches(&subject(event)));
@@ -132,7 +131,7 @@ fn append(
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
     if !is_queued && (mode.is_tracked() || !deliveries.is_empty()) {
-        flow::pause_if_behind(&mut desk.book, to, event.json().len());
+        desk.book.pause_if_behind(to, event.json().len());
     }
     let Some(sequence) = desk.book.append(to, event, mode, expires_at) else { return };
     let Some(session) = desk.book.get_mut(to) else { return };

@@ -23,7 +23,7 @@ use crate::sessions::event::SessionEvent;
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
-use crate::sessions::pending::queue::{self, DeliveryOptions, QueueOptions};
+use crate::sessions::pending::queue::{DeliveryOptions, QueueOptions};
 use crate::wire::json::{Value, value_at};
 
 /// The maximum size of a request's payload, which is kept verbatim and shown by the admin API.
@@ -53,7 +53,7 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
     };
     if let Some(number) = wanted.existing {
         if !wanted.is_unchanged {
-            queue::configure(&mut session.deliveries, number, wanted.options, at.now);
+            session.deliveries.configure(number, wanted.options, at.now);
             desk.spent += session.deliveries.count(number);
             let known = session.subscriptions.get_mut(&number)?;
             session.subscription_bytes -= known.bytes();
@@ -76,7 +76,7 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
     };
     let number = session.next_subscription;
     session.next_subscription += 1;
-    queue::configure(&mut session.deliveries, number, wanted.options, at.now);
+    session.deliveries.configure(number, wanted.options, at.now);
     let next = session.log.next();
     if session.reserved == 0 {
         session.reserved = next + SEQUENCES_RESERVED;

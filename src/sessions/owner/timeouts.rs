@@ -8,8 +8,8 @@ use std::sync::Arc;
 use tracing::warn;
 
 use super::attempts::workers;
+use super::book::SessionEnd;
 use super::book::session::{Dormancy, Fetched};
-use super::book::{SessionEnd, dormant, flow};
 use super::desk::Desk;
 use super::lives::{self, SessionEnding};
 use super::matching::SubscriptionRef;
@@ -20,30 +20,10 @@ use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
 use crate::sessions::pending::queue::Departure;
 
-/// Times a session out or expires it, if that is due.
-pub(super) fn check(owner: &mut SessionOwner, at: Moment, sent: &mut Outbound, of: SessionRef) {
-    let Some(session) = owner.desk.book.get(of) else { return };
-    if session.expires_at().is_some_and(|deadline| deadline.is_due(at.now)) {
-        return expire(owner, at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
-    }
-    let is_tracked = session.subscriptions.values().any(|one| one.mode.is_tracked() && !one.is_over);
-    let Some(last) = lives::last_if_left(&mut owner.desk, at, of).map(Arc::new) else { return };
-    if !is_tracked || owner.desk.shared.limits.subscription_expiry.is_zero() {
-        return owner.endings.push_back(SessionEnding::of_session(&mut owner.desk, at, of, SessionEnd::Left, last));
-    }
-    owner.desk.announcer.say(of, last, true);
-    owner.route_announcements(at, sent);
-    owner.stalled.remove(&of);
-    make_dormant(&mut owner.desk, at, of);
-    while let Some(oldest) = dormant::excess(&owner.desk.book) {
-        expire(owner, at, oldest, "timed-out sessions hold more subscriptions than AEP_SESSION_MAX_DORMANT allows");
-    }
-}
-
 fn make_dormant(desk: &mut Desk, at: Moment, of: SessionRef) {
     let streams = desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default();
     for (stream, _) in streams {
-        flow::order(&mut desk.book, of, stream, StreamOrder::End);
+        desk.book.order_stream(of, stream, StreamOrder::End);
         workers::leave(desk, at, of, stream, Departure::Orderly);
     }
     let Some(session) = desk.book.get_mut(of) else { return };
@@ -60,26 +40,52 @@ fn make_dormant(desk: &mut Desk, at: Moment, of: SessionRef) {
         desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
         lives::drop_subscription(desk, of, number);
     }
-    dormant::park(&mut desk.book, of, dormancy);
+    desk.book.make_dormant(of, dormancy);
     lives::save(desk, of);
 }
 
-/// Ends a session for good and logs each of its subscriptions. Its pending deliveries become dead letters.
-pub(crate) fn expire(owner: &mut SessionOwner, at: Moment, of: SessionRef, why: &str) {
-    let desk = &mut owner.desk;
-    let Some(session) = desk.book.get(of) else { return };
-    let name = Arc::clone(&session.name);
-    let mut notices = Vec::new();
-    for (number, subscription) in session.subscriptions.iter().filter(|(_, one)| !one.is_over) {
-        let (id, pending) = (&subscription.id, session.deliveries.count(*number));
-        warn!("subscription {id} of session {name:?} expired: {why}; {pending} pending deliveries become dead letters");
-        desk.metrics.session_subscriptions_expired.increment();
-        notices.push(announce::expired(id));
+impl SessionOwner {
+    /// Times a session out or expires it, if that is due.
+    pub(super) fn check_timeouts(&mut self, at: Moment, sent: &mut Outbound, of: SessionRef) {
+        let Some(session) = self.desk.book.get(of) else { return };
+        if session.expires_at().is_some_and(|deadline| deadline.is_due(at.now)) {
+            return self.expire(at, of, "no client connected within AEP_SUBSCRIPTION_EXPIRY");
+        }
+        let is_tracked = session.subscriptions.values().any(|one| one.mode.is_tracked() && !one.is_over);
+        let Some(last) = lives::last_if_left(&mut self.desk, at, of).map(Arc::new) else { return };
+        if !is_tracked || self.desk.shared.limits.subscription_expiry.is_zero() {
+            return self.endings.push_back(SessionEnding::of_session(&mut self.desk, at, of, SessionEnd::Left, last));
+        }
+        self.desk.announcer.say(of, last, true);
+        self.route_announcements(at, sent);
+        self.stalled.remove(&of);
+        make_dormant(&mut self.desk, at, of);
+        while let Some(oldest) = self.desk.book.excess_dormant() {
+            self.expire(at, oldest, "timed-out sessions hold more subscriptions than AEP_SESSION_MAX_DORMANT allows");
+        }
     }
-    for payload in notices {
-        routing::tell(desk, at, of, "subscription.expired", None, &payload);
+
+    /// Ends a session for good and logs each of its subscriptions. Its pending deliveries become dead letters.
+    pub(crate) fn expire(&mut self, at: Moment, of: SessionRef, why: &str) {
+        let desk = &mut self.desk;
+        let Some(session) = desk.book.get(of) else { return };
+        let name = Arc::clone(&session.name);
+        let mut notices = Vec::new();
+        for (number, subscription) in session.subscriptions.iter().filter(|(_, one)| !one.is_over) {
+            let (id, pending) = (&subscription.id, session.deliveries.count(*number));
+            warn!(
+                "subscription {id} of session {name:?} expired: {why}; {pending} pending deliveries become dead letters"
+            );
+            desk.metrics.session_subscriptions_expired.increment();
+            notices.push(announce::expired(id));
+        }
+        for payload in notices {
+            routing::tell(desk, at, of, "subscription.expired", None, &payload);
+        }
+        let fault = SessionFault::new(ErrorCode::SessionError, "subscription expired");
+        let last =
+            desk.announcer.event("session.closed", &name, None, &announce::session_error(&name, &fault), at.time);
+        self.endings
+            .push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Left, Arc::new(last)).because(&fault));
     }
-    let fault = SessionFault::new(ErrorCode::SessionError, "subscription expired");
-    let last = desk.announcer.event("session.closed", &name, None, &announce::session_error(&name, &fault), at.time);
-    owner.endings.push_back(SessionEnding::of_session(desk, at, of, SessionEnd::Left, Arc::new(last)).because(&fault));
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::queue::{self, WorkerId};
+use super::queue::WorkerId;
 use super::retry::RetryPolicy;
 use super::{Attempt, Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX};
 use crate::base::time::Now;
@@ -147,7 +147,7 @@ impl Deliveries {
                 None => self.note_activity(order, now),
                 Some(worker) if self.queues.load(worker) > 1 => {
                     examined += self.queues.in_flight();
-                    for (_, key) in queue::held_by(self, worker).into_iter().filter(|(later, _)| *later > order) {
+                    for (_, key) in self.held_by(worker).into_iter().filter(|(later, _)| *later > order) {
                         self.restart_timeout(key, now);
                     }
                 }

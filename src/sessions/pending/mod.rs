@@ -7,7 +7,7 @@
 
 mod dense;
 pub(crate) mod lease;
-pub(crate) mod progress;
+mod progress;
 pub(crate) mod queue;
 pub mod retry;
 

@@ -82,10 +82,10 @@ impl Deliveries {
         self.change(key, |entry| entry.fails_at = later);
         true
     }
-}
 
-/// Returns [`Pending::next_retry_at`] with the recorded answers applied.
-pub(crate) fn next_retry_at(deliveries: &Deliveries, entry: &Pending) -> Option<Deadline> {
-    let fails_at = deliveries.progress.extended(entry).unwrap_or(entry.fails_at);
-    Pending { fails_at, ..entry.clone() }.next_retry_at()
+    /// Returns [`Pending::next_retry_at`] with the recorded answers applied.
+    pub(crate) fn next_retry_at(&self, entry: &Pending) -> Option<Deadline> {
+        let fails_at = self.progress.extended(entry).unwrap_or(entry.fails_at);
+        Pending { fails_at, ..entry.clone() }.next_retry_at()
+    }
 }

@@ -118,7 +118,7 @@ impl WorkQueues {
         queue.is_none_or(|queue| !queue.options.is_shared && queue.in_flight.contains(&key.sequence))
     }
 
-    /// Takes the delivery that [`next`] returned off its queue.
+    /// Takes the delivery that [`Deliveries::next_queued`] returned off its queue.
     pub(crate) fn advance(&mut self, key: PendingKey) {
         if let Some(queue) = self.by_subscription.get_mut(&key.subscription)
             && !queue.ready.remove(&key.sequence)
@@ -168,124 +168,125 @@ fn holder(entry: &Pending) -> Option<WorkerId> {
     entry.worker.filter(|_| entry.lease == QueueLease::Held)
 }
 
-/// Sets or changes a subscription's options. Attempts that are running keep their leases.
-pub(crate) fn configure(deliveries: &mut Deliveries, subscription: u32, options: DeliveryOptions, now: Now) {
-    let queues = &mut deliveries.queues;
-    match options.ack_timeout_ms {
-        Some(timeout) => queues.ack_timeouts.insert(subscription, timeout),
-        None => queues.ack_timeouts.remove(&subscription),
-    };
-    if let Some(queue) = queues.by_subscription.get_mut(&subscription) {
-        // The queue must stay, because streams have read past the deliveries that wait in it.
-        queue.options = options.queue.unwrap_or(QueueOptions::UNLIMITED);
-        return;
-    }
-    let Some(options) = options.queue else { return };
-    let (in_flight, ready) = Default::default();
-    let queue = WorkQueue { options, in_flight, ready, unsent_from: 0, is_stopped: false };
-    queues.by_subscription.insert(subscription, queue);
-    let entries = deliveries.subscriptions.get(&subscription).into_iter().flat_map(|entries| entries.starting_at(0));
-    let sent: Vec<_> = entries.filter(|(_, entry)| entry.attempts > 0).map(|(sequence, _)| *sequence).collect();
-    for sequence in sent {
-        let key = PendingKey { sequence, subscription };
-        deliveries.extend_timeout(key);
-        deliveries.change(key, |entry| {
-            entry.lease = if entry.is_in_flight(now) { QueueLease::Held } else { QueueLease::Ended };
-        });
-    }
-}
-
-/// Returns a test for whether a stream has room for this shared delivery.
-pub(crate) fn has_room(deliveries: &Deliveries, key: PendingKey) -> impl Fn(WorkerId) -> bool {
-    let queues = &deliveries.queues;
-    let is_isolated = deliveries.get(key).is_some_and(|entry| entry.crashes >= CRASHES_BEFORE_ISOLATION);
-    let limit = queues.options(key.subscription).filter(|_| !is_isolated).map_or(1, |options| options.prefetch);
-    move |worker| queues.loads.get(&worker).is_none_or(|load| load.held < limit && load.suspects == 0)
-}
-
-/// Returns the oldest queued delivery that may be sent now. `workers` are the streams that take shared deliveries.
-pub(crate) fn next(deliveries: &Deliveries, workers: impl Iterator<Item = WorkerId> + Clone) -> Option<PendingKey> {
-    let is_open = |queue: &WorkQueue| !queue.is_stopped && queue.in_flight.len() < queue.options.max_in_flight;
-    let open = deliveries.queues.by_subscription.iter().filter(|(_, queue)| is_open(queue));
-    let heads = open.filter_map(|(&subscription, queue)| {
-        let sequence = match queue.ready.first() {
-            Some(sequence) => *sequence,
-            None => deliveries.subscriptions.get(&subscription)?.starting_at(queue.unsent_from).next()?.0,
+impl Deliveries {
+    /// Sets or changes a subscription's options. Attempts that are running keep their leases.
+    pub(crate) fn configure(&mut self, subscription: u32, options: DeliveryOptions, now: Now) {
+        let queues = &mut self.queues;
+        match options.ack_timeout_ms {
+            Some(timeout) => queues.ack_timeouts.insert(subscription, timeout),
+            None => queues.ack_timeouts.remove(&subscription),
         };
-        let key = PendingKey { sequence, subscription };
-        (!queue.options.is_shared || workers.clone().any(has_room(deliveries, key))).then_some(key)
-    });
-    heads.min()
-}
-
-/// Returns whether [`next`] stopped at a delivery that was sent before and is not due again.
-pub(crate) fn is_sent(deliveries: &Deliveries, key: PendingKey) -> bool {
-    let queue = deliveries.queues.by_subscription.get(&key.subscription);
-    queue.is_some_and(|queue| !queue.ready.contains(&key.sequence))
-        && deliveries.get(key).is_some_and(|entry| entry.attempts > 0)
-}
-
-/// Returns the lowest sequence, starting at `from`, with a delivery that an attaching stream receives.
-pub(crate) fn next_for_every_stream(deliveries: &Deliveries, from: u64) -> Option<u64> {
-    let heads = deliveries.subscriptions.iter().filter_map(|(number, entries)| {
-        match deliveries.queues.by_subscription.get(number) {
-            None => entries.starting_at(from).next().map(|(sequence, _)| *sequence),
-            Some(queue) if queue.options.is_shared => None,
-            Some(queue) => queue.in_flight.range(from..).next().copied(),
+        if let Some(queue) = queues.by_subscription.get_mut(&subscription) {
+            // The queue must stay, because streams have read past the deliveries that wait in it.
+            queue.options = options.queue.unwrap_or(QueueOptions::UNLIMITED);
+            return;
         }
-    });
-    heads.min()
-}
-
-/// Records which stream received the attempt that has just begun.
-pub(crate) fn assign(deliveries: &mut Deliveries, key: PendingKey, worker: WorkerId) {
-    deliveries.change(key, |entry| entry.worker = Some(worker));
-}
-
-/// Returns the deliveries that a stream holds with their send order, oldest first.
-pub(super) fn held_by(deliveries: &Deliveries, worker: WorkerId) -> Vec<(u64, PendingKey)> {
-    let in_flight = deliveries.queues.by_subscription.iter().flat_map(|(&subscription, queue)| {
-        queue.in_flight.iter().map(move |&sequence| PendingKey { sequence, subscription })
-    });
-    let own = |key| deliveries.get(key).filter(|entry| entry.worker == Some(worker)).map(|entry| (entry.order, key));
-    let mut held: Vec<_> = in_flight.filter_map(own).take(deliveries.queues.load(worker)).collect();
-    held.sort_unstable();
-    held
-}
-
-/// Keeps a worker's leases when it replaces its stream. The old stream may have lost a delivery, so a lease that now
-/// runs out without progress uses no attempt.
-pub(crate) fn carry_over(deliveries: &mut Deliveries, worker: WorkerId) {
-    for (_, key) in held_by(deliveries, worker) {
-        deliveries.change(key, |entry| entry.is_interrupted = true);
+        let Some(options) = options.queue else { return };
+        let (in_flight, ready) = Default::default();
+        let queue = WorkQueue { options, in_flight, ready, unsent_from: 0, is_stopped: false };
+        queues.by_subscription.insert(subscription, queue);
+        let entries = self.subscriptions.get(&subscription).into_iter().flat_map(|entries| entries.starting_at(0));
+        let sent: Vec<_> = entries.filter(|(_, entry)| entry.attempts > 0).map(|(sequence, _)| *sequence).collect();
+        for sequence in sent {
+            let key = PendingKey { sequence, subscription };
+            self.extend_timeout(key);
+            self.change(key, |entry| {
+                entry.lease = if entry.is_in_flight(now) { QueueLease::Held } else { QueueLease::Ended };
+            });
+        }
     }
-}
 
-/// Makes the deliveries of a departed stream available to the others at once, and returns them.
-///
-/// A failure uses an attempt of the oldest delivery, which the worker was most likely running, and of any earlier
-/// suspect. It uses a delivery's last attempt only if the stream held nothing else.
-pub(crate) fn release(deliveries: &mut Deliveries, worker: WorkerId, why: Departure, now: Now) -> Vec<PendingKey> {
-    let mut held: Vec<_> = held_by(deliveries, worker).into_iter().map(|(_, key)| key).collect();
-    held.retain(|&key| {
-        deliveries.extend_timeout(key);
-        deliveries.get(key).is_some_and(|entry| entry.is_in_flight(now))
-    });
-    let has_failed = why == Departure::Failure;
-    for (index, &key) in held.iter().enumerate() {
-        deliveries.change(key, |entry| {
-            let is_last = entry.attempts() >= entry.policy().max_attempts;
-            let is_blamed = held.len() == 1 || (!is_last && (index == 0 || entry.crashes > 0));
-            if has_failed && is_blamed {
-                entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
-            } else {
-                (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
-            }
-            entry.crashes = entry.crashes.saturating_add(has_failed.into());
-            if !entry.is_last() {
-                entry.fails_at = NEVER;
-            }
+    /// Returns a test for whether a stream has room for this shared delivery.
+    pub(crate) fn has_room(&self, key: PendingKey) -> impl Fn(WorkerId) -> bool {
+        let queues = &self.queues;
+        let is_isolated = self.get(key).is_some_and(|entry| entry.crashes >= CRASHES_BEFORE_ISOLATION);
+        let limit = queues.options(key.subscription).filter(|_| !is_isolated).map_or(1, |options| options.prefetch);
+        move |worker| queues.loads.get(&worker).is_none_or(|load| load.held < limit && load.suspects == 0)
+    }
+
+    /// Returns the oldest queued delivery that may be sent now. `workers` are the streams that take shared deliveries.
+    pub(crate) fn next_queued(&self, workers: impl Iterator<Item = WorkerId> + Clone) -> Option<PendingKey> {
+        let is_open = |queue: &WorkQueue| !queue.is_stopped && queue.in_flight.len() < queue.options.max_in_flight;
+        let open = self.queues.by_subscription.iter().filter(|(_, queue)| is_open(queue));
+        let heads = open.filter_map(|(&subscription, queue)| {
+            let sequence = match queue.ready.first() {
+                Some(sequence) => *sequence,
+                None => self.subscriptions.get(&subscription)?.starting_at(queue.unsent_from).next()?.0,
+            };
+            let key = PendingKey { sequence, subscription };
+            (!queue.options.is_shared || workers.clone().any(self.has_room(key))).then_some(key)
         });
+        heads.min()
     }
-    held
+
+    /// Returns whether [`Deliveries::next_queued`] stopped at a delivery that was sent before and is not due again.
+    pub(crate) fn is_sent(&self, key: PendingKey) -> bool {
+        let queue = self.queues.by_subscription.get(&key.subscription);
+        queue.is_some_and(|queue| !queue.ready.contains(&key.sequence))
+            && self.get(key).is_some_and(|entry| entry.attempts > 0)
+    }
+
+    /// Returns the lowest sequence, starting at `from`, with a delivery that an attaching stream receives.
+    pub(crate) fn next_for_every_stream(&self, from: u64) -> Option<u64> {
+        let heads =
+            self.subscriptions.iter().filter_map(|(number, entries)| match self.queues.by_subscription.get(number) {
+                None => entries.starting_at(from).next().map(|(sequence, _)| *sequence),
+                Some(queue) if queue.options.is_shared => None,
+                Some(queue) => queue.in_flight.range(from..).next().copied(),
+            });
+        heads.min()
+    }
+
+    /// Records which stream received the attempt that has just begun.
+    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId) {
+        self.change(key, |entry| entry.worker = Some(worker));
+    }
+
+    /// Returns the deliveries that a stream holds with their send order, oldest first.
+    pub(super) fn held_by(&self, worker: WorkerId) -> Vec<(u64, PendingKey)> {
+        let in_flight = self.queues.by_subscription.iter().flat_map(|(&subscription, queue)| {
+            queue.in_flight.iter().map(move |&sequence| PendingKey { sequence, subscription })
+        });
+        let own = |key| self.get(key).filter(|entry| entry.worker == Some(worker)).map(|entry| (entry.order, key));
+        let mut held: Vec<_> = in_flight.filter_map(own).take(self.queues.load(worker)).collect();
+        held.sort_unstable();
+        held
+    }
+
+    /// Keeps a worker's leases when it replaces its stream. The old stream may have lost a delivery, so a lease that now
+    /// runs out without progress uses no attempt.
+    pub(crate) fn carry_over(&mut self, worker: WorkerId) {
+        for (_, key) in self.held_by(worker) {
+            self.change(key, |entry| entry.is_interrupted = true);
+        }
+    }
+
+    /// Makes the deliveries of a departed stream available to the others at once, and returns them.
+    ///
+    /// A failure uses an attempt of the oldest delivery, which the worker was most likely running, and of any earlier
+    /// suspect. It uses a delivery's last attempt only if the stream held nothing else.
+    pub(crate) fn release(&mut self, worker: WorkerId, why: Departure, now: Now) -> Vec<PendingKey> {
+        let mut held: Vec<_> = self.held_by(worker).into_iter().map(|(_, key)| key).collect();
+        held.retain(|&key| {
+            self.extend_timeout(key);
+            self.get(key).is_some_and(|entry| entry.is_in_flight(now))
+        });
+        let has_failed = why == Departure::Failure;
+        for (index, &key) in held.iter().enumerate() {
+            self.change(key, |entry| {
+                let is_last = entry.attempts() >= entry.policy().max_attempts;
+                let is_blamed = held.len() == 1 || (!is_last && (index == 0 || entry.crashes > 0));
+                if has_failed && is_blamed {
+                    entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
+                } else {
+                    (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
+                }
+                entry.crashes = entry.crashes.saturating_add(has_failed.into());
+                if !entry.is_last() {
+                    entry.fails_at = NEVER;
+                }
+            });
+        }
+        held
+    }
 }

@@ -257,9 +257,8 @@ fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
         let (_, settled) = deliveries.acknowledge(id).remove(0);
         deliveries.note_answer(&settled, Now(now));
     };
-    let retry_at = |deliveries: &Deliveries, sequence| {
-        progress::next_retry_at(deliveries, deliveries.get(key(sequence, 1)).unwrap())
-    };
+    let retry_at =
+        |deliveries: &Deliveries, sequence| deliveries.next_retry_at(deliveries.get(key(sequence, 1)).unwrap());
     answer(&mut deliveries, "b", 90);
     assert_eq!([1, 3].map(|sequence| retry_at(&deliveries, sequence)), [Some(Deadline(150)), Some(Deadline(240))]);
     deliveries.begin_attempt(key(1, 1), Now(150), WALL);

@@ -3,13 +3,11 @@
 use crate::protocol::moment::Moment;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::book::flow;
 use crate::sessions::owner::book::session::OpenSession;
 use crate::sessions::owner::desk::Desk;
 use crate::sessions::owner::history::{self, LogRead};
 use crate::sessions::owner::matching::subject;
 use crate::sessions::owner::routing::cost;
-use crate::sessions::pending::queue;
 
 /// Small deliveries that one call may send.
 const DELIVERIES_PER_CALL: usize = 64;
@@ -22,7 +20,7 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
         && let Some(key) = session.next_queued()
     {
         spent += 1;
-        if queue::is_sent(&session.deliveries, key) {
+        if session.deliveries.is_sent(key) {
             session.deliveries.queues_mut().advance(key);
             continue;
         }
@@ -30,7 +28,7 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
             LogRead::Loading => return,
             LogRead::Missing => history::drop_deliveries(desk, of, key.sequence),
             LogRead::Available(logged) => {
-                if flow::pause_if_behind(&mut desk.book, of, logged.event.json().len()) {
+                if desk.book.pause_if_behind(of, logged.event.json().len()) {
                     return;
                 }
                 let Some(session) = desk.book.get_mut(of) else { return };

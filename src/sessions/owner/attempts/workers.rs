@@ -4,19 +4,18 @@ use std::sync::Arc;
 
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::mail::{SessionRef, StreamOrder};
-use crate::sessions::owner::book::flow;
 use crate::sessions::owner::book::viewers::StreamAddress;
 use crate::sessions::owner::desk::Desk;
 use crate::sessions::pending::PendingKey;
-use crate::sessions::pending::queue::{self, Departure};
+use crate::sessions::pending::queue::Departure;
 use crate::store::{Edit, ExtraEdit, RejectionRow, ReleaseRow};
 
 /// Attaches a stream. A named worker keeps its leases, and its previous stream is ended.
 pub(crate) fn attach(desk: &mut Desk, of: SessionRef, stream: StreamAddress, name: Option<Arc<str>>) {
     let Some(session) = desk.book.get_mut(of) else { return };
     if let Some((worker, Some(replaced))) = session.viewers.attach_worker(stream, name) {
-        queue::carry_over(&mut session.deliveries, worker);
-        flow::order(&mut desk.book, of, replaced, StreamOrder::End);
+        session.deliveries.carry_over(worker);
+        desk.book.order_stream(of, replaced, StreamOrder::End);
     }
 }
 
@@ -34,13 +33,13 @@ pub(crate) fn leave(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamA
     let Some(viewer) = session.viewers.get_mut(stream) else { return };
     let keeps_leases = viewer.is_dismissed && !viewer.is_draining && viewer.name.is_some();
     if keeps_leases && session.deliveries.queues().load(viewer.worker) > 0 {
-        queue::carry_over(&mut session.deliveries, viewer.worker);
+        session.deliveries.carry_over(viewer.worker);
         session.viewers.suspend(stream);
         session.last_client = at.now;
         return;
     }
     let why = if viewer.is_draining || viewer.is_dismissed { Departure::Orderly } else { why };
-    let released = queue::release(&mut session.deliveries, viewer.worker, why, at.now);
+    let released = session.deliveries.release(viewer.worker, why, at.now);
     desk.spent += released.len();
     if !released.is_empty() {
         session.last_traffic = at.now;

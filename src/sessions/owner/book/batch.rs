@@ -3,9 +3,9 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
+use super::SessionBook;
 use super::message::write_message;
 use super::session_log::LogNote;
-use super::{SessionBook, flow, push_to_log};
 use crate::base::segment_log::PackedRecords;
 use crate::base::time::Now;
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
@@ -49,52 +49,56 @@ pub(crate) fn pack(events: &[PreparedEvent]) -> PackedRecords<LogNote> {
     PackedRecords::new(events.iter().map(|one| (one.note, one.event.json().as_bytes())))
 }
 
-/// Appends `events` to a session's log in one step. Returns `None`, and changes nothing, if memory must be freed first.
-fn extend_log(book: &mut SessionBook, to: SessionRef, events: &PackedRecords<LogNote>) -> Option<()> {
-    let log = &mut book.sessions.get_mut(to)?.log;
-    log.extend(&mut book.pool, events).ok()?;
-    log.trim(&mut book.pool, book.shared.limits.buffer_events_max, events.len());
-    Some(())
-}
+impl SessionBook {
+    /// Appends `events` to a session's log in one step. Returns `None`, and changes nothing, if memory must be freed first.
+    fn extend_log(&mut self, to: SessionRef, events: &PackedRecords<LogNote>) -> Option<()> {
+        let log = &mut self.sessions.get_mut(to)?.log;
+        log.extend(&mut self.pool, events).ok()?;
+        log.trim(&mut self.pool, self.shared.limits.buffer_events_max, events.len());
+        Some(())
+    }
 
-/// Logs `events` in a session and sends them to its live streams. `packed`, if given, has the same events. Returns the
-/// approximate number of bytes.
-pub(crate) fn append(
-    book: &mut SessionBook,
-    to: SessionRef,
-    events: &[&PreparedEvent],
-    packed: Option<&PackedRecords<LogNote>>,
-    now: Now,
-) -> usize {
-    let bytes = events.iter().map(|one| one.head.len() + one.tail.len()).sum();
-    if book.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
-        flow::pause_if_behind(book, to, bytes);
-    }
-    if packed.and_then(|packed| extend_log(book, to, packed)).is_none() {
-        for one in events {
-            push_to_log(book, to, one.note, &one.event);
+    /// Logs `events` in a session and sends them to its live streams. `packed`, if given, has the same events. Returns the
+    /// approximate number of bytes.
+    pub(crate) fn append_batch(
+        &mut self,
+        to: SessionRef,
+        events: &[&PreparedEvent],
+        packed: Option<&PackedRecords<LogNote>>,
+        now: Now,
+    ) -> usize {
+        let bytes = events.iter().map(|one| one.head.len() + one.tail.len()).sum();
+        if self.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
+            self.pause_if_behind(to, bytes);
         }
-    }
-    book.metrics.session_entries.add(events.len() as u64);
-    book.resize(to);
-    let Some(session) = book.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else { return bytes };
-    (session.last_shown, session.last_traffic) = (session.log.next() - 1, now);
-    let first = session.log.next() - events.len() as u64;
-    // A cursor is a prefix followed by the sequence.
-    let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();
-    middle.pop();
-    let is_first = session.viewers.write(|text| {
-        for (sequence, one) in (first..).zip(events) {
-            text.extend_from_slice(&one.head);
-            let start = text.len();
-            write_number(text, sequence);
-            let digits = start..text.len();
-            text.extend_from_slice(middle.as_bytes());
-            text.extend_from_within(digits);
-            text.extend_from_slice(&one.tail);
+        if packed.and_then(|packed| self.extend_log(to, packed)).is_none() {
+            for one in events {
+                self.push_to_log(to, one.note, &one.event);
+            }
         }
-    });
-    book.fresh_bytes += bytes;
-    book.fresh.extend(is_first.then_some(to));
-    bytes
+        self.metrics.session_entries.add(events.len() as u64);
+        self.resize(to);
+        let Some(session) = self.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else {
+            return bytes;
+        };
+        (session.last_shown, session.last_traffic) = (session.log.next() - 1, now);
+        let first = session.log.next() - events.len() as u64;
+        // A cursor is a prefix followed by the sequence.
+        let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();
+        middle.pop();
+        let is_first = session.viewers.write(|text| {
+            for (sequence, one) in (first..).zip(events) {
+                text.extend_from_slice(&one.head);
+                let start = text.len();
+                write_number(text, sequence);
+                let digits = start..text.len();
+                text.extend_from_slice(middle.as_bytes());
+                text.extend_from_within(digits);
+                text.extend_from_slice(&one.tail);
+            }
+        });
+        self.fresh_bytes += bytes;
+        self.fresh.extend(is_first.then_some(to));
+        bytes
+    }
 }

@@ -27,66 +27,69 @@ impl DormantIndex {
     }
 }
 
-pub(crate) fn park(book: &mut SessionBook, of: SessionRef, dormancy: Dormancy) {
-    let Some(session) = book.sessions.get_mut(of) else { return };
-    session.dormancy = Some(dormancy);
-    book.shared.end_session();
-    book.names.remove(&session.name);
-    book.dormant.by_name.insert((Arc::clone(&session.name), session.tenant.clone()), of);
-    book.dormant.by_age.insert((dormancy.since_ms, of));
-    book.review(of);
-}
-
-/// Gives a dormant session its name back. The caller has counted it as open.
-pub(crate) fn wake(book: &mut SessionBook, of: SessionRef) {
-    let Some(session) = book.sessions.get_mut(of) else { return };
-    book.dormant.remove(of, session);
-    book.ended.remove(&session.name);
-    book.names.insert(Arc::clone(&session.name), of);
-    book.review(of);
-}
-
-/// Returns the open or dormant session with exactly this name and tenant.
-pub(crate) fn exact(book: &SessionBook, wanted: &SessionName) -> Option<SessionRef> {
-    let open = book.names.get(&wanted.name).filter(|of| book.get(**of).is_some_and(|one| one.tenant == wanted.tenant));
-    open.or_else(|| book.dormant.by_name.get(&(Arc::clone(&wanted.name), wanted.tenant.clone()))).copied()
-}
-
-/// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant may
-/// mean the session of any tenant.
-pub(crate) fn candidates(book: &SessionBook, wanted: &SessionName) -> Vec<SessionRef> {
-    let key = (Arc::clone(&wanted.name), wanted.tenant.clone());
-    let exact = book.dormant.by_name.get(&key);
-    if exact.is_some() || wanted.tenant.is_some() {
-        return exact.copied().into_iter().collect();
+impl SessionBook {
+    pub(crate) fn make_dormant(&mut self, of: SessionRef, dormancy: Dormancy) {
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        session.dormancy = Some(dormancy);
+        self.shared.end_session();
+        self.names.remove(&session.name);
+        self.dormant.by_name.insert((Arc::clone(&session.name), session.tenant.clone()), of);
+        self.dormant.by_age.insert((dormancy.since_ms, of));
+        self.review(of);
     }
-    let named = book.dormant.by_name.range(key..).take_while(|((name, _), _)| *name == wanted.name);
-    named.map(|(_, of)| *of).take(2).collect()
-}
 
-/// Returns this core's oldest dormant session if the process has too many dormant subscriptions.
-pub(crate) fn excess(book: &SessionBook) -> Option<SessionRef> {
-    let is_over = book.shared.dormant.load(Ordering::Relaxed) > book.shared.limits.dormant_subscriptions_max;
-    book.dormant.by_age.first().filter(|_| is_over).map(|(_, of)| *of)
-}
+    /// Gives a dormant session its name back. The caller has counted it as open.
+    pub(crate) fn reopen(&mut self, of: SessionRef) {
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        self.dormant.remove(of, session);
+        self.ended.remove(&session.name);
+        self.names.insert(Arc::clone(&session.name), of);
+        self.review(of);
+    }
 
-/// Returns whether a session may collect another delivery. Dormant sessions leave an eighth of the memory to open ones.
-pub(crate) fn may_grow(book: &SessionBook, of: SessionRef) -> bool {
-    let share = book.shared.limits.session_bytes_max / book.shared.owners.cores();
-    book.dormant.bytes < share / 8 * 7 || book.get(of).is_some_and(|session| session.dormancy.is_none())
-}
+    /// Returns the open or dormant session with exactly this name and tenant.
+    pub(crate) fn find_exact(&self, wanted: &SessionName) -> Option<SessionRef> {
+        let open =
+            self.names.get(&wanted.name).filter(|of| self.get(**of).is_some_and(|one| one.tenant == wanted.tenant));
+        open.or_else(|| self.dormant.by_name.get(&(Arc::clone(&wanted.name), wanted.tenant.clone()))).copied()
+    }
 
-/// Updates the number of dormant subscriptions after a session has changed.
-pub(super) fn recount(book: &mut SessionBook, of: SessionRef) {
-    let Some(session) = book.sessions.get_mut(of) else { return };
-    let (after, bytes) = session.dormancy.map_or((0, 0), |_| (session.subscriptions.len(), session.kept_bytes()));
-    let (before, bytes_before) = std::mem::replace(&mut session.counted_dormant, (after, bytes));
-    book.dormant.bytes = book.dormant.bytes + bytes - bytes_before;
-    if after > before {
-        book.shared.dormant.fetch_add(after - before, Ordering::Relaxed);
-        book.metrics.session_dormant_subscriptions.raise((after - before) as u64);
-    } else if after < before {
-        book.shared.dormant.fetch_sub(before - after, Ordering::Relaxed);
-        book.metrics.session_dormant_subscriptions.lower((before - after) as u64);
+    /// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant may
+    /// mean the session of any tenant.
+    pub(crate) fn dormant_candidates(&self, wanted: &SessionName) -> Vec<SessionRef> {
+        let key = (Arc::clone(&wanted.name), wanted.tenant.clone());
+        let exact = self.dormant.by_name.get(&key);
+        if exact.is_some() || wanted.tenant.is_some() {
+            return exact.copied().into_iter().collect();
+        }
+        let named = self.dormant.by_name.range(key..).take_while(|((name, _), _)| *name == wanted.name);
+        named.map(|(_, of)| *of).take(2).collect()
+    }
+
+    /// Returns this core's oldest dormant session if the process has too many dormant subscriptions.
+    pub(crate) fn excess_dormant(&self) -> Option<SessionRef> {
+        let is_over = self.shared.dormant.load(Ordering::Relaxed) > self.shared.limits.dormant_subscriptions_max;
+        self.dormant.by_age.first().filter(|_| is_over).map(|(_, of)| *of)
+    }
+
+    /// Returns whether a session may collect another delivery. Dormant sessions leave an eighth of the memory to open ones.
+    pub(crate) fn may_grow(&self, of: SessionRef) -> bool {
+        let share = self.shared.limits.session_bytes_max / self.shared.owners.cores();
+        self.dormant.bytes < share / 8 * 7 || self.get(of).is_some_and(|session| session.dormancy.is_none())
+    }
+
+    /// Updates the number of dormant subscriptions after a session has changed.
+    pub(super) fn recount_dormant(&mut self, of: SessionRef) {
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        let (after, bytes) = session.dormancy.map_or((0, 0), |_| (session.subscriptions.len(), session.kept_bytes()));
+        let (before, bytes_before) = std::mem::replace(&mut session.counted_dormant, (after, bytes));
+        self.dormant.bytes = self.dormant.bytes + bytes - bytes_before;
+        if after > before {
+            self.shared.dormant.fetch_add(after - before, Ordering::Relaxed);
+            self.metrics.session_dormant_subscriptions.raise((after - before) as u64);
+        } else if after < before {
+            self.shared.dormant.fetch_sub(before - after, Ordering::Relaxed);
+            self.metrics.session_dormant_subscriptions.lower((before - after) as u64);
+        }
     }
 }

@@ -11,36 +11,40 @@ use super::viewers::StreamAddress;
 use crate::limits::HEAVY_BYTES;
 use crate::sessions::mail::{LogPlace, SessionMail, SessionRef, StreamOrder};
 
-/// Pauses a session's live streams if `bytes` more would exceed the window. Returns whether it did.
-pub(crate) fn pause_if_behind(book: &mut SessionBook, of: SessionRef, bytes: usize) -> bool {
-    // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
-    let window = book.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2;
-    let Some(session) = book.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else { return false };
-    let outstanding = session.viewers.outstanding();
-    if outstanding == 0 || outstanding + bytes <= window {
-        if outstanding > window / 4 {
-            session.viewers.probe();
+impl SessionBook {
+    /// Pauses a session's live streams if `bytes` more would exceed the window. Returns whether it did.
+    pub(crate) fn pause_if_behind(&mut self, of: SessionRef, bytes: usize) -> bool {
+        // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
+        let window = self.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2;
+        let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else {
+            return false;
+        };
+        let outstanding = session.viewers.outstanding();
+        if outstanding == 0 || outstanding + bytes <= window {
+            if outstanding > window / 4 {
+                session.viewers.probe();
+            }
+            return false;
         }
-        return false;
+        self.seal(of);
+        let Some(session) = self.sessions.get_mut(of) else { return false };
+        let from = LogPlace { pending_from: session.log.next(), log_from: session.log.next() };
+        let cores = session.viewers.pause();
+        self.outgoing.extend(cores.iter().map(|core| (core, SessionMail::Pause { session: of, from })));
+        true
     }
-    seal(book, of);
-    let Some(session) = book.sessions.get_mut(of) else { return false };
-    let from = LogPlace { pending_from: session.log.next(), log_from: session.log.next() };
-    let cores = session.viewers.pause();
-    book.outgoing.extend(cores.iter().map(|core| (core, SessionMail::Pause { session: of, from })));
-    true
-}
 
-/// Queues an instruction for one stream, after everything that the session's streams have been given.
-pub(crate) fn order(book: &mut SessionBook, of: SessionRef, (core, conn): StreamAddress, order: StreamOrder) {
-    seal(book, of);
-    book.outgoing.push_back((core, SessionMail::Stream { conn, order }));
-}
+    /// Queues an instruction for one stream, after everything that the session's streams have been given.
+    pub(crate) fn order_stream(&mut self, of: SessionRef, (core, conn): StreamAddress, order: StreamOrder) {
+        self.seal(of);
+        self.outgoing.push_back((core, SessionMail::Stream { conn, order }));
+    }
 
-/// Turns the text collected for a session's live streams into outgoing messages.
-pub(super) fn seal(book: &mut SessionBook, of: SessionRef) {
-    let Some(fresh) = book.sessions.get_mut(of).and_then(|session| session.viewers.take_fresh()) else { return };
-    let (text, is_paced) = (Arc::new(fresh.text), fresh.is_paced);
-    let live = |core| (core, SessionMail::Live { session: of, text: Arc::clone(&text), is_paced });
-    book.outgoing.extend(fresh.cores.iter().map(live));
+    /// Turns the text collected for a session's live streams into outgoing messages.
+    pub(super) fn seal(&mut self, of: SessionRef) {
+        let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_fresh()) else { return };
+        let (text, is_paced) = (Arc::new(fresh.text), fresh.is_paced);
+        let live = |core| (core, SessionMail::Live { session: of, text: Arc::clone(&text), is_paced });
+        self.outgoing.extend(fresh.cores.iter().map(live));
+    }
 }

@@ -7,8 +7,8 @@
 //! - `sizes` holds each session under its `log_bytes`.
 
 pub(crate) mod batch;
-pub(crate) mod dormant;
-pub(crate) mod flow;
+mod dormant;
+mod flow;
 pub(crate) mod listing;
 pub mod message;
 pub mod session;
@@ -132,7 +132,7 @@ impl SessionBook {
             let is_foreign = wanted.tenant.is_some() && wanted.tenant.as_ref() != tenant;
             return if is_foreign { SessionStanding::Foreign } else { SessionStanding::Open(found) };
         }
-        if !dormant::candidates(self, wanted).is_empty() {
+        if !self.dormant_candidates(wanted).is_empty() {
             return SessionStanding::Ended(SessionEnd::Left);
         }
         match self.ended.get(&wanted.name) {
@@ -230,7 +230,7 @@ impl SessionBook {
 
     /// Updates a changed session's timer, metrics and memory accounting.
     pub fn review(&mut self, at: SessionRef) {
-        dormant::recount(self, at);
+        self.recount_dormant(at);
         let Some(session) = self.sessions.get_mut(at) else { return };
         let next = session.next_at(&self.shared.limits);
         if next != session.wakes_at {
@@ -288,7 +288,7 @@ impl SessionBook {
         expires_at: Option<Deadline>,
     ) -> Option<u64> {
         let note = LogNote { id: self.hasher.hash_one(event.id()) as u32, mode, expires_at };
-        let sequence = push_to_log(self, at, note, event)?;
+        let sequence = self.push_to_log(at, note, event)?;
         self.metrics.session_entries.increment();
         self.resize(at);
         Some(sequence)
@@ -326,7 +326,7 @@ impl SessionBook {
     pub fn flush(&mut self, sent: &mut Outbound) {
         self.fresh_bytes = 0;
         for index in 0..self.fresh.len() {
-            flow::seal(self, self.fresh[index]);
+            self.seal(self.fresh[index]);
         }
         self.fresh.clear();
         sent.append(&mut self.outgoing);
@@ -371,22 +371,22 @@ impl SessionBook {
         let hash = self.hasher.hash_one(id) as u32;
         self.sessions.get(session).into_iter().flat_map(move |session| session.log.with_hash(hash))
     }
-}
 
-/// Appends an event to a session's log and returns its sequence. The caller must then update `sizes`.
-fn push_to_log(book: &mut SessionBook, at: SessionRef, note: LogNote, event: &SessionEvent) -> Option<u64> {
-    let mut has_room = true;
-    let session = loop {
-        let session = book.sessions.get_mut(at)?;
-        if !has_room || session.log.push(&mut book.pool, note, event.json()).is_ok() {
-            break session;
+    /// Appends an event to a session's log and returns its sequence. The caller must then update `sizes`.
+    fn push_to_log(&mut self, at: SessionRef, note: LogNote, event: &SessionEvent) -> Option<u64> {
+        let mut has_room = true;
+        let session = loop {
+            let session = self.sessions.get_mut(at)?;
+            if !has_room || session.log.push(&mut self.pool, note, event.json()).is_ok() {
+                break session;
+            }
+            self.resize(at);
+            has_room = self.make_room();
+        };
+        if !has_room {
+            session.log.pass_over(&mut self.pool);
         }
-        book.resize(at);
-        has_room = book.make_room();
-    };
-    if !has_room {
-        session.log.pass_over(&mut book.pool);
+        session.log.trim(&mut self.pool, self.shared.limits.buffer_events_max, 1);
+        Some(session.log.next() - 1)
     }
-    session.log.trim(&mut book.pool, book.shared.limits.buffer_events_max, 1);
-    Some(session.log.next() - 1)
 }

@@ -20,7 +20,7 @@ use crate::sessions::event::{AttemptStamp, SessionEvent};
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
 use crate::sessions::mode::DeliveryMode;
-use crate::sessions::pending::{Attempt, Deliveries, PendingKey, queue};
+use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
 
 /// The memory charged for a pending delivery, including its event id.
 pub const PENDING_BYTES: usize = 256;
@@ -268,7 +268,7 @@ impl OpenSession {
         if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        queue::next(&self.deliveries, self.viewers.workers())
+        self.deliveries.next_queued(self.viewers.workers())
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.

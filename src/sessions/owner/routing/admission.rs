@@ -13,7 +13,6 @@ use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::event::receipt::FullSubscription;
 use crate::sessions::mail::SessionRef;
-use crate::sessions::owner::book::dormant;
 use crate::sessions::owner::book::session::PENDING_BYTES;
 use crate::sessions::owner::desk::Desk;
 use crate::sessions::owner::ledger::recent::Fingerprint;
@@ -61,7 +60,7 @@ pub(super) fn admit(
 pub(super) fn has_room(desk: &mut Desk, of: SubscriptionRef, count: usize) -> bool {
     let pending = desk.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
     pending < desk.shared.limits.session_pending_max
-        && dormant::may_grow(&desk.book, of.session)
+        && desk.book.may_grow(of.session)
         && desk.book.make_room_for(count * PENDING_BYTES)
 }
 

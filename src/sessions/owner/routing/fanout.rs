@@ -106,7 +106,7 @@ impl BatchFanout {
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
             let packed = (events.len() == self.events.len()).then_some(&self.packed);
-            bytes += batch::append(&mut desk.book, to, &events, packed, at.now);
+            bytes += desk.book.append_batch(to, &events, packed, at.now);
             desk.spent += events.len();
             desk.book.review(to);
         }
