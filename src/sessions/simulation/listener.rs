@@ -50,7 +50,7 @@ impl Listener {
         Self { at, session, last_id, marks, tasks: VecDeque::new(), rest: Vec::new(), text: String::new() }
     }
 
-    pub(super) fn collect(&mut self, bytes: &[u8]) -> Vec<SseMessage> {
+    pub(super) fn parse(&mut self, bytes: &[u8]) -> Vec<SseMessage> {
         self.rest.extend_from_slice(bytes);
         while let Some(len) = chunk_len(&self.rest).filter(|len| *len <= self.rest.len()) {
             let chunk: Vec<u8> = self.rest.drain(..len).collect();

@@ -140,7 +140,7 @@ impl World {
                 self.turn(core);
             }
         }
-        self.collect();
+        self.receive_all();
     }
 
     fn turn(&mut self, core: usize) {

@@ -15,7 +15,7 @@ impl World {
             (0..self.machine.cores.len()).for_each(|core| self.wake(core));
             self.machine.rest(&mut self.random);
             self.sync_clock();
-            self.collect();
+            self.receive_all();
             if self.store.is_idle() {
                 return;
             }

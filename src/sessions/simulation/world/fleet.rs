@@ -209,8 +209,8 @@ impl World {
 
     fn receive(&mut self, worker: &mut FleetWorker) {
         let received = std::mem::take(&mut self.machine.socket(worker.stream.at).unwrap().received);
-        let tasks = worker.stream.collect(&received).into_iter().filter(|told| told.kind == "task.submitted");
-        for task in tasks.map(|told| serde_json::from_str::<Value>(&told.data).unwrap()) {
+        let tasks = worker.stream.parse(&received).into_iter().filter(|message| message.kind == "task.submitted");
+        for task in tasks.map(|message| serde_json::from_str::<Value>(&message.data).unwrap()) {
             eprintln!("{} ms: {} gets {} as {}", self.clock, worker.name, task["payload"], task["delivery"]);
             worker.tasks.push_back(task);
         }

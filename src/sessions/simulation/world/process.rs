@@ -48,7 +48,7 @@ impl World {
                 socket.flush();
             });
         }
-        self.collect();
+        self.receive_all();
         assert!(self.posts.is_empty(), "what was taken in is answered");
         assert!(self.listeners.is_empty(), "every stream is ended");
         while !self.store.is_idle() {

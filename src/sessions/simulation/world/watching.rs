@@ -55,7 +55,7 @@ impl World {
     }
 
     /// Collects the received responses and messages, and removes closed streams.
-    pub(super) fn collect(&mut self) {
+    pub(super) fn receive_all(&mut self) {
         self.collect_responses();
         for listener in (0..self.listeners.len()).rev() {
             let at = self.listeners[listener].at;
@@ -63,7 +63,7 @@ impl World {
             let (received, answer) = (std::mem::take(&mut socket.received), socket.answers.pop_front());
             let is_over = answer.is_some() || (socket.is_closing() && socket.queued == 0);
             let session = self.listeners[listener].session;
-            for message in self.listeners[listener].collect(&received) {
+            for message in self.listeners[listener].parse(&received) {
                 self.record_message(session, message);
             }
             if is_over {
