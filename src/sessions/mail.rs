@@ -187,7 +187,7 @@ pub struct PostPart {
     pub post: u64,
     /// The target session.
     pub session: SessionName,
-    /// Whether the body starts with `session.opened`, and so may create the session.
+    /// Whether the first event other than `capabilities.requested` is `session.opened`, which may create the session.
     pub opens: bool,
     /// Whether earlier events were handled, so that the request can no longer be rejected as a whole.
     pub is_further: bool,

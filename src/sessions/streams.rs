@@ -5,7 +5,7 @@
 //!
 //! Invariants: live text reaches only live streams, in the owner's order. A stream requests a page only when its write
 //! queue is empty. A stream that cannot queue live text is disconnected, so nothing is skipped. The owner is notified
-//! once of every stream that closes.
+//! once of every stream that closes, except at shutdown.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -237,7 +237,7 @@ impl SessionOwner {
         self.read_on(at, sent, reader);
     }
 
-    /// Sends a stream its next page, or parks the stream until a database read completes.
+    /// Sends a stream its next page, or makes it wait until a database read completes.
     fn read_on(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
         let (session, (core, conn)) = (reader.session(), reader.conn());
         if !self.desk.book.get(session).is_some_and(|open| open.viewers.has(core, conn)) {
@@ -262,7 +262,7 @@ impl SessionOwner {
         sent.push_back((core, SessionMail::Page { conn, page }));
     }
 
-    /// Removes a closed stream and releases its leases.
+    /// Removes a closed stream, and its session if that is over.
     fn detach(&mut self, at: Moment, core: CoreId, conn: ConnId, of: SessionRef) {
         if !self.desk.book.get(of).is_some_and(|session| session.viewers.has(core, conn)) {
             return;

@@ -1,6 +1,7 @@
 //! Handles posted events on their session's owner, and routed events on the other owners (protocol §2, §3).
 //!
-//! Invariant: an event is either accepted with all its effects, or rejected without any.
+//! Invariant: an event is either handled with all its effects, or rejected without any. If its commit fails later,
+//! streams may already have received it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -63,7 +64,7 @@ impl SessionOwner {
                 return None;
             }
         }
-        // Also if the session has ended since the last turn: the events accepted until then must be routed.
+        // Even if the session has ended since the last iteration, the events accepted until then must be routed.
         self.finish(sent, post, &mut part);
         sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Ok(part.outcome) }));
         None

@@ -72,7 +72,7 @@ impl RetryPolicy {
     pub fn delay_after(&self, attempt: u32) -> Duration {
         let steps = i32::try_from(attempt.saturating_sub(1)).unwrap_or(i32::MAX);
         let delay = self.backoff_ms as f64 * self.backoff_multiplier.powi(steps);
-        // Within the clamped ranges the product is finite, so the cast is exact after `min` and `ceil`.
+        // If the product is infinite or NaN, `min` returns the limit.
         Duration::from_millis(delay.min(self.max_backoff_ms as f64).ceil() as u64)
     }
 

@@ -3,8 +3,8 @@
 //! Changes apply in memory at once. A *posted* change has not been confirmed to a client, and is rolled back if its
 //! commit fails. A *kept* change, such as one made by a timer, is retried by the store until it is written.
 //!
-//! Invariant: commit tickets ascend, and each is answered once. Entries are confirmed in the order in which they were
-//! added, and rolled back in reverse order.
+//! Invariant: commit tickets ascend, and the store's reply covers all unanswered tickets up to its own. Entries are
+//! confirmed in the order in which they were added, and rolled back in reverse order.
 
 pub(crate) mod recent;
 pub mod rows;
