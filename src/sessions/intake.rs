@@ -22,7 +22,6 @@ use super::error::{self, ErrorCode, SessionFault};
 use super::event::{EventReader, LineFault, SessionEvent};
 use super::mail::{PartOutcome, PostPart, PostRefusal, SessionName};
 
-/// Body bytes parsed per event loop iteration.
 const READ_BYTES_PER_TURN: usize = 256 << 10;
 /// Bytes parsed from one body before the next body is served.
 const READ_BYTES_PER_JOB: usize = 32 << 10;

@@ -112,7 +112,6 @@ impl Sessions {
         }
     }
 
-    /// Handles messages for the owner, up to this iteration's work limit.
     fn run_owner(&mut self, at: Moment) {
         while let Some((from, mail, slice)) = self.for_owner.take() {
             let rest = self.owner.take(at, &mut self.sent, from, mail);
@@ -190,7 +189,6 @@ impl Sessions {
         waits
     }
 
-    /// Sends the queued inter-core messages, each on its lane.
     fn send_messages(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
             match mail {

@@ -154,7 +154,6 @@ fn deadline(wall_ms: u64, at: Moment) -> Deadline {
     Deadline(at.now.0.saturating_add(wall_ms.saturating_sub(milliseconds(at.time))))
 }
 
-/// Restores an open or dormant session.
 fn restore_session(
     owner: &mut SessionOwner,
     row: SessionRow,

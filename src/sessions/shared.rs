@@ -41,7 +41,6 @@ pub struct SessionsShared {
     pub types: TypeRule,
     /// Maps a session name to its owner core.
     pub owners: Owners,
-    /// Open sessions of all cores.
     open: Arc<AtomicUsize>,
     /// Dormant subscriptions of all cores.
     pub(crate) dormant: Arc<AtomicUsize>,

@@ -20,7 +20,6 @@ use crate::wire::http1::chunk::StreamFraming;
 
 use super::mail::{Attached, LogPage, LogPlace, Outbound, SessionMail, SessionRef, StreamOrder};
 
-/// Streams closed per iteration during shutdown.
 const CLOSED_PER_TURN: usize = 1024;
 const SHUTTING_DOWN: &[u8] = b": shutting-down\n\n";
 

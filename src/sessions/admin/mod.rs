@@ -231,7 +231,6 @@ impl Admin {
         self.store.ask(self.core, token, question);
     }
 
-    /// Records why the store is queried. Returns the token for the query.
     fn register(&mut self, conn: ConnId, why: LetterQueryPurpose, tenant: Option<&str>) -> u64 {
         self.clients.insert(conn);
         self.tokens += 1;

@@ -32,7 +32,6 @@ const REQUIRED: [(&str, &str); 6] = [
     ("payload", "{}"),
 ];
 
-/// Returns a valid event with one member added or replaced.
 fn event_with(name: &str, value: &str) -> String {
     let kept = REQUIRED.into_iter().filter(|(present, _)| *present != name);
     object(&kept.chain([(name, value)]).collect::<Vec<_>>())

@@ -20,12 +20,9 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::PendingKey;
 
-/// Bytes of events read per query.
 const FETCHED_BYTES: usize = 64 << 10;
-/// The delay before a failed query is retried.
 const READ_AGAIN_TIME: Duration = Duration::from_secs(1);
 
-/// An event of a session's log.
 #[derive(Debug)]
 pub struct LoggedEvent {
     pub event: SessionEvent,

@@ -62,7 +62,6 @@ pub use ledger::rows::SEQUENCES_RESERVED;
 /// While a message takes several iterations, live text is held back so that each stream needs only one write. It is
 /// flushed early once it exceeds the core's session memory divided by this number.
 const UNFLUSHED_DIVISOR: usize = 8;
-/// Events that replays examine per iteration.
 const REPLAYED_PER_TURN: usize = 1024;
 
 /// The component that holds one core's sessions and handles all messages for them.
@@ -75,7 +74,6 @@ pub struct SessionOwner {
     stalled: HashMap<SessionRef, Vec<LogReader>>,
     /// The `worker_id` of each stream whose request to attach is still queued.
     worker_names: HashMap<(CoreId, ConnId), Arc<str>>,
-    /// The running replays from a cursor.
     replays: Vec<LogReplay>,
     /// The batch that the message at the head of the queue is delivering.
     fanout: Option<BatchFanout>,
@@ -198,7 +196,6 @@ impl SessionOwner {
         work
     }
 
-    /// Routes the relay's own queued events.
     fn route_announcements(&mut self, at: Moment, sent: &mut Outbound) {
         self.awaited_replies += routing::spread_told(&mut self.desk, at, sent);
     }

@@ -42,7 +42,6 @@ pub struct LogReader {
     text: Vec<u8>,
 }
 
-/// The result of one step in building a page.
 enum PageProgress {
     /// An event was written or skipped.
     On,

@@ -33,7 +33,6 @@ use crate::sessions::mail::{
 /// The work limit for one part per iteration, in deliveries of small events.
 const DELIVERIES_PER_PART: usize = 2048;
 
-/// The message of the 410 for a session that a client closed.
 pub(super) const CLOSED_BY_CLIENT: &str = "session_id: a client closed this session; use another name";
 
 impl SessionOwner {
@@ -238,8 +237,8 @@ impl SessionOwner {
         None
     }
 
-    /// Starts delivering the first of `events` as a batch, and returns how many. A failed plan clears `may_batch`, so that
-    /// the following events are not matched twice.
+    /// Starts delivering the first of `events` as a batch, and returns how many. A failed plan clears `may_batch`, so
+    /// that the following events are not matched twice.
     fn start_batch(
         &mut self,
         at: Moment,

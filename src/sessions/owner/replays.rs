@@ -50,7 +50,6 @@ pub struct LogReplay {
     gap: Option<u64>,
 }
 
-/// The result of one replay step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayProgress {
     /// It can continue at once.

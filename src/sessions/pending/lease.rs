@@ -98,7 +98,6 @@ impl Deliveries {
         });
     }
 
-    /// Restores the number of workers that failed while they held a delivery.
     pub(crate) fn restore_worker_failures(&mut self, key: PendingKey, failures: u8) {
         self.change(key, |entry| entry.crashes = failures);
     }
@@ -167,7 +166,6 @@ impl Deliveries {
         is_running
     }
 
-    /// Removes and returns the deliveries that an ack settles.
     pub(crate) fn settle(&mut self, target: AnswerTarget<'_>) -> Vec<(PendingKey, Pending)> {
         self.addressed(target).into_iter().filter_map(|key| Some((key, self.remove(key)?))).collect()
     }

@@ -103,7 +103,6 @@ impl WorkQueues {
         self.ack_timeouts.get(&subscription).copied()
     }
 
-    /// Returns how many shared deliveries a stream holds.
     pub(crate) fn load(&self, worker: WorkerId) -> usize {
         self.loads.get(&worker).map_or(0, |load| load.held)
     }
@@ -146,7 +145,6 @@ impl WorkQueues {
         }
     }
 
-    /// Undoes [`Self::link`].
     pub(super) fn unlink(&mut self, key: PendingKey, entry: &Pending) {
         let Some(queue) = self.by_subscription.get_mut(&key.subscription) else { return };
         queue.in_flight.remove(&key.sequence);
@@ -253,8 +251,8 @@ impl Deliveries {
         held
     }
 
-    /// Keeps a worker's leases when it replaces its stream. The old stream may have lost a delivery, so a lease that now
-    /// runs out without progress uses no attempt.
+    /// Keeps a worker's leases when it replaces its stream. The old stream may have lost a delivery, so a lease that
+    /// now runs out without progress uses no attempt.
     pub(crate) fn carry_over(&mut self, worker: WorkerId) {
         for (_, key) in self.held_by(worker) {
             self.change(key, |entry| entry.is_interrupted = true);

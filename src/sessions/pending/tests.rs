@@ -37,7 +37,6 @@ fn keys(entries: &[(PendingKey, Pending)]) -> Vec<PendingKey> {
     entries.iter().map(|(key, _)| *key).collect()
 }
 
-/// Takes a due delivery's key, with the reason if it is a dead letter.
 fn take(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey, Option<GivenUp>)> {
     match deliveries.take_due(Now(now))? {
         DueDelivery::Attempt(key) => Some((key, None)),

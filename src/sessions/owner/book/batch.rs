@@ -50,7 +50,8 @@ pub(crate) fn pack(events: &[PreparedEvent]) -> PackedRecords<LogNote> {
 }
 
 impl SessionBook {
-    /// Appends `events` to a session's log in one step. Returns `None`, and changes nothing, if memory must be freed first.
+    /// Appends `events` to a session's log in one step. Returns `None`, and changes nothing, if memory must be freed
+    /// first.
     fn extend_log(&mut self, to: SessionRef, events: &PackedRecords<LogNote>) -> Option<()> {
         let log = &mut self.sessions.get_mut(to)?.log;
         log.extend(&mut self.pool, events).ok()?;
@@ -58,8 +59,8 @@ impl SessionBook {
         Some(())
     }
 
-    /// Logs `events` in a session and sends them to its live streams. `packed`, if given, has the same events. Returns the
-    /// approximate number of bytes.
+    /// Logs `events` in a session and sends them to its live streams. `packed`, if given, has the same events. Returns
+    /// the approximate number of bytes.
     pub(crate) fn append_batch(
         &mut self,
         to: SessionRef,

@@ -54,8 +54,8 @@ impl SessionBook {
         open.or_else(|| self.dormant.by_name.get(&(Arc::clone(&wanted.name), wanted.tenant.clone()))).copied()
     }
 
-    /// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant may
-    /// mean the session of any tenant.
+    /// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant
+    /// may mean the session of any tenant.
     pub(crate) fn dormant_candidates(&self, wanted: &SessionName) -> Vec<SessionRef> {
         let key = (Arc::clone(&wanted.name), wanted.tenant.clone());
         let exact = self.dormant.by_name.get(&key);
@@ -72,7 +72,8 @@ impl SessionBook {
         self.dormant.by_age.first().filter(|_| is_over).map(|(_, of)| *of)
     }
 
-    /// Returns whether a session may collect another delivery. Dormant sessions leave an eighth of the memory to open ones.
+    /// Returns whether a session may collect another delivery. Dormant sessions leave an eighth of the memory to open
+    /// ones.
     pub(crate) fn may_grow(&self, of: SessionRef) -> bool {
         let share = self.shared.limits.session_bytes_max / self.shared.owners.cores();
         self.dormant.bytes < share / 8 * 7 || self.get(of).is_some_and(|session| session.dormancy.is_none())

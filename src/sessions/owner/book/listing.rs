@@ -69,7 +69,6 @@ impl BusySessions {
         }
     }
 
-    /// Returns the number of pending deliveries of one tenant, or of all.
     pub(crate) fn total(&self, tenant: Option<&str>) -> usize {
         self.totals.get(&tenant.map(Arc::from)).copied().unwrap_or(0)
     }

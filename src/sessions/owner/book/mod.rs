@@ -205,7 +205,6 @@ impl SessionBook {
         &self.busy
     }
 
-    /// Drops the events below `sequence` from a session's log in memory.
     pub(crate) fn trim_log(&mut self, of: SessionRef, sequence: u64) {
         let Some(session) = self.sessions.get_mut(of) else { return };
         while session.log.held() > 0 && session.log.first() < sequence {

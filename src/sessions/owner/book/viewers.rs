@@ -124,7 +124,6 @@ impl Viewers {
         self.streams.get_mut(&self.names.get(name)?.1?)
     }
 
-    /// Iterates over the streams that take shared deliveries.
     pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + Clone {
         self.streams.values().filter(|viewer| viewer.takes_tasks()).map(|viewer| viewer.worker)
     }

@@ -39,7 +39,6 @@ impl World {
         }
     }
 
-    /// Disconnects a listener.
     pub(super) fn disconnect_listener(&mut self, listener: usize) {
         let listener = self.listeners.swap_remove(listener);
         self.wake(listener.at.core);
