@@ -4,6 +4,7 @@ pub(crate) mod aged_map;
 pub(crate) mod buckets;
 pub(crate) mod excerpt;
 pub(crate) mod footprint;
+pub(crate) mod lease_term;
 pub mod listen_address;
 pub(crate) mod segment_log;
 pub mod segment_pool;

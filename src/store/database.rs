@@ -7,15 +7,14 @@ pub(super) mod state;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
-use rusqlite::types::ValueRef;
+use rusqlite::types::{FromSqlError, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Result, Row, ToSql, params};
 
+use crate::store::backend::DeadLetterCount;
+use crate::store::decode::{FromRow, RowReader};
 use crate::store::extra::{ExtraEdit, StoreQuery};
-use crate::store::rows::{
-    DeadLetterRow, Edit, EventRow, Found, PendingRow, PolicyRow, Question, SessionRow, SubscriptionRow,
-};
+use crate::store::rows::{DeadLetterRow, Edit, EventRow, Found, PendingRow, Question, SessionRow, SubscriptionRow};
 
 /// See the module.
 #[derive(Debug)]
@@ -30,17 +29,6 @@ pub(super) struct Database {
     ended: Vec<i64>,
     /// The highest sequence that the current transaction has settled, by session and subscription.
     settled: BTreeMap<(u64, u32), u64>,
-}
-
-/// Dead letters, counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct DeadLetterCount {
-    /// In the file.
-    pub(super) held: u64,
-    /// Left since the start because there were too many.
-    pub(super) pushed_out: u64,
-    /// Removed since the start by a late ack.
-    pub(super) acknowledged: u64,
 }
 
 /// Events that are deleted at a time when their session has ended: it may have had a million.
@@ -84,8 +72,7 @@ impl Database {
         Self::new(self.connection, self.dead_letters_max).unwrap()
     }
 
-    /// For tests that look into the file.
-    #[cfg(test)]
+    /// Returns the connection, for reading whole tables.
     pub(super) const fn connection(&self) -> &Connection {
         &self.connection
     }
@@ -104,16 +91,16 @@ impl Database {
     pub(super) fn recover(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
         let transaction = self.connection.unchecked_transaction()?;
         self.connection.execute("DELETE FROM pending WHERE session NOT IN (SELECT incarnation FROM session)", [])?;
-        let sessions = self.all("SELECT * FROM session ORDER BY incarnation", session_row)?;
-        let subscriptions = self.all("SELECT * FROM subscription ORDER BY session, number", subscription_row)?;
+        let sessions = self.all("SELECT * FROM session ORDER BY incarnation")?;
+        let subscriptions = self.all("SELECT * FROM subscription ORDER BY session, number")?;
         let reserve = "UPDATE session SET sequence_reserved = sequence_reserved + ?1";
         self.connection.execute(reserve, [signed(block)])?;
         transaction.commit()?;
         Ok((sessions, subscriptions))
     }
 
-    fn all<T>(&self, query: &str, read: fn(&Row<'_>) -> Result<T>) -> Result<Vec<T>> {
-        self.connection.prepare(query)?.query_map([], read)?.collect()
+    fn all<T: FromRow>(&self, query: &str) -> Result<Vec<T>> {
+        self.connection.prepare(query)?.query_map([], |row| T::from_row(row))?.collect()
     }
 
     /// Hands over every pending delivery, by session and sequence.
@@ -122,7 +109,7 @@ impl Database {
         let mut statement = self.connection.prepare(query)?;
         let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
-            take(pending_row(row)?);
+            take(PendingRow::from_row(row)?);
         }
         Ok(())
     }
@@ -395,7 +382,7 @@ impl Database {
                 let query = "SELECT * FROM whole_event
                              WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 ORDER BY sequence";
                 let values = params![signed(*session), signed(sequences.start), signed(sequences.end)];
-                let (rows, more) = self.page(query, values, event_row, EventRow::weight, usize::MAX, *bytes_max)?;
+                let (rows, more) = self.page(query, values, EventRow::weight, usize::MAX, *bytes_max)?;
                 Ok(Found::Events { rows, more })
             }
             Question::SequenceOf { session, event_id } => {
@@ -413,8 +400,7 @@ impl Database {
                         ("SELECT * FROM dead_letter WHERE id > ?1 AND tenant = ?2 ORDER BY id", &[&after, tenant])
                     }
                 };
-                let (rows, more) =
-                    self.page(query, values, dead_letter_row, DeadLetterRow::weight, *limit, *bytes_max)?;
+                let (rows, more) = self.page(query, values, DeadLetterRow::weight, *limit, *bytes_max)?;
                 Ok(Found::DeadLetters { rows, more })
             }
             Question::DeadLetterCount(tenant) => {
@@ -423,18 +409,17 @@ impl Database {
             }
             Question::DeadLetter(id) => {
                 let query = "SELECT * FROM dead_letter WHERE id = ?1";
-                let (rows, more) = self.page(query, &[id], dead_letter_row, DeadLetterRow::weight, 1, usize::MAX)?;
+                let (rows, more) = self.page(query, &[id], DeadLetterRow::weight, 1, usize::MAX)?;
                 Ok(Found::DeadLetters { rows, more })
             }
         }
     }
 
     /// The first rows, as many as fit but at least one, and whether there are more.
-    fn page<T>(
+    fn page<T: FromRow>(
         &self,
         query: &str,
         values: &[&dyn ToSql],
-        read: fn(&Row<'_>) -> Result<T>,
         weight: fn(&T) -> usize,
         limit: usize,
         bytes_max: usize,
@@ -446,7 +431,7 @@ impl Database {
             if rows.len() == limit {
                 return Ok((rows, true));
             }
-            let row = read(row)?;
+            let row = T::from_row(row)?;
             bytes += weight(&row);
             if bytes > bytes_max && !rows.is_empty() {
                 return Ok((rows, true));
@@ -467,90 +452,22 @@ const fn unsigned(number: i64) -> u64 {
     number.cast_unsigned()
 }
 
-/// A column that holds one of ours.
-fn number(row: &Row<'_>, column: &str) -> Result<u64> {
-    row.get(column).map(unsigned)
-}
+impl RowReader for Row<'_> {
+    type Error = rusqlite::Error;
 
-fn number_if_any(row: &Row<'_>, column: &str) -> Result<Option<u64>> {
-    row.get::<_, Option<i64>>(column).map(|number| number.map(unsigned))
-}
+    fn optional_number(&self, column: &str) -> Result<Option<u64>> {
+        self.get::<_, Option<i64>>(column).map(|number| number.map(unsigned))
+    }
 
-fn json(row: &Row<'_>, column: &str) -> Result<Arc<[u8]>> {
-    Ok(row.get_ref(column)?.as_bytes()?.into())
-}
+    fn optional_bytes(&self, column: &str) -> Result<Option<&[u8]>> {
+        Ok(self.get_ref(column)?.as_bytes_or_null()?)
+    }
 
-fn session_row(row: &Row<'_>) -> Result<SessionRow> {
-    Ok(SessionRow {
-        incarnation: number(row, "incarnation")?,
-        name: row.get("name")?,
-        tenant: row.get("tenant")?,
-        heartbeat_ms: number(row, "heartbeat_ms")?,
-        sequence_reserved: number(row, "sequence_reserved")?,
-        replayable_since: number_if_any(row, "replayable_since")?,
-        created_at_ms: number(row, "created_at_ms")?,
-    })
-}
+    fn real(&self, column: &str) -> Result<f64> {
+        self.get(column)
+    }
 
-fn subscription_row(row: &Row<'_>) -> Result<SubscriptionRow> {
-    Ok(SubscriptionRow {
-        session: number(row, "session")?,
-        number: row.get("number")?,
-        id: row.get("id")?,
-        source: row.get("source")?,
-        filter: row.get("filter")?,
-        mode: row.get::<_, String>("mode")?.into(),
-        created_at_ms: number(row, "created_at_ms")?,
-        last_sequence: number(row, "last_sequence")?,
-    })
-}
-
-fn event_row(row: &Row<'_>) -> Result<EventRow> {
-    Ok(EventRow {
-        session: number(row, "session")?,
-        sequence: number(row, "sequence")?,
-        event_id: row.get("event_id")?,
-        mode: row.get::<_, String>("mode")?.into(),
-        arrived_at_ms: number(row, "arrived_at_ms")?,
-        expires_at_ms: number_if_any(row, "expires_at_ms")?,
-        replayable: row.get("replayable")?,
-        posted: json(row, "posted")?,
-    })
-}
-
-fn pending_row(row: &Row<'_>) -> Result<PendingRow> {
-    let policy = match row.get("max_attempts")? {
-        None => None,
-        Some(max_attempts) => Some(PolicyRow {
-            max_attempts,
-            backoff_ms: number(row, "backoff_ms")?,
-            backoff_multiplier: row.get("backoff_multiplier")?,
-            max_backoff_ms: number(row, "max_backoff_ms")?,
-            ack_timeout_ms: number(row, "ack_timeout_ms")?,
-        }),
-    };
-    Ok(PendingRow {
-        session: number(row, "session")?,
-        sequence: number(row, "sequence")?,
-        subscription: row.get("subscription")?,
-        event_id: row.get("event_id")?,
-        previous_sequence: number(row, "previous_sequence")?,
-        attempts: row.get("attempts")?,
-        last_attempt_at_ms: number_if_any(row, "last_attempt_at_ms")?,
-        expires_at_ms: number_if_any(row, "expires_at_ms")?,
-        policy,
-    })
-}
-
-fn dead_letter_row(row: &Row<'_>) -> Result<DeadLetterRow> {
-    Ok(DeadLetterRow {
-        id: row.get("id")?,
-        session: row.get("session")?,
-        tenant: row.get("tenant")?,
-        incarnation: number(row, "incarnation")?,
-        subscription_id: row.get("subscription_id")?,
-        event_id: row.get("event_id")?,
-        created_at_ms: number(row, "created_at_ms")?,
-        payload: json(row, "payload")?,
-    })
+    fn invalid(column: &str) -> rusqlite::Error {
+        FromSqlError::Other(format!("the column {column} has an invalid value").into()).into()
+    }
 }

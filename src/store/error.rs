@@ -55,3 +55,23 @@ impl fmt::Display for StoreError {
 }
 
 impl std::error::Error for StoreError {}
+
+pub(crate) type SqlResult<T> = Result<T, SqlError>;
+
+/// A database error. The message contains no statement parameters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SqlError {
+    /// The database is unreachable, busy or too slow.
+    Unreachable(String),
+    /// The statement failed.
+    Failed(String),
+}
+
+impl fmt::Display for SqlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Unreachable(why) | Self::Failed(why)) = self;
+        f.write_str(why)
+    }
+}
+
+impl std::error::Error for SqlError {}

@@ -1,9 +1,11 @@
 //! Changes and queries that are private to this crate, because [`Edit`](super::Edit) and [`Question`] are released
 //! types that cannot get new variants.
 
+mod decode;
+
 use std::sync::Arc;
 
-use super::rows::Question;
+use super::rows::{EndedSessionRow, Question, RejectionRow, SessionStateRow};
 
 /// The size of one record of [`RecentEventsRow`]: a session and a fingerprint, as three little-endian numbers.
 const RECENT_EVENT_BYTES: usize = 24;
@@ -127,4 +129,31 @@ pub(crate) struct SessionLetters {
     pub(crate) limit: usize,
     /// The most bytes that the page may have. It always has at least one dead letter.
     pub(crate) bytes_max: usize,
+}
+
+/// The stored state that [`Recovered`](super::Recovered), a released type, has no fields for.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveredState {
+    pub(crate) sessions: Vec<SessionStateRow>,
+    /// Oldest first.
+    pub(crate) ended: Vec<EndedSessionRow>,
+    /// Nacks that no further attempt has followed.
+    pub(crate) rejections: Vec<RejectionRow>,
+    /// The leases of current attempts, oldest first.
+    pub(crate) leases: Vec<LeaseRow>,
+    /// The deliveries that were held during a worker's failure.
+    pub(crate) suspects: Vec<ReleaseRow>,
+    /// Oldest first.
+    pub(crate) recent: Vec<RecentEventsRow>,
+    /// In order of sequence.
+    pub(crate) history: Vec<HistorySpanRow>,
+}
+
+/// Up to 16,384 events of a replayable log that arrived in the same quarter of an hour.
+#[derive(Debug)]
+pub(crate) struct HistorySpanRow {
+    pub(crate) session: u64,
+    pub(crate) last_sequence: u64,
+    pub(crate) last_arrived_at_ms: u64,
+    pub(crate) events: u64,
 }

@@ -1,4 +1,5 @@
-//! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`.
+//! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`, or to a store in
+//! PostgreSQL that several relays share (`leased/`).
 //!
 //! Cores send writes ([`Edit`]) and queries ([`Question`]) to the database thread through a [`StoreHandle`], without
 //! blocking. The database thread commits all waiting writes in one transaction, then reports the result to each core in
@@ -7,12 +8,17 @@
 //! The device relay has separate threads: [`accounts`] for its database and [`push`] for push notifications.
 
 pub mod accounts;
+mod backend;
 pub(crate) mod backup;
 mod database;
+mod decode;
 mod directory;
 mod error;
 mod extra;
+mod file;
 mod handle;
+pub(crate) mod leased;
+mod postgres;
 pub mod push;
 mod rows;
 mod schema;
@@ -26,15 +32,15 @@ use crossbeam_channel::{Receiver, unbounded};
 
 use self::database::Database;
 use self::directory::DataDirectory;
+use self::file::FileBackend;
 use self::handle::Asking;
 use self::worker::Worker;
 use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
-pub(crate) use database::state::RecoveredState;
 pub use error::StoreError;
-pub(crate) use extra::{ExtraEdit, LeaseRow, RecentEventsRow, ReleaseRow, SessionLetters, StoreQuery};
+pub(crate) use extra::{ExtraEdit, LeaseRow, RecentEventsRow, RecoveredState, ReleaseRow, SessionLetters, StoreQuery};
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
 pub(crate) use rows::ENDED_KEPT_MS;
 pub use rows::{
@@ -168,7 +174,7 @@ impl OpenStore {
     ) -> Result<JoinHandle<()>, StoreError> {
         let Self { directory, database, queue, handle } = self;
         directory.tell_address(address)?;
-        let worker = Worker::new(database, directory, queue, handle.health(), metrics, answer);
+        let worker = Worker::new(FileBackend::new(database, directory), queue, handle.health(), metrics, answer);
         // The thread ends when the last handle is gone, which is not to be its own.
         drop(handle);
         spawn("store", move || worker.run()).map_err(StoreError::Thread)

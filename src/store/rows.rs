@@ -3,6 +3,8 @@
 //! Numbers stand in the file as signed 64-bit integers and come back as they were. Times are milliseconds of the Unix
 //! epoch. Words (modes) are the protocol's; nothing here reads them.
 
+mod decode;
+
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;

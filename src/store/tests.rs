@@ -5,14 +5,17 @@ use std::fs;
 use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-use super::database::DeadLetterCount;
+use super::backend::StoreBackend;
+use super::postgres::PostgresEngine;
 use super::*;
 
+mod backends;
 mod full;
 mod speed;
 
@@ -51,6 +54,41 @@ impl Drop for Scratch {
     }
 }
 
+/// A temporary schema in the database at `AEP_TEST_POSTGRES`.
+pub(super) struct ScratchSchema {
+    url: String,
+    name: String,
+}
+
+impl ScratchSchema {
+    /// Returns `None`, and reports a skipped test, if no database is configured.
+    pub(super) fn new() -> Option<Self> {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let Ok(url) = std::env::var("AEP_TEST_POSTGRES") else {
+            crate::skip::skip("a PostgreSQL database", "set AEP_TEST_POSTGRES to its URL");
+            return None;
+        };
+        let schema =
+            Self { url, name: format!("aep_{}_{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed)) };
+        schema.connect().execute(&format!("CREATE SCHEMA {}", schema.name)).unwrap();
+        Some(schema)
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("{}?options=-csearch_path%3D{}", self.url, self.name)
+    }
+
+    pub(super) fn connect(&self) -> PostgresEngine {
+        PostgresEngine::new(&self.url(), "AEP_TEST_POSTGRES", Duration::from_secs(60)).unwrap()
+    }
+}
+
+impl Drop for ScratchSchema {
+    fn drop(&mut self) {
+        self.connect().execute(&format!("DROP SCHEMA {} CASCADE", self.name)).unwrap();
+    }
+}
+
 /// A store with its thread, and what it answers.
 struct Running {
     handle: StoreHandle,
@@ -67,6 +105,14 @@ impl Running {
         let handle = store.handle();
         let thread = store.start("127.0.0.1:8787", Arc::default(), answer).unwrap();
         Self { handle, answers, thread }
+    }
+
+    fn on(backend: impl StoreBackend + Send + 'static) -> Self {
+        let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
+        let handle = StoreHandle::new(requests);
+        let answer = move |core, answer| sender.send((core, answer)).unwrap();
+        let worker = Worker::new(backend, queue, handle.health(), Arc::default(), answer);
+        Self { handle, answers, thread: std::thread::spawn(move || worker.run()) }
     }
 
     /// Commits and waits for the answer.
@@ -93,7 +139,7 @@ fn committed(ticket: u64) -> StoreAnswer {
     StoreAnswer::Committed { ticket }
 }
 
-fn session(incarnation: u64) -> SessionRow {
+pub(super) fn session(incarnation: u64) -> SessionRow {
     SessionRow {
         incarnation,
         name: format!("s-{incarnation}"),
@@ -105,7 +151,7 @@ fn session(incarnation: u64) -> SessionRow {
     }
 }
 
-fn subscription(session: u64, number: u32) -> SubscriptionRow {
+pub(super) fn subscription(session: u64, number: u32) -> SubscriptionRow {
     SubscriptionRow {
         session,
         number,
@@ -118,7 +164,7 @@ fn subscription(session: u64, number: u32) -> SubscriptionRow {
     }
 }
 
-fn event(session: u64, sequence: u64, posted: &[u8]) -> EventRow {
+pub(super) fn event(session: u64, sequence: u64, posted: &[u8]) -> EventRow {
     EventRow {
         session,
         sequence,
@@ -131,7 +177,7 @@ fn event(session: u64, sequence: u64, posted: &[u8]) -> EventRow {
     }
 }
 
-fn pending(session: u64, sequence: u64) -> PendingRow {
+pub(super) fn pending(session: u64, sequence: u64) -> PendingRow {
     PendingRow {
         session,
         sequence,
@@ -145,7 +191,7 @@ fn pending(session: u64, sequence: u64) -> PendingRow {
     }
 }
 
-fn dead_letter(id: &str, tenant: Option<&str>, payload: &[u8]) -> DeadLetterRow {
+pub(super) fn dead_letter(id: &str, tenant: Option<&str>, payload: &[u8]) -> DeadLetterRow {
     DeadLetterRow {
         id: id.to_owned(),
         session: "s".to_owned(),
@@ -158,7 +204,7 @@ fn dead_letter(id: &str, tenant: Option<&str>, payload: &[u8]) -> DeadLetterRow 
     }
 }
 
-fn settle(session: u64, sequence: u64) -> Edit {
+pub(super) fn settle(session: u64, sequence: u64) -> Edit {
     Edit::Settle { session, sequence, subscription: 1 }
 }
 
@@ -178,43 +224,6 @@ fn all_pending(store: &OpenStore) -> Vec<PendingRow> {
     let mut all = Vec::new();
     store.each_pending(|row| all.push(row)).unwrap();
     all
-}
-
-#[test]
-fn what_was_committed_is_there_after_a_restart() {
-    let scratch = Scratch::new();
-    let (store, recovered) = scratch.open();
-    assert!(recovered.sessions.is_empty() && recovered.subscriptions.is_empty());
-    let running = Running::start(store);
-    let (first, second) = (session(3), SessionRow { replayable_since: Some(5), ..session(u64::MAX) });
-    let policy =
-        PolicyRow { max_attempts: 7, backoff_ms: 1, backoff_multiplier: 1.5, max_backoff_ms: 2, ack_timeout_ms: 10 };
-    let (third, fourth) = (pending(3, 1), PendingRow { policy: Some(policy), ..pending(3, 2) });
-    let edits = vec![
-        Edit::SaveSession(SessionRow { tenant: Some("t".to_owned()), ..first.clone() }),
-        Edit::SaveSession(first.clone()),
-        Edit::SaveSession(second.clone()),
-        Edit::SaveSubscription(subscription(3, 1)),
-        Edit::SaveSubscription(subscription(3, 2)),
-        Edit::Track(fourth.clone()),
-        Edit::Track(third.clone()),
-        Edit::Track(PendingRow { subscription: 2, ..pending(3, 1) }),
-    ];
-    assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
-    let attempt = Edit::Attempt { session: 3, sequence: 1, subscription: 1, attempts: 2, at_ms: 5 };
-    let reach = Edit::Reach { session: 3, subscription: 1, sequence: 2 };
-    let drop = Edit::DropSubscription { session: 3, subscription: 2 };
-    assert_eq!(running.commit(2, vec![reach, drop], vec![attempt]), committed(2));
-    running.end();
-
-    for restart in 0..2 {
-        let (store, recovered) = scratch.open();
-        let goes_on = |row: &SessionRow| SessionRow { sequence_reserved: 1000 + restart * 100, ..row.clone() };
-        assert_eq!(recovered.sessions, [goes_on(&second), goes_on(&first)], "by incarnation as SQLite sorts it");
-        assert_eq!(recovered.subscriptions, [SubscriptionRow { last_sequence: 2, ..subscription(3, 1) }]);
-        let third = PendingRow { attempts: 2, last_attempt_at_ms: Some(5), ..third.clone() };
-        assert_eq!(all_pending(&store), [third, fourth.clone()]);
-    }
 }
 
 #[test]
@@ -314,131 +323,6 @@ fn a_commit_that_fails_leaves_nothing_of_what_was_posted() {
     assert_eq!(ids(running.find(dead_letters(None, 9, 99))), (vec!["a".to_owned()], false));
     assert_eq!(running.commit(2, posted, Vec::new()), committed(2));
     assert_eq!((scratch.count("session"), scratch.count("event")), (1, 1));
-    running.end();
-}
-
-#[test]
-fn questions_see_what_was_committed_before_and_are_answered_in_pages() {
-    let scratch = Scratch::new();
-    let running = Running::start(scratch.open().0);
-    let named = |sequence, id: &str| EventRow {
-        event_id: id.to_owned(),
-        replayable: true,
-        ..event(7, sequence, b"0123456789")
-    };
-    let events = [named(5, "b"), named(6, "a"), named(9, "b"), EventRow { session: 8, ..named(1, "b") }];
-    let letters = [("1", None), ("2", Some("t")), ("3", None), ("4", Some("t"))];
-    let letters = letters.map(|(id, tenant)| Edit::SaveDeadLetter(dead_letter(id, tenant, b"0123456789")));
-    running.handle.commit(CORE, 1, events.clone().map(Edit::SaveEvent).into(), letters.into());
-    running.handle.ask(CORE, 5, Question::SequenceOf { session: 7, event_id: "b".to_owned() });
-    let answers: Vec<_> = running.answers.iter().take(2).map(|(_, answer)| answer).collect();
-    assert_eq!(answers, [committed(1), StoreAnswer::Answered { token: 5, found: Some(Found::Sequence(Some(5))) }]);
-
-    let page = |sequences, bytes_max| running.find(Question::Events { session: 7, sequences, bytes_max });
-    assert_eq!(page(0..100, 22), Found::Events { rows: events[..2].to_vec(), more: true });
-    assert_eq!(page(6..9, 0), Found::Events { rows: events[1..2].to_vec(), more: false });
-    assert_eq!(page(7..9, 0), Found::Events { rows: Vec::new(), more: false });
-    assert_eq!(running.find(Question::SequenceOf { session: 7, event_id: "c".to_owned() }), Found::Sequence(None));
-
-    let found = |question| {
-        let (ids, more) = ids(running.find(question));
-        (ids.concat(), more)
-    };
-    assert_eq!(found(dead_letters(None, 3, 999)), ("123".to_owned(), true));
-    assert_eq!(found(dead_letters(Some("3"), 3, 999)), ("4".to_owned(), false));
-    assert_eq!(found(dead_letters(Some("1"), 3, 20)), ("2".to_owned(), true));
-    let of_tenant = |after: &str| Question::DeadLetters {
-        tenant: Some("t".to_owned()),
-        after: Some(after.to_owned()),
-        limit: 1,
-        bytes_max: 0,
-    };
-    assert_eq!(found(of_tenant("")), ("2".to_owned(), true));
-    assert_eq!(found(of_tenant("2")), ("4".to_owned(), false));
-    assert_eq!(found(Question::DeadLetter("3".to_owned())), ("3".to_owned(), false));
-    assert_eq!(running.commit(2, vec![Edit::DropDeadLetter("3".to_owned())], Vec::new()), committed(2));
-    assert_eq!(found(Question::DeadLetter("3".to_owned())), (String::new(), false));
-    assert_eq!(running.handle.dead_letters(), 3);
-    running.end();
-}
-
-#[test]
-fn the_oldest_dead_letters_leave_when_there_are_too_many() {
-    let scratch = Scratch::new();
-    fs::create_dir(scratch.path()).unwrap();
-    let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();
-    let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter(id, None, b"{}")));
-    database.edit(letters.iter()).unwrap();
-    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, pushed_out: 2, acknowledged: 0 });
-    assert_eq!(ids(database.answer(&dead_letters(None, 9, 99)).unwrap()).0, ["3", "4"]);
-}
-
-#[test]
-fn the_session_with_the_most_dead_letters_loses_its_oldest() {
-    let mut database = Database::new(schema::open(Path::new(":memory:")).unwrap(), 4).unwrap();
-    let letter = |id, session: &str, tenant| {
-        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter(id, tenant, b"{}") })
-    };
-    let held = |database: &Database| ids(database.answer(&dead_letters(None, 9, 999)).unwrap()).0;
-    database.edit([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter()).unwrap();
-    database.edit(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter()).unwrap();
-    assert_eq!(held(&database), ["1", "2", "5", "6"]);
-    assert_eq!(database.last_evicted(), "forgotten");
-    database.edit([Edit::DropDeadLetter("5".to_owned())].iter()).unwrap();
-    database.edit(["7", "8"].map(|id| letter(id, "careful", None)).iter()).unwrap();
-    assert_eq!(held(&database), ["2", "6", "7", "8"]);
-}
-
-#[test]
-fn a_session_filter_pages_through_one_tenant_or_all() {
-    let mut database = Database::new(schema::open(Path::new(":memory:")).unwrap(), 9).unwrap();
-    let letters = [("1", "w", Some("b")), ("2", "x", None), ("3", "w", None), ("4", "w", Some("b"))];
-    let edits = letters.map(|(id, session, tenant)| {
-        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter(id, tenant, b"{}") })
-    });
-    database.edit(edits.iter()).unwrap();
-    let wanted = |tenant: Option<&str>, after: &str| {
-        let (session, tenant, after) = ("w".to_owned(), tenant.map(str::to_owned), after.to_owned());
-        SessionLetters { session, tenant, after, limit: 2, bytes_max: 999 }
-    };
-    let page = |tenant, after| {
-        let (ids, more) = ids(database.query(&StoreQuery::SessionLetters(wanted(tenant, after))).unwrap());
-        (ids.concat(), more)
-    };
-    assert_eq!(page(None, ""), ("13".to_owned(), true));
-    assert_eq!(page(None, "1"), ("34".to_owned(), false));
-    assert_eq!(page(Some("b"), ""), ("14".to_owned(), false));
-    assert_eq!(database.query(&StoreQuery::SessionLetterCount(wanted(None, ""))).unwrap(), Found::Count(3));
-}
-
-#[test]
-fn recent_events_leave_the_file_after_their_window() {
-    let mut database = Database::new(schema::open(Path::new(":memory:")).unwrap(), 4).unwrap();
-    for time in 0..100 {
-        let mut row = RecentEventsRow::new(time, 10);
-        row.push(7, [time, u64::MAX]);
-        database.edit_with(iter::empty(), &[ExtraEdit::SaveRecentEvents(row)]).unwrap();
-    }
-    let loaded = |most| {
-        let rows = database::state::load(&database, most).unwrap().recent;
-        rows.iter().flat_map(RecentEventsRow::events).collect::<Vec<_>>()
-    };
-    assert_eq!(loaded(usize::MAX).len(), 11);
-    assert_eq!(loaded(2), [(7, [98, u64::MAX]), (7, [99, u64::MAX])]);
-}
-
-#[test]
-fn an_event_stays_while_a_delivery_of_it_is_pending() {
-    let scratch = Scratch::new();
-    let running = Running::start(scratch.open().0);
-    let mut edits: Vec<_> = (1..=4).map(|n| Edit::SaveEvent(event(7, n, b"{}"))).collect();
-    edits.extend([Edit::Track(pending(7, 2)), Edit::DropEvents { session: 7, sequences: 1..4 }]);
-    assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
-    let Found::Events { rows, .. } = running.find(Question::Events { session: 7, sequences: 0..9, bytes_max: 999 })
-    else {
-        panic!("events were asked for");
-    };
-    assert_eq!(rows.iter().map(|row| row.sequence).collect::<Vec<_>>(), [2, 4]);
     running.end();
 }
 

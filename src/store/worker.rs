@@ -6,7 +6,6 @@
 //! a time.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::error::Error;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,8 +16,7 @@ use tracing::{error, info, warn};
 
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
-use crate::store::database::{Database, DeadLetterCount};
-use crate::store::directory::DataDirectory;
+use crate::store::backend::{DeadLetterCount, StoreBackend};
 use crate::store::extra::{ExtraEdit, StoreQuery};
 use crate::store::handle::{Asking, Health};
 use crate::store::rows::{Edit, StoreAnswer};
@@ -33,10 +31,8 @@ const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1
 const EVICTION_LOG_TIME: Duration = Duration::from_secs(60);
 
 /// See the module.
-pub(super) struct Worker<A> {
-    database: Database,
-    /// Behind the database: it is locked until that is closed.
-    directory: DataDirectory,
+pub(super) struct Worker<B, A> {
+    backend: B,
     queue: Receiver<Asking>,
     health: Arc<Health>,
     metrics: Arc<CoreMetrics>,
@@ -51,6 +47,8 @@ pub(super) struct Worker<A> {
     untidy: bool,
     /// When evicted dead letters were last logged, and how many had been evicted by then.
     evictions_logged: Option<(Instant, u64)>,
+    /// The counts that the metrics already include. The counters outlive a worker that loses its lease.
+    reported: DeadLetterCount,
 }
 
 /// What goes into one transaction.
@@ -64,18 +62,16 @@ struct CommitGroup {
     bytes: usize,
 }
 
-impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
+impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
     pub(super) fn new(
-        database: Database,
-        directory: DataDirectory,
+        backend: B,
         queue: Receiver<Asking>,
         health: Arc<Health>,
         metrics: Arc<CoreMetrics>,
         answer: A,
     ) -> Self {
         let mut worker = Self {
-            database,
-            directory,
+            backend,
             queue,
             health,
             metrics,
@@ -86,18 +82,22 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
             retry_at: None,
             untidy: true,
             evictions_logged: None,
+            reported: DeadLetterCount::default(),
         };
         worker.tell_dead_letters();
-        if let Err(error) = worker.directory.reserve() {
+        if let Err(error) = worker.backend.reserve_space() {
             worker.fail(&error);
         }
         worker
     }
 
-    /// Works until all handles are gone and everything is written.
+    /// Runs until all handles are dropped and everything is written, or until the backend closes.
     pub(super) fn run(mut self) {
         while self.gather() {
             self.commit();
+            if self.backend.has_closed() {
+                return;
+            }
             self.retry();
             self.answer_questions();
             self.tidy();
@@ -108,8 +108,9 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
         }
         if !self.kept.is_empty() {
             error!(
-                "{} changes could not be written to delivery.db before shutdown; some events may be delivered again",
-                self.kept.len()
+                "{} changes could not be written to {} before shutdown; some events may be delivered again",
+                self.kept.len(),
+                B::NAME
             );
         }
     }
@@ -156,13 +157,15 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
             self.keep(&mut kept);
         }
         let began = Instant::now();
-        let done = write(&mut self.database, &self.directory, posted.iter().chain(&kept), &extra);
+        let done = self.backend.write(posted.iter().chain(&kept), &extra);
         match &done {
             Ok(()) => {
                 self.metrics.store_commit_seconds.observe(began.elapsed());
                 self.metrics.store_changes.add((posted.len() + kept.len() + extra.len()) as u64);
                 self.untidy = true;
             }
+            // The commit may have been applied, so the cores must not be told that it failed.
+            Err(_) if self.backend.has_closed() => return,
             Err(error) => {
                 self.keep(&mut kept);
                 self.fail(&**error);
@@ -179,20 +182,19 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
 
     /// Publishes the number of dead letters, and logs evictions.
     fn tell_dead_letters(&mut self) {
-        let DeadLetterCount { held, pushed_out, acknowledged } = self.database.dead_letters();
+        let count @ DeadLetterCount { held, pushed_out, acknowledged } = self.backend.dead_letters();
+        let reported = std::mem::replace(&mut self.reported, count);
         self.health.dead_letters.store(held, Ordering::Relaxed);
         self.metrics.dead_letters.set(held);
-        let counter = &self.metrics.dead_letters_pushed_out;
-        counter.add(pushed_out.saturating_sub(counter.value()));
-        let counter = &self.metrics.session_acknowledged;
-        counter.add(acknowledged.saturating_sub(counter.value()));
+        self.metrics.dead_letters_pushed_out.add(pushed_out - reported.pushed_out);
+        self.metrics.session_acknowledged.add(acknowledged - reported.acknowledged);
         let evicted = pushed_out.saturating_sub(self.evictions_logged.map_or(0, |(_, count)| count));
         if evicted > 0 && self.evictions_logged.is_none_or(|(at, _)| at.elapsed() >= EVICTION_LOG_TIME) {
             self.evictions_logged = Some((Instant::now(), pushed_out));
             warn!(
                 "the dead letter queue is full at {held} entries: deleted the {evicted} oldest of the sessions that \
                  hold the most, last from session {:?}; resend or drop them with aep-relay dlq",
-                self.database.last_evicted()
+                self.backend.last_evicted()
             );
         }
     }
@@ -203,9 +205,12 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
     }
 
     fn fail(&mut self, error: &dyn Display) {
+        if self.backend.has_closed() {
+            return;
+        }
         if self.retry_at.is_none() {
-            self.directory.release();
-            error!("cannot write delivery.db, so tracked events are refused with 500 until writing works: {error}");
+            self.backend.release_space();
+            error!("cannot write {}, so tracked events are refused with 500 until writing works: {error}", B::NAME);
         }
         self.metrics.store_failures.increment();
         self.health.failing.store(true, Ordering::Relaxed);
@@ -220,24 +225,24 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
             return;
         }
         self.retry_at = Some(now + RETRY_TIME);
-        let written = write(&mut self.database, &self.directory, self.kept.iter(), &[]);
+        let written = self.backend.write(self.kept.iter(), &[]);
         if written.is_ok() {
             self.kept.clear();
             self.tell_dead_letters();
         }
-        let room = written.is_ok() && self.database.try_room().is_ok() && self.directory.reserve().is_ok();
+        let room = written.is_ok() && self.backend.check_space().is_ok() && self.backend.reserve_space().is_ok();
         if room {
             self.retry_at = None;
             self.health.failing.store(false, Ordering::Relaxed);
-            info!("delivery.db is writable again; tracked events are accepted");
+            info!("{} is writable again; tracked events are accepted", B::NAME);
         }
     }
 
     /// Answers the oldest question, and more while nobody waits for a commit.
     fn answer_questions(&mut self) {
         while let Some((core, token, question)) = self.questions.pop_front() {
-            let found = self.database.query(&question);
-            let found = found.inspect_err(|error| error!("cannot read delivery.db: {error}")).ok();
+            let found = self.backend.query(&question);
+            let found = found.inspect_err(|error| error!("cannot read {}: {error}", B::NAME)).ok();
             (self.answer)(core, StoreAnswer::Answered { token, found });
             if !self.queue.is_empty() {
                 return;
@@ -248,21 +253,10 @@ impl<A: FnMut(CoreId, StoreAnswer)> Worker<A> {
     /// Does a slice of what can wait.
     fn tidy(&mut self) {
         if self.untidy && self.retry_at.is_none() {
-            match self.database.tidy() {
+            match self.backend.tidy() {
                 Ok(more) => self.untidy = more,
                 Err(error) => self.fail(&error),
             }
         }
     }
-}
-
-/// Does all of these or nothing, unless the file is gone.
-fn write<'a>(
-    database: &mut Database,
-    directory: &DataDirectory,
-    edits: impl Iterator<Item = &'a Edit>,
-    extra: &[ExtraEdit],
-) -> Result<(), Box<dyn Error>> {
-    directory.check()?;
-    Ok(database.edit_with(edits, extra)?)
 }

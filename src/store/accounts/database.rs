@@ -33,6 +33,8 @@ pub struct AccountsDatabase {
     /// The credentials that the last transaction revoked.
     revoked: Vec<(UserId, CredentialId)>,
     jwt_check: JwtCheck,
+    /// Whether another process may be routing the devices, so that startup must not mark them offline.
+    is_standby: bool,
 }
 
 impl fmt::Debug for AccountsDatabase {
@@ -43,7 +45,11 @@ impl fmt::Debug for AccountsDatabase {
 
 impl AccountsDatabase {
     pub(super) fn new(sql: Box<dyn SqlEngine>, policy: VersionPolicy, limits: AccountsLimits) -> Self {
-        Self { sql, policy, limits, revoked: Vec::new(), jwt_check: Box::new(|_, _| true) }
+        Self { sql, policy, limits, revoked: Vec::new(), jwt_check: Box::new(|_, _| true), is_standby: false }
+    }
+
+    pub(super) fn for_standby(self) -> Self {
+        Self { is_standby: true, ..self }
     }
 
     pub(super) fn check_jwts_with(&mut self, check: JwtCheck) {
@@ -93,7 +99,9 @@ impl AccountsDatabase {
     pub(super) fn begin(&mut self) -> SqlResult<i64> {
         self.migrate()?;
         self.transaction(|accounts| {
-            accounts.sql.run(statements::ALL_OFFLINE, &[])?;
+            if !accounts.is_standby {
+                accounts.sql.run(statements::ALL_OFFLINE, &[])?;
+            }
             accounts.number(statements::REVOCATIONS, &[])
         })
     }

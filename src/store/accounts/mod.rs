@@ -34,7 +34,7 @@ use tracing::warn;
 
 use self::handle::{AccountsHandle, QueuedTask};
 use self::policy::VersionPolicy;
-use self::postgres::PostgresEngine;
+use self::postgres::PostgresAccounts;
 use self::question::AccountsTold;
 use self::sql::{SqlEngine, SqlResult};
 use self::sqlite::SqliteEngine;
@@ -45,8 +45,8 @@ use crate::ops::metrics::CoreMetrics;
 use crate::store::directory::{DataDirectory, create_private};
 use crate::store::error::StoreError;
 
+pub use crate::store::error::SqlError;
 pub use database::AccountsDatabase;
-pub use sql::SqlError;
 
 /// The lock file that keeps a second relay from using the SQLite accounts. CLI commands ignore it.
 const LOCK: &str = "accounts.lock";
@@ -134,11 +134,16 @@ impl AccountsConfig {
     /// unreachable, because the relay starts in that case too.
     pub(crate) fn check_database(&self) -> Result<Option<String>, StoreError> {
         let Some(url) = &self.database_url else { return Ok(None) };
-        match PostgresEngine::new(url, self.limits.validation_time).and_then(|mut sql| sql.run_all("SELECT 1")) {
+        match PostgresAccounts::new(url, self.limits.validation_time).and_then(|mut sql| sql.run_all("SELECT 1")) {
             Ok(()) => Ok(None),
             Err(SqlError::Unreachable(why)) => Ok(Some(format!("cannot reach the account database: {why}"))),
             Err(error) => Err(refused(error)),
         }
+    }
+
+    /// Marks every device offline, for a relay that has taken over.
+    pub(crate) fn mark_all_offline(&self) -> Result<(), StoreError> {
+        self.database()?.begin().map(drop).map_err(refused)
     }
 
     fn database(&self) -> Result<AccountsDatabase, StoreError> {
@@ -151,7 +156,7 @@ impl AccountsConfig {
 
     fn engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
         Ok(match &self.database_url {
-            Some(url) => Box::new(PostgresEngine::new(url, self.limits.validation_time)?),
+            Some(url) => Box::new(PostgresAccounts::new(url, self.limits.validation_time)?),
             None => Box::new(SqliteEngine::open(&self.file())?),
         })
     }
@@ -186,6 +191,11 @@ impl OpenAccounts {
             directory.watch(&config.file());
         }
         Ok(accounts)
+    }
+
+    /// Opens the accounts in PostgreSQL without marking any device offline.
+    pub(crate) fn open_for_standby(config: &AccountsConfig) -> Result<Self, StoreError> {
+        Self::begin(config.database()?.for_standby(), None, config.limits)
     }
 
     fn begin(

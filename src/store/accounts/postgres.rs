@@ -1,215 +1,63 @@
-//! The PostgreSQL engine: connects on demand, applies timeouts, and follows a failover.
-//!
-//! The async runtime belongs to the calling thread and runs only while that thread waits for a result.
-//!
-//! Invariants: every connection attempt, query and transaction has a timeout; a connection that timed out or became
-//! read-only is not reused; errors contain neither the password nor values from a row.
+//! Runs the account store's SQL on PostgreSQL.
 
-mod connection;
-mod tls;
-mod url;
+use std::time::Duration;
 
-use std::error::Error as _;
-use std::time::{Duration, Instant};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Column, Row};
 
-use tokio::runtime::{Builder, Runtime};
-use tokio::time::timeout_at;
-use tokio_postgres::config::LoadBalanceHosts;
-use tokio_postgres::{Config, Error};
-use uuid::Uuid;
-
-use self::connection::PostgresConnection;
-use self::tls::PostgresTls;
-use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
+use super::sql::{SqlEngine, SqlRow, SqlValue};
 use super::statements;
-use crate::ops::renewable::RenewableFile;
+use crate::store::error::{SqlError, SqlResult};
+use crate::store::postgres::{PostgresEngine, SqlParameter};
 
-/// Pause after connecting has failed.
-const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
-/// Default connect timeout per host if the URL lists several.
-const HOST_TIME: Duration = Duration::from_secs(2);
-/// SQLSTATE prefixes that call for a new connection: connection failure, lack of resources, operator intervention,
-/// and a write on a read-only server.
-const UNREACHABLE: [&str; 4] = ["08", "53", "57", "25006"];
+pub(super) struct PostgresAccounts(PostgresEngine);
 
-/// Runs SQL on the first writable host of a database URL.
-pub(super) struct PostgresEngine {
-    runtime: Runtime,
-    /// The host to try first is at the front.
-    hosts: Vec<Config>,
-    tls: PostgresTls,
-    prepared_statements: bool,
-    login_file: Option<RenewableFile>,
-    /// Timeout for a query or a whole transaction.
-    time: Duration,
-    /// Deadline of the current query or transaction.
-    until: Instant,
-    is_in_transaction: bool,
-    connection: Option<PostgresConnection>,
-    /// When connecting last failed, and why.
-    failure: Option<(Instant, SqlError)>,
-}
-
-impl PostgresEngine {
+impl PostgresAccounts {
     /// Validates the URL without connecting.
-    pub(super) fn new(url: &str, time: Duration) -> SqlResult<Self> {
-        let invalid = |why| SqlError::Failed(format!("AEP_DATABASE_URL is invalid: {why}"));
-        let url::PostgresUrl { mut hosts, tls, prepared_statements, login_file } = url::parse(url).map_err(invalid)?;
-        if hosts.iter().any(|host| host.get_load_balance_hosts() == LoadBalanceHosts::Random) {
-            hosts.sort_by_cached_key(|_| Uuid::new_v4());
-        }
-        let runtime = Builder::new_current_thread().enable_all().build();
-        Ok(Self {
-            runtime: runtime.map_err(|error| SqlError::Failed(error.to_string()))?,
-            hosts,
-            tls,
-            prepared_statements,
-            login_file,
-            time,
-            until: Instant::now(),
-            is_in_transaction: false,
-            connection: None,
-            failure: None,
-        })
-    }
-
-    /// Adopts the user and password that the URL's file holds now. An unreadable or incomplete file changes nothing.
-    fn renew_login(&mut self) {
-        let renewed = self.login_file.as_ref().and_then(RenewableFile::read_again).filter(|url| url.contains('@'));
-        let Some(renewed) = renewed.and_then(|url| url::parse(&url).ok()?.hosts.pop()) else { return };
-        for host in &mut self.hosts {
-            if let Some(user) = renewed.get_user() {
-                // The database defaults to the user's name, and must not change with it.
-                if let (None, Some(database)) = (host.get_dbname(), host.get_user().map(str::to_owned)) {
-                    host.dbname(database);
-                }
-                host.user(user);
-            }
-            if let Some(password) = renewed.get_password() {
-                host.password(password);
-            }
-        }
-    }
-
-    /// Tries each host once.
-    fn connect(&mut self) -> SqlResult<PostgresConnection> {
-        if let Some((at, error)) = &self.failure
-            && at.elapsed() < RETRY_TIME
-        {
-            return Err(error.clone());
-        }
-        self.renew_login();
-        let time = if self.hosts.len() > 1 { self.time.min(HOST_TIME) } else { self.time };
-        let mut errors = Vec::new();
-        for _ in 0..self.hosts.len() {
-            match self.runtime.block_on(PostgresConnection::open(&self.hosts[0], &self.tls, time)) {
-                Ok(connection) => return Ok(connection),
-                Err(error) => errors.push(error),
-            }
-            self.hosts.rotate_left(1);
-        }
-        Err(self.failure.insert((Instant::now(), combined(errors))).1.clone())
-    }
-
-    fn disconnect(&mut self) {
-        if let Some(connection) = self.connection.take() {
-            self.runtime.block_on(connection.close());
-        }
-    }
-
-    /// Runs `work` on the current connection, within the current deadline.
-    fn go_on<T>(&mut self, work: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
-        let lost = || SqlError::Unreachable("the connection to PostgreSQL was lost".to_owned());
-        let connection = self.connection.as_mut().ok_or_else(lost)?;
-        let done = self.runtime.block_on(async {
-            let Ok(done) = timeout_at(self.until.into(), work(connection)).await else {
-                connection.cancel().await;
-                return Err(SqlError::Unreachable(
-                    "the PostgreSQL query timed out; check the server's load and locks".to_owned(),
-                ));
-            };
-            done.map_err(|error| sql_error(&error))
-        });
-        if matches!(done, Err(SqlError::Unreachable(_))) {
-            self.disconnect();
-        }
-        done
-    }
-
-    /// Runs `work`, which must be safe to repeat. Reconnects if the connection is missing or turns out to be unusable.
-    fn start<T>(&mut self, work: impl AsyncFn(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
-        if self.connection.is_some() {
-            self.until = Instant::now() + self.time;
-            let done = self.go_on(&work);
-            if self.connection.is_some() || self.until <= Instant::now() {
-                return done;
-            }
-        }
-        self.connection = Some(self.connect()?);
-        self.until = Instant::now() + self.time;
-        self.go_on(&work)
+    pub(super) fn new(url: &str, timeout: Duration) -> SqlResult<Self> {
+        PostgresEngine::new(url, "AEP_DATABASE_URL", timeout).map(Self)
     }
 }
 
-impl SqlEngine for PostgresEngine {
+impl SqlEngine for PostgresAccounts {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>> {
-        let prepare = self.prepared_statements;
-        let run = async |connection: &mut PostgresConnection| connection.run(statement, values, prepare).await;
-        if self.is_in_transaction { self.go_on(run) } else { self.start(run) }
+        let parameters: Vec<_> = values.iter().map(parameter).collect();
+        self.0.query(statement, &parameters)?.iter().map(read).collect()
     }
 
     fn run_all(&mut self, statements: &str) -> SqlResult<()> {
-        let run = async |connection: &mut PostgresConnection| connection.run_all(statements).await;
-        if self.is_in_transaction { self.go_on(run) } else { self.start(run) }
+        self.0.execute(statements)
     }
 
     fn begin(&mut self) -> SqlResult<()> {
-        // The server gives up, and releases its locks, even if a cancel request cannot reach it.
-        let ms = self.time.as_millis().min(i32::MAX as u128);
-        self.run_all(&format!(
-            "BEGIN; SET LOCAL statement_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}"
-        ))
-        .inspect_err(|_| self.disconnect())?;
-        self.is_in_transaction = true;
-        Ok(())
+        self.0.begin_transaction("")
     }
 
     fn commit(&mut self) -> SqlResult<()> {
-        let done = self.run_all("COMMIT");
-        self.is_in_transaction = false;
-        done
+        self.0.commit_transaction()
     }
 
     fn roll_back(&mut self) {
-        self.is_in_transaction = false;
-        if self.go_on(async |connection| connection.run_all("ROLLBACK").await).is_err() {
-            self.disconnect();
-        }
+        self.0.roll_back_transaction();
     }
 
     fn follow_primary(&mut self) -> SqlResult<()> {
-        self.run_all(statements::EMPTY_WRITE)
+        self.0.execute(statements::EMPTY_WRITE)
     }
 }
 
-fn sql_error(error: &Error) -> SqlError {
-    let is_unreachable = error.code().is_none_or(|code| UNREACHABLE.iter().any(|start| code.code().starts_with(start)));
-    if is_unreachable { SqlError::Unreachable(why(error)) } else { SqlError::Failed(why(error)) }
-}
-
-/// Merges the errors of several connection attempts. The result is temporary if any of them is.
-fn combined(mut errors: Vec<SqlError>) -> SqlError {
-    errors.dedup();
-    let text = errors.iter().map(SqlError::to_string).collect::<Vec<_>>().join("; ");
-    let is_temporary = errors.iter().any(|error| matches!(error, SqlError::Unreachable(_)));
-    if is_temporary { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
-}
-
-/// An error in one line. The details of a server's error, which are left out, may be values of a row.
-fn why(error: &Error) -> String {
-    match (error.as_db_error(), error.source()) {
-        (Some(error), _) => error.message().to_owned(),
-        (None, Some(source)) => format!("{error}: {source}"),
-        (None, None) => error.to_string(),
+fn parameter(value: &SqlValue) -> SqlParameter<'_> {
+    match value {
+        SqlValue::Integer(value) => (value, Type::INT8),
+        SqlValue::Text(value) => (value, Type::TEXT),
     }
+}
+
+fn read(row: &Row) -> SqlResult<SqlRow> {
+    let value = |(at, column): (usize, &Column)| {
+        let is_integer = *column.type_() == Type::INT8;
+        if is_integer { row.try_get(at).map(SqlValue::Integer) } else { row.try_get(at).map(SqlValue::Text) }
+    };
+    let values: Result<_, _> = row.columns().iter().enumerate().map(value).collect();
+    values.map(SqlRow::new).map_err(|error| SqlError::Failed(error.to_string()))
 }

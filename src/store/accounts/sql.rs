@@ -2,14 +2,12 @@
 //!
 //! Values are integers or text. NUL in text is replaced, because PostgreSQL cannot store it.
 
-use std::fmt;
 use std::vec;
 
 use uuid::Uuid;
 
 use super::question::AccountFault;
-
-pub(super) type SqlResult<T> = Result<T, SqlError>;
+pub(super) use crate::store::error::{SqlError, SqlResult};
 
 /// A connection to a database.
 pub(super) trait SqlEngine: Send {
@@ -39,33 +37,13 @@ pub(super) trait SqlEngine: Send {
     }
 }
 
-/// A database error. The message contains no statement parameters.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SqlError {
-    /// The database is unreachable, busy or too slow.
-    Unreachable(String),
-    /// The statement failed.
-    Failed(String),
-}
-
-impl SqlError {
-    /// Returns the error's kind, for the cores.
-    pub(super) const fn fault(&self) -> AccountFault {
-        match self {
-            Self::Unreachable(_) => AccountFault::Unreachable,
-            Self::Failed(_) => AccountFault::Query,
-        }
+/// Returns the error's kind, for the cores.
+pub(super) const fn fault_of(error: &SqlError) -> AccountFault {
+    match error {
+        SqlError::Unreachable(_) => AccountFault::Unreachable,
+        SqlError::Failed(_) => AccountFault::Query,
     }
 }
-
-impl fmt::Display for SqlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Unreachable(why) | Self::Failed(why)) = self;
-        f.write_str(why)
-    }
-}
-
-impl std::error::Error for SqlError {}
 
 /// A nullable column value or parameter.
 pub(super) enum SqlValue {

@@ -17,7 +17,7 @@ use super::handle::{AccountTask, PendingTasks, QueuedTask};
 use super::ids::{CredentialId, UserId};
 use super::management::ManagementResult;
 use super::question::{AccountAnswer, AccountQuestion, AccountsTold, RegistrationFacts};
-use super::sql::{SqlError, SqlResult};
+use super::sql::{SqlError, SqlResult, fault_of};
 use super::{AccountsLimits, OpenAccounts};
 use crate::ops::metrics::CoreMetrics;
 use crate::store::directory::DataDirectory;
@@ -236,7 +236,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
 
     fn refuse(&mut self, queued: QueuedTask, error: &SqlError) {
         self.record_failure(error);
-        let refusal = queued.question().map(|question| self.database.refusal(question, error.fault()));
+        let refusal = queued.question().map(|question| self.database.refusal(question, fault_of(error)));
         self.finish(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
     }
 

@@ -4,10 +4,11 @@
 
 use rusqlite::{Result, Row, params};
 
-use super::{Database, dead_letter_row, json, number};
+use super::Database;
+use crate::store::backend::is_acknowledged;
+use crate::store::decode::RowReader;
 use crate::store::extra::SessionLetters;
 use crate::store::rows::{DeadLetterRow, Found};
-use crate::wire::json::value_at;
 
 /// Deletes the oldest dead letter of the session that has the most.
 pub(super) fn evict(database: &mut Database) -> Result<()> {
@@ -23,8 +24,7 @@ pub(super) fn evict(database: &mut Database) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a session's dead letters with this event id. One that was never sent or has another sequence stays, because
-/// the ack must be about another event with the same id.
+/// Deletes the dead letters of a session that a late ack settles.
 pub(super) fn acknowledge(
     database: &mut Database,
     session: &str,
@@ -32,13 +32,7 @@ pub(super) fn acknowledge(
     event_id: &str,
     sequence: Option<u64>,
 ) -> Result<()> {
-    let sent_id = |row: &Row<'_>| {
-        let payload = json(row, "payload")?;
-        let payload = std::str::from_utf8(&payload).ok().and_then(|text| value_at(text, 0));
-        let member = |name| payload?.member(name)?.text.parse::<u64>().ok();
-        let is_other = member("attempts") == Some(0) || sequence.zip(member("sequence")).is_some_and(|(a, b)| a != b);
-        (!is_other).then(|| row.get::<_, String>("id")).transpose()
-    };
+    let sent_id = |row: &Row<'_>| is_acknowledged(row.bytes("payload")?, sequence).then(|| row.text("id")).transpose();
     let query = "SELECT id, payload FROM dead_letter WHERE session = ?1 AND event_id = ?2 AND tenant IS ?3";
     let mut statement = database.connection.prepare_cached(query)?;
     let ids: Vec<_> = statement.query_map(params![session, event_id, tenant], sent_id)?.collect::<Result<_>>()?;
@@ -54,14 +48,14 @@ pub(super) fn acknowledge(
 /// Returns the tenant and the number of dead letters of each session that `wanted` selects.
 pub(super) fn holders(database: &Database, wanted: &SessionLetters) -> Result<Vec<(Option<String>, u64)>> {
     let query = "SELECT tenant, letters FROM dead_letter_count WHERE session = ?1 AND (?2 IS NULL OR tenant = ?2)";
-    let read = |row: &Row<'_>| Ok((row.get("tenant")?, number(row, "letters")?));
+    let read = |row: &Row<'_>| Ok((row.get("tenant")?, row.number("letters")?));
     database.connection.prepare_cached(query)?.query_map(params![wanted.session, wanted.tenant], read)?.collect()
 }
 
 /// Returns a page of a session's dead letters, oldest first.
 pub(super) fn page(database: &Database, wanted: &SessionLetters) -> Result<Found> {
     let SessionLetters { session, after, limit, bytes_max, .. } = wanted;
-    let read = |query, values| database.page(query, values, dead_letter_row, DeadLetterRow::weight, *limit, *bytes_max);
+    let read = |query, values| database.page(query, values, DeadLetterRow::weight, *limit, *bytes_max);
     let holders = holders(database, wanted)?;
     let tenant = holders.first().and_then(|(tenant, _)| tenant.as_deref());
     let count = i64::try_from(*limit).unwrap_or(i64::MAX).saturating_add(1);

@@ -3,95 +3,26 @@
 
 use rusqlite::{Result, params};
 
-use super::{Database, letters, number, number_if_any, signed};
-use crate::store::extra::{ExtraEdit, LeaseRow, RecentEventsRow, ReleaseRow};
+use super::{Database, letters, signed};
+use crate::store::decode::FromRow;
+use crate::store::extra::{ExtraEdit, RecentEventsRow, RecoveredState};
 use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
 
-/// See the module.
-#[derive(Debug, Default)]
-pub(crate) struct RecoveredState {
-    pub(crate) sessions: Vec<SessionStateRow>,
-    /// Oldest first.
-    pub(crate) ended: Vec<EndedSessionRow>,
-    /// Nacks that no further attempt has followed.
-    pub(crate) rejections: Vec<RejectionRow>,
-    /// The leases of current attempts, oldest first.
-    pub(crate) leases: Vec<LeaseRow>,
-    /// The deliveries that were held during a worker's failure.
-    pub(crate) suspects: Vec<ReleaseRow>,
-    /// Oldest first.
-    pub(crate) recent: Vec<RecentEventsRow>,
-    /// In order of sequence.
-    pub(crate) history: Vec<HistorySpanRow>,
-}
-
-/// Up to 16,384 events of a replayable log that arrived in the same quarter of an hour.
-#[derive(Debug)]
-pub(crate) struct HistorySpanRow {
-    pub(crate) session: u64,
-    pub(crate) last_sequence: u64,
-    pub(crate) last_arrived_at_ms: u64,
-    pub(crate) events: u64,
-}
-
+/// Loads the state, with about `recent_max` recent events.
 pub(in crate::store) fn load(database: &Database, recent_max: usize) -> Result<RecoveredState> {
-    let sessions = database.all("SELECT * FROM session", |row| {
-        Ok(SessionStateRow {
-            session: number(row, "incarnation")?,
-            is_ready: row.get("is_ready")?,
-            dormant_since_ms: number_if_any(row, "dormant_since_ms")?,
-        })
-    })?;
-    let ended = database.all("SELECT * FROM ended_session ORDER BY ended_at_ms", |row| {
-        let ended_at_ms = number(row, "ended_at_ms")?;
-        Ok(EndedSessionRow { name: row.get("name")?, is_closed: row.get("is_closed")?, ended_at_ms })
-    })?;
-    let rejections = database.all("SELECT * FROM pending WHERE rejected_attempt = attempts", |row| {
-        Ok(RejectionRow {
-            session: number(row, "session")?,
-            sequence: number(row, "sequence")?,
-            subscription: row.get("subscription")?,
-            attempt: row.get("rejected_attempt")?,
-            at_ms: number(row, "rejected_at_ms")?,
-            error: row.get("rejection")?,
-            retryable: row.get("retryable")?,
-        })
-    })?;
     // The index has all these columns, so the events themselves are not read.
     let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
                  FROM event INDEXED BY event_by_id WHERE replayable
                  GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
-    let history = database.all(spans, |row| {
-        Ok(HistorySpanRow {
-            session: number(row, "session")?,
-            last_sequence: number(row, "newest")?,
-            last_arrived_at_ms: number(row, "arrived")?,
-            events: number(row, "events")?,
-        })
-    })?;
-    let (leases, recent) = (load_leases(database)?, load_recent(database, recent_max)?);
-    let suspects = database.all("SELECT * FROM pending WHERE worker_failures > 0", |row| {
-        Ok(ReleaseRow {
-            session: number(row, "session")?,
-            sequence: number(row, "sequence")?,
-            subscription: row.get("subscription")?,
-            worker_failures: row.get("worker_failures")?,
-        })
-    })?;
-    Ok(RecoveredState { sessions, ended, rejections, leases, suspects, recent, history })
-}
-
-fn load_leases(database: &Database) -> Result<Vec<LeaseRow>> {
-    database.all("SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence", |row| {
-        Ok(LeaseRow {
-            session: number(row, "session")?,
-            sequence: number(row, "sequence")?,
-            subscription: row.get("subscription")?,
-            attempt: row.get("leased_attempt")?,
-            worker: row.get::<_, String>("worker")?.into(),
-            task_hash: row.get("task_hash")?,
-            timeout_ms: number(row, "lease_ms")?,
-        })
+    let leases = "SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence";
+    Ok(RecoveredState {
+        sessions: database.all("SELECT * FROM session")?,
+        ended: database.all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
+        rejections: database.all("SELECT * FROM pending WHERE rejected_attempt = attempts")?,
+        leases: database.all(leases)?,
+        suspects: database.all("SELECT * FROM pending WHERE worker_failures > 0")?,
+        recent: load_recent(database, recent_max)?,
+        history: database.all(spans)?,
     })
 }
 
@@ -102,8 +33,7 @@ fn load_recent(database: &Database, most: usize) -> Result<Vec<RecentEventsRow>>
     while events < most
         && let Some(row) = found.next()?
     {
-        let (accepted_at_ms, records) = (number(row, "accepted_at_ms")?, row.get("fingerprints")?);
-        let row = RecentEventsRow::stored(accepted_at_ms, records);
+        let row = RecentEventsRow::from_row(row)?;
         events += row.events().len();
         rows.push(row);
     }

@@ -11,10 +11,11 @@ use rusqlite::Connection;
 
 use super::{CommitGroup, Worker};
 use crate::engine::service::CoreId;
-use crate::store::database::Database;
-use crate::store::database::state::{self, RecoveredState};
+use crate::store::backend::{DeadLetterCount, StoreBackend};
+use crate::store::database::{Database, state};
 use crate::store::directory::DataDirectory;
-use crate::store::extra::ExtraEdit;
+use crate::store::extra::{ExtraEdit, RecoveredState};
+use crate::store::file::FileBackend;
 use crate::store::handle::{Asking, StoreHandle};
 use crate::store::rows::{Edit, PendingRow, StoreAnswer};
 use crate::store::{DEAD_LETTERS_MAX, Recovered, StoreError, schema};
@@ -23,7 +24,7 @@ type AnswerSink = Box<dyn FnMut(CoreId, StoreAnswer)>;
 
 /// See the module.
 pub(crate) struct SteppedStore {
-    worker: Worker<AnswerSink>,
+    worker: Worker<FileBackend, AnswerSink>,
     handle: StoreHandle,
     answers: Receiver<(CoreId, StoreAnswer)>,
     edits: Vec<Edit>,
@@ -32,15 +33,15 @@ pub(crate) struct SteppedStore {
 
 impl SteppedStore {
     pub(crate) fn new() -> Self {
-        Self::serving(Database::new(schema::open(Path::new(":memory:")).unwrap(), DEAD_LETTERS_MAX).unwrap())
+        let database = Database::new(schema::open(Path::new(":memory:")).unwrap(), DEAD_LETTERS_MAX).unwrap();
+        Self::serving(FileBackend::new(database, DataDirectory::nowhere()))
     }
 
-    fn serving(database: Database) -> Self {
+    fn serving(backend: FileBackend) -> Self {
         let ((sender, queue), (answered, answers)) = (unbounded(), unbounded());
         let handle = StoreHandle::new(sender);
         let worker = Worker {
-            database,
-            directory: DataDirectory::nowhere(),
+            backend,
             queue,
             health: handle.health(),
             metrics: Arc::default(),
@@ -51,6 +52,7 @@ impl SteppedStore {
             retry_at: None,
             untidy: true,
             evictions_logged: None,
+            reported: DeadLetterCount::default(),
         };
         Self { worker, handle, answers, edits: Vec::new(), lost: Vec::new() }
     }
@@ -98,8 +100,8 @@ impl SteppedStore {
 
     /// It tries again at once, and there is always room.
     fn retry(&mut self) {
-        let Worker { database, kept, retry_at, health, .. } = &mut self.worker;
-        if retry_at.is_some() && database.edit(kept.iter()).is_ok() && database.try_room().is_ok() {
+        let Worker { backend, kept, retry_at, health, .. } = &mut self.worker;
+        if retry_at.is_some() && backend.write(kept.iter(), &[]).is_ok() && backend.check_space().is_ok() {
             kept.clear();
             *retry_at = None;
             health.failing.store(false, Ordering::Relaxed);
@@ -112,27 +114,27 @@ impl SteppedStore {
     }
 
     fn connection(&self) -> &Connection {
-        self.worker.database.connection()
+        self.worker.backend.database().connection()
     }
 
     /// The process has gone, and what it had not written; another one finds the file.
     pub(crate) fn crash(self, sequence_block: u64) -> (Self, Recovered) {
         self.fail(false);
-        let Self { worker: Worker { database, kept, .. }, mut edits, mut lost, .. } = self;
+        let Self { worker: Worker { backend, kept, .. }, mut edits, mut lost, .. } = self;
         edits.retain(|edit| !kept.contains(edit));
         lost.extend(kept);
-        let database = database.reopen();
-        let (sessions, subscriptions) = database.recover(sequence_block).unwrap();
-        (Self { edits, lost, ..Self::serving(database) }, Recovered { sessions, subscriptions })
+        let mut backend = backend.reopen();
+        let recovered = backend.recover(sequence_block).unwrap();
+        (Self { edits, lost, ..Self::serving(backend) }, recovered)
     }
 
     pub(crate) fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.worker.database.each_pending(take).unwrap();
+        self.worker.backend.database().each_pending(take).unwrap();
         Ok(())
     }
 
     pub(crate) fn state(&self) -> RecoveredState {
-        state::load(&self.worker.database, usize::MAX).unwrap()
+        state::load(self.worker.backend.database(), usize::MAX).unwrap()
     }
 
     /// The first column of a query, as text.

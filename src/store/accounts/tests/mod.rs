@@ -1,6 +1,5 @@
 //! Tests of the account store, on SQLite and PostgreSQL.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, unbounded};
@@ -13,7 +12,7 @@ use super::sql::SqlValue;
 use super::version::ProtocolVersion;
 use super::*;
 use crate::engine::service::CoreId;
-use crate::store::tests::Scratch;
+use crate::store::tests::{Scratch, ScratchSchema};
 
 mod faults;
 mod operations;
@@ -24,8 +23,7 @@ mod thread;
 struct TestDatabase {
     config: AccountsConfig,
     scratch: Scratch,
-    /// With PostgreSQL, the URL and schema.
-    schema: Option<(String, String)>,
+    schema: Option<ScratchSchema>,
 }
 
 impl TestDatabase {
@@ -38,16 +36,10 @@ impl TestDatabase {
 
     /// Creates a schema in the database at `AEP_TEST_POSTGRES`. Returns `None` if that is unset.
     fn postgres() -> Option<Self> {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let Ok(url) = std::env::var("AEP_TEST_POSTGRES") else {
-            crate::skip::skip("a PostgreSQL database", "set AEP_TEST_POSTGRES to its URL");
-            return None;
-        };
-        let schema = format!("aep_{}_{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
-        run_all(&url, &format!("CREATE SCHEMA {schema}"));
+        let schema = ScratchSchema::new()?;
         let mut db = Self::sqlite();
-        db.config.database_url = Some(format!("{url}?options=-csearch_path%3D{schema}"));
-        db.schema = Some((url, schema));
+        db.config.database_url = Some(schema.url());
+        db.schema = Some(schema);
         Some(db)
     }
 
@@ -69,18 +61,6 @@ impl TestDatabase {
     fn run(&self, statements: &str) {
         self.config.engine().unwrap().run_all(statements).unwrap();
     }
-}
-
-impl Drop for TestDatabase {
-    fn drop(&mut self) {
-        if let Some((url, schema)) = &self.schema {
-            run_all(url, &format!("DROP SCHEMA {schema} CASCADE"));
-        }
-    }
-}
-
-fn run_all(url: &str, statements: &str) {
-    PostgresEngine::new(url, Duration::from_secs(60)).unwrap().run_all(statements).unwrap();
 }
 
 /// Runs each function as a test on both engines.

@@ -9,13 +9,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
-use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Column, Config, Error, Row, Statement};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Config, Error, Row, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::tls::PostgresTls;
-use super::{combined, sql_error};
-use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
+use super::{SqlParameter, combined, sql_error};
+use crate::store::error::{SqlError, SqlResult};
 
 /// Timeout for delivering a cancel request.
 const CANCEL_TIME: Duration = Duration::from_millis(250);
@@ -27,7 +27,7 @@ pub(super) struct PostgresConnection {
     /// The task that reads and writes the socket.
     task: JoinSet<()>,
     /// Prepared statements, by their text and parameter types.
-    prepared: HashMap<(&'static str, Vec<Type>), Statement>,
+    prepared: HashMap<(String, Vec<Type>), Statement>,
 }
 
 impl PostgresConnection {
@@ -63,28 +63,22 @@ impl PostgresConnection {
     /// Runs one statement. With `prepare`, the server keeps the statement's plan for later runs.
     pub(super) async fn run(
         &mut self,
-        statement: &'static str,
-        values: &[SqlValue],
+        statement: &str,
+        parameters: &[SqlParameter<'_>],
         prepare: bool,
-    ) -> Result<Vec<SqlRow>, Error> {
-        let values = values.iter().map(|value| match value {
-            SqlValue::Integer(value) => (value as &(dyn ToSql + Sync), Type::INT8),
-            SqlValue::Text(value) => (value as _, Type::TEXT),
-        });
-        let rows = if prepare {
-            let (values, types): (Vec<_>, Vec<_>) = values.unzip();
-            let prepared = match self.prepared.entry((statement, types)) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => {
-                    let prepared = self.client.prepare_typed(statement, &new.key().1).await?;
-                    new.insert(prepared)
-                }
-            };
-            self.client.query(&*prepared, &values).await?
-        } else {
-            self.client.query_typed(statement, &values.collect::<Vec<_>>()).await?
+    ) -> Result<Vec<Row>, Error> {
+        if !prepare {
+            return self.client.query_typed(statement, parameters).await;
+        }
+        let (values, types): (Vec<_>, Vec<_>) = parameters.iter().cloned().unzip();
+        let prepared = match self.prepared.entry((statement.to_owned(), types)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let prepared = self.client.prepare_typed(statement, &new.key().1).await?;
+                new.insert(prepared)
+            }
         };
-        rows.iter().map(read).collect()
+        self.client.query(&*prepared, &values).await
     }
 
     /// Runs statements that have no parameters.
@@ -101,12 +95,4 @@ impl PostgresConnection {
     pub(super) async fn close(mut self) {
         self.task.shutdown().await;
     }
-}
-
-fn read(row: &Row) -> Result<SqlRow, Error> {
-    let value = |(at, column): (usize, &Column)| {
-        let is_integer = *column.type_() == Type::INT8;
-        Ok(if is_integer { SqlValue::Integer(row.try_get(at)?) } else { SqlValue::Text(row.try_get(at)?) })
-    };
-    row.columns().iter().enumerate().map(value).collect::<Result<_, _>>().map(SqlRow::new)
 }

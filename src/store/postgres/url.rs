@@ -6,8 +6,8 @@
 use tokio_postgres::Config;
 use tokio_postgres::config::Host;
 
+use super::describe;
 use super::tls::PostgresTls;
-use super::why;
 use crate::ops::renewable::RenewableFile;
 use crate::wire::url::form_decode;
 
@@ -46,7 +46,7 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
             _ => common.extend(["&", pair]),
         }
     }
-    let config = |url: String| url.parse::<Config>().map_err(|error| why(&error));
+    let config = |url: String| url.parse::<Config>().map_err(|error| describe(&error));
     let all = config(format!("{login}{location}{common}{addresses}"))?;
     let hosts = per_host(&all, &config(format!("{login}{database}{common}"))?)?;
     Ok(PostgresUrl {

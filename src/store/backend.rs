@@ -1,0 +1,75 @@
+//! The interface between the store thread and its database, which is SQLite or PostgreSQL.
+
+use std::error::Error;
+
+use super::Recovered;
+use super::extra::{ExtraEdit, RecoveredState, StoreQuery};
+use super::rows::{Edit, Found, PendingRow};
+use crate::wire::json::value_at;
+
+pub(super) type BackendResult<T> = Result<T, Box<dyn Error>>;
+
+/// A database that holds the session transport's rows.
+pub(super) trait StoreBackend {
+    /// Names the database in log lines.
+    const NAME: &str;
+
+    /// Applies `edits` and then `extra` in one transaction. After an error nothing was applied, unless the backend
+    /// [has closed](Self::has_closed).
+    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()>;
+
+    fn query(&mut self, query: &StoreQuery) -> BackendResult<Found>;
+
+    /// Does one small step of cleanup. Returns whether more remains.
+    fn tidy(&mut self) -> BackendResult<bool>;
+
+    fn dead_letters(&self) -> DeadLetterCount;
+
+    /// Returns the name of the session that last lost a dead letter to the limit.
+    fn last_evicted(&self) -> &str;
+
+    /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
+    fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered>;
+
+    /// Passes every pending delivery to `take`, ordered by session and sequence.
+    fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()>;
+
+    /// Loads the remaining state, with about `recent_max` recent events.
+    fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState>;
+
+    /// Sets disk space aside, so that acks can still be written when the disk is full.
+    fn reserve_space(&mut self) -> BackendResult<()> {
+        Ok(())
+    }
+
+    fn release_space(&mut self) {}
+
+    /// Fails if there is no space for new events.
+    fn check_space(&mut self) -> BackendResult<()> {
+        Ok(())
+    }
+
+    /// Returns whether this process may no longer write, because it has lost its lease.
+    fn has_closed(&self) -> bool {
+        false
+    }
+}
+
+/// The numbers of dead letters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct DeadLetterCount {
+    /// In the database.
+    pub(super) held: u64,
+    /// Evicted by the limit since the database was opened.
+    pub(super) pushed_out: u64,
+    /// Deleted by a late ack since the database was opened.
+    pub(super) acknowledged: u64,
+}
+
+/// Returns whether a late ack settles a dead letter with the ack's event id. If the dead letter was never sent or has
+/// another sequence, the ack must be about another event with the same id.
+pub(super) fn is_acknowledged(payload: &[u8], sequence: Option<u64>) -> bool {
+    let payload = std::str::from_utf8(payload).ok().and_then(|text| value_at(text, 0));
+    let member = |name| payload?.member(name)?.text.parse::<u64>().ok();
+    member("attempts") != Some(0) && sequence.zip(member("sequence")).is_none_or(|(acked, own)| acked == own)
+}

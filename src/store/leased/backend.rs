@@ -1,0 +1,242 @@
+//! Commits to a store under its lease.
+//!
+//! Every transaction first advances the store's row in `delivery_commit`, which has the holder and the number of its
+//! last commit. That one update does three jobs:
+//!
+//! - It fails unless this relay holds the lease. A new holder writes the same row before it reads anything, so an
+//!   earlier holder's transaction either ends before that or fails.
+//! - After a connection broke during a commit, its number shows whether the commit was applied.
+//! - It fails if the database has lost commits, as after a failover to an asynchronous replica. The relay then ends its
+//!   term and loads the store again, so that its memory never differs from the database.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::{debug, info, warn};
+
+use super::batch::EditBatch;
+use super::connection::{StoreConnection, cells};
+use super::lease::LeaseGrant;
+use super::letters::LetterTally;
+use super::read;
+use crate::base::lease_term::LeaseTerm;
+use crate::store::Recovered;
+use crate::store::backend::{BackendResult, DeadLetterCount, StoreBackend};
+use crate::store::error::{SqlError, SqlResult};
+use crate::store::extra::{ExtraEdit, RecoveredState, StoreQuery};
+use crate::store::rows::{Edit, Found, PendingRow};
+
+/// The timeout of a statement is the lease time, but at least this.
+const STATEMENT_TIME_MIN: Duration = Duration::from_secs(5);
+/// The timeout of the statements that load a whole store.
+const LOAD_TIME: Duration = Duration::from_secs(60);
+/// How often a transaction may fail on a working connection before the relay gives up.
+const ATTEMPTS_MAX: u32 = 3;
+/// The most events of ended sessions that one cleanup step deletes.
+const SWEPT_EVENTS: usize = 1000;
+
+/// A condition that is true while the holder `$2` has the lease.
+const HOLDS_LEASE: &str =
+    "EXISTS (SELECT FROM delivery_store WHERE id = $1 AND holder = $2 AND expires_at > clock_timestamp())";
+
+/// One term's connection to a store.
+pub(in crate::store) struct PostgresBackend {
+    connection: StoreConnection,
+    term: Arc<LeaseTerm>,
+    holder: u64,
+    /// The number of the last commit that is known to be applied.
+    committed: u64,
+    letters: LetterTally,
+    /// Ended sessions that may still have events.
+    ended: Vec<u64>,
+    /// Whether the server may still have an open transaction from a broken connection or an earlier holder.
+    may_be_blocked: bool,
+}
+
+impl PostgresBackend {
+    /// Connects, and stops every earlier holder from committing.
+    pub(in crate::store) fn open(grant: &LeaseGrant, term: Arc<LeaseTerm>, dead_letters_max: u64) -> SqlResult<Self> {
+        let mut connection = StoreConnection::new(&grant.location, grant.lease_time.max(STATEMENT_TIME_MIN))?;
+        connection.find()?;
+        end_open_transaction(&mut connection, grant.holder)?;
+        let claim = format!(
+            "UPDATE delivery_commit SET holder = $2, number = 0, previous = 0 WHERE store = $1 AND {HOLDS_LEASE}
+             RETURNING number AS value"
+        );
+        // An earlier holder's transaction that could not be ended times out after its own lease time.
+        connection
+            .with_timeout(LOAD_TIME, |connection| connection.value(&claim, cells![grant.holder]))?
+            .ok_or_else(lost)?;
+        let letters = LetterTally::load(&mut connection, dead_letters_max)?;
+        let ended =
+            connection.with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_event"))?;
+        Ok(Self { connection, term, holder: grant.holder, committed: 0, letters, ended, may_be_blocked: false })
+    }
+
+    /// Applies `work` exactly once or not at all, and reconnects for as long as the term lasts. If the outcome cannot
+    /// be learned, ends the term.
+    fn transaction<T>(&mut self, mut work: impl FnMut(&mut StoreConnection) -> SqlResult<T>) -> SqlResult<T> {
+        // The result of an attempt whose COMMIT has not been confirmed.
+        let mut unconfirmed = None;
+        let mut failures = 0;
+        while !self.term.has_ended() {
+            let mut was_connected = false;
+            let error = match self.attempt(&mut work, &mut unconfirmed, &mut was_connected) {
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+            debug!("a transaction of the session store failed: {error}");
+            let is_refused = matches!(error, SqlError::Failed(_));
+            self.may_be_blocked |= was_connected && !is_refused;
+            failures += u32::from(was_connected || is_refused);
+            if unconfirmed.is_none() && (is_refused || failures >= ATTEMPTS_MAX) {
+                return Err(error);
+            }
+            if failures > 2 * ATTEMPTS_MAX {
+                warn!(
+                    "cannot find out whether the last commit was applied, so the store will be loaded again: {error}"
+                );
+                self.term.end();
+            }
+            self.connection.pause();
+        }
+        Err(lost())
+    }
+
+    fn attempt<T>(
+        &mut self,
+        work: &mut impl FnMut(&mut StoreConnection) -> SqlResult<T>,
+        unconfirmed: &mut Option<T>,
+        was_connected: &mut bool,
+    ) -> SqlResult<T> {
+        if self.may_be_blocked {
+            end_open_transaction(&mut self.connection, self.holder)?;
+            self.may_be_blocked = false;
+        }
+        let (holder, next, term) = (self.holder, self.committed + 1, &self.term);
+        // The row lock waits for an earlier attempt to end, so the number that this reads is final.
+        let advance = format!(
+            "UPDATE delivery_commit SET previous = number, number = $3
+             WHERE store = $1 AND holder = $2 AND number IN ($3 - 1, $3) AND {HOLDS_LEASE} RETURNING previous AS value"
+        );
+        self.connection.begin_with(|connection| {
+            *was_connected = true;
+            let previous = connection.value(&advance, cells![holder, next])?;
+            let Some(previous) = previous.filter(|previous| *previous < next || unconfirmed.is_some()) else {
+                warn!(
+                    "the database refused a commit, because this relay's lease has ended or earlier commits are missing"
+                );
+                term.end();
+                return Err(lost());
+            };
+            if previous == next {
+                // The transaction is still committed, because that waits for the earlier one to be replicated.
+                info!("the connection to the session database broke, but the last commit was applied");
+                return Ok(());
+            }
+            if unconfirmed.take().is_some() {
+                info!(
+                    "the connection to the session database broke, and the last commit was not applied; repeating it"
+                );
+            }
+            *unconfirmed = Some(work(connection)?);
+            Ok(())
+        })?;
+        self.connection.commit()?;
+        self.committed = next;
+        unconfirmed.take().ok_or_else(lost)
+    }
+}
+
+/// Ends the server process, if any, whose open transaction has locked the store's commit row. Its relay may be paused
+/// or cut off, and the server might never notice.
+fn end_open_transaction(connection: &mut StoreConnection, holder: u64) -> SqlResult<()> {
+    let terminate = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+         WHERE backend_xid = (SELECT xmax FROM delivery_commit WHERE store = $1) AND {HOLDS_LEASE}"
+    );
+    match connection.run(&terminate, cells![holder]) {
+        // Without the permission, the next statement waits for the transaction's timeout.
+        Err(SqlError::Failed(why)) => warn!("cannot end an earlier transaction on the session database: {why}"),
+        other => _ = other?,
+    }
+    Ok(())
+}
+
+fn lost() -> SqlError {
+    SqlError::Failed("this relay no longer holds the lease".to_owned())
+}
+
+impl StoreBackend for PostgresBackend {
+    const NAME: &str = "the session database";
+
+    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()> {
+        let (batch, before) = (EditBatch::of(edits, extra), self.letters.clone());
+        self.letters = self.transaction(|connection| batch.apply(connection, before.clone()))?;
+        self.ended.extend(batch.ended_sessions());
+        Ok(())
+    }
+
+    fn query(&mut self, query: &StoreQuery) -> BackendResult<Found> {
+        if self.has_closed() {
+            return Err(lost().into());
+        }
+        Ok(read::query(&mut self.connection, query)?)
+    }
+
+    fn tidy(&mut self) -> BackendResult<bool> {
+        let first = self.ended.len().saturating_sub(SWEPT_EVENTS);
+        let sessions: Vec<_> = self.ended[first..].iter().map(|session| cells![*session]).collect();
+        if sessions.is_empty() {
+            return Ok(false);
+        }
+        let sweep = format!(
+            "DELETE FROM delivery_event WHERE ctid = ANY (ARRAY (
+                 SELECT found FROM unnest($2) ended (incarnation), LATERAL (
+                     SELECT ctid AS found FROM delivery_event WHERE store = $1 AND session = ended.incarnation OFFSET 0
+                 ) events
+                 WHERE NOT EXISTS (SELECT FROM delivery_session WHERE store = $1 AND incarnation = ended.incarnation OFFSET 0)
+                 LIMIT {SWEPT_EVENTS}
+             )) RETURNING sequence"
+        );
+        if self.transaction(|connection| connection.run_for_rows(&sweep, &sessions))?.len() < SWEPT_EVENTS {
+            self.ended.truncate(first);
+        }
+        Ok(!self.ended.is_empty())
+    }
+
+    fn dead_letters(&self) -> DeadLetterCount {
+        self.letters.count()
+    }
+
+    fn last_evicted(&self) -> &str {
+        self.letters.last_evicted()
+    }
+
+    fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered> {
+        let recovered = self.connection.with_timeout(LOAD_TIME, read::sessions)?;
+        let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
+        let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
+        let holders = self
+            .connection
+            .with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_pending"))?;
+        let holders: Vec<_> = holders.into_iter().map(|session| cells![session]).collect();
+        self.transaction(|connection| {
+            connection.run_for_rows(orphans, &holders)?;
+            connection.run(reserve, cells![sequence_block])
+        })?;
+        Ok(recovered)
+    }
+
+    fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
+        Ok(self.connection.with_timeout(LOAD_TIME, |connection| read::each_pending(connection, take))?)
+    }
+
+    fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
+        Ok(self.connection.with_timeout(LOAD_TIME, |connection| read::state(connection, recent_max))?)
+    }
+
+    fn has_closed(&self) -> bool {
+        self.term.has_ended()
+    }
+}

@@ -1,0 +1,236 @@
+//! Runs statements for one named store. In every statement, `$1` is the store's id.
+
+use std::time::Duration;
+
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::schema;
+use crate::store::decode::{FromRow, RowReader};
+use crate::store::error::{SqlError, SqlResult};
+use crate::store::postgres::{PostgresEngine, SqlParameter};
+
+/// The pause before connecting again. It must be short compared with the lease time.
+const RECONNECT_TIME: Duration = Duration::from_millis(100);
+/// The most rows in one statement, so that each statement ends well within the timeout.
+const STATEMENT_ROWS_MAX: usize = 8192;
+
+/// Starts every transaction. Rows are only reached by key, but a queue's statistics are always stale, so the planner
+/// must not choose sequential scans. An accepted task must be on disk even if the server's default is not to wait.
+const TRANSACTION_SETUP: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off;
+    SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'";
+
+/// A database and the name of a store in it.
+#[derive(Clone)]
+pub(crate) struct StoreLocation {
+    /// May contain a password.
+    pub(crate) url: String,
+    /// Names the URL in errors.
+    pub(crate) variable: &'static str,
+    pub(crate) name: String,
+}
+
+/// A nullable value of a column or parameter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum SqlCell<'a> {
+    Number(Option<i64>),
+    /// The bits of an `f64`.
+    Real(Option<u64>),
+    Bytes(Option<&'a [u8]>),
+}
+
+/// Implements the conversions from `T` and `Option<T>`.
+macro_rules! cell_from {
+    ($($type:ty => $variant:ident($convert:expr),)+) => {$(
+        impl<'a> From<Option<$type>> for SqlCell<'a> {
+            fn from(value: Option<$type>) -> Self {
+                Self::$variant(value.map($convert))
+            }
+        }
+
+        impl<'a> From<$type> for SqlCell<'a> {
+            fn from(value: $type) -> Self {
+                Some(value).into()
+            }
+        }
+    )+};
+}
+
+cell_from! {
+    u64 => Number(u64::cast_signed),
+    u32 => Number(i64::from),
+    bool => Number(i64::from),
+    f64 => Real(f64::to_bits),
+    &'a str => Bytes(str::as_bytes),
+    &'a [u8] => Bytes(std::convert::identity),
+}
+
+/// Makes a `Vec<SqlCell>` of values with different types.
+macro_rules! cells {
+    ($($value:expr),* $(,)?) => { vec![$($crate::store::leased::connection::SqlCell::from($value)),*] };
+}
+pub(super) use cells;
+
+/// One column of many rows, sent as an array.
+enum SqlColumn<'a> {
+    Numbers(Vec<Option<i64>>),
+    Reals(Vec<Option<f64>>),
+    Bytes(Vec<Option<&'a [u8]>>),
+}
+
+impl<'a> SqlColumn<'a> {
+    /// Collects the cells at `index`, which must all have the same variant.
+    fn of(rows: &[Vec<SqlCell<'a>>], index: usize) -> Self {
+        let (mut numbers, mut reals, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        for row in rows {
+            match row[index] {
+                SqlCell::Number(value) => numbers.push(value),
+                SqlCell::Real(bits) => reals.push(bits.map(f64::from_bits)),
+                SqlCell::Bytes(value) => bytes.push(value),
+            }
+        }
+        debug_assert!([numbers.len(), reals.len(), bytes.len()].contains(&rows.len()), "a column has one type");
+        match rows[0][index] {
+            SqlCell::Number(_) => Self::Numbers(numbers),
+            SqlCell::Real(_) => Self::Reals(reals),
+            SqlCell::Bytes(_) => Self::Bytes(bytes),
+        }
+    }
+
+    fn array(&self) -> SqlParameter<'_> {
+        match self {
+            Self::Numbers(values) => (values, Type::INT8_ARRAY),
+            Self::Reals(values) => (values, Type::FLOAT8_ARRAY),
+            Self::Bytes(values) => (values, Type::BYTEA_ARRAY),
+        }
+    }
+
+    fn first(&self) -> SqlParameter<'_> {
+        match self {
+            Self::Numbers(values) => (&values[0], Type::INT8),
+            Self::Reals(values) => (&values[0], Type::FLOAT8),
+            Self::Bytes(values) => (&values[0], Type::BYTEA),
+        }
+    }
+}
+
+/// A connection that reconnects on demand.
+pub(super) struct StoreConnection {
+    sql: PostgresEngine,
+    name: String,
+    /// 0 until the store has been found.
+    id: i64,
+}
+
+impl StoreConnection {
+    /// Validates the URL without connecting. `timeout` applies to each statement.
+    pub(super) fn new(location: &StoreLocation, timeout: Duration) -> SqlResult<Self> {
+        let sql = PostgresEngine::new(&location.url, location.variable, timeout)?.retrying_after(RECONNECT_TIME);
+        Ok(Self { sql, name: location.name.clone(), id: 0 })
+    }
+
+    /// Looks up the store without changing anything. Returns whether it exists.
+    pub(super) fn find(&mut self) -> SqlResult<bool> {
+        if schema::version(&mut self.sql)? > 0 {
+            let rows = self.sql.query("SELECT id FROM delivery_store WHERE name = $1", &[(&self.name, Type::TEXT)])?;
+            self.id = rows.first().map_or(Ok(0), |row| row.number("id"))?;
+        }
+        Ok(self.id != 0)
+    }
+
+    /// Creates the tables and the store if they are missing.
+    pub(super) fn create(&mut self) -> SqlResult<()> {
+        schema::migrate(&mut self.sql)?;
+        if !self.find()? {
+            let insert =
+                "WITH added AS (INSERT INTO delivery_store (name) VALUES ($1) ON CONFLICT DO NOTHING RETURNING id)
+                          INSERT INTO delivery_commit (store) SELECT id FROM added";
+            self.sql.query(insert, &[(&self.name, Type::TEXT)])?;
+            self.find()?;
+        }
+        Ok(())
+    }
+
+    /// Runs a statement whose parameters from `$2` on are `values`.
+    pub(super) fn run(&mut self, statement: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<Row>> {
+        self.send(statement, &[values], SqlColumn::first)
+    }
+
+    /// Runs a statement whose parameters from `$2` on are arrays, one for each column of `rows`.
+    pub(super) fn run_for_rows(&mut self, statement: &str, rows: &[Vec<SqlCell<'_>>]) -> SqlResult<Vec<Row>> {
+        let mut returned = Vec::new();
+        for rows in rows.chunks(STATEMENT_ROWS_MAX) {
+            returned.append(&mut self.send(statement, rows, SqlColumn::array)?);
+        }
+        Ok(returned)
+    }
+
+    fn send<'a>(
+        &mut self,
+        statement: &str,
+        rows: &[Vec<SqlCell<'a>>],
+        parameter: for<'c> fn(&'c SqlColumn<'a>) -> SqlParameter<'c>,
+    ) -> SqlResult<Vec<Row>> {
+        let columns: Vec<_> = (0..rows[0].len()).map(|index| SqlColumn::of(rows, index)).collect();
+        let mut parameters: Vec<SqlParameter<'_>> = vec![(&self.id, Type::INT8)];
+        parameters.extend(columns.iter().map(parameter));
+        self.sql.restart_timeout();
+        self.sql.query(statement, &parameters)
+    }
+
+    /// Runs a query and converts its rows.
+    pub(super) fn all<T: FromRow>(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<T>> {
+        self.run(query, values)?.iter().map(T::from_row).collect()
+    }
+
+    /// Runs a query, and returns the column `value` of its first row.
+    pub(super) fn value(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Option<u64>> {
+        self.run(query, values)?.first().map_or(Ok(None), |row| row.optional_number("value"))
+    }
+
+    /// Begins a transaction and runs `work` in it. After success, the caller must [commit](Self::commit).
+    pub(super) fn begin_with<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+        self.sql.begin_transaction(TRANSACTION_SETUP)?;
+        work(self).inspect_err(|_| self.sql.roll_back_transaction())
+    }
+
+    /// Commits. After an error, the transaction may or may not have been applied.
+    pub(super) fn commit(&mut self) -> SqlResult<()> {
+        self.sql.restart_timeout();
+        self.sql.commit_transaction().inspect_err(|_| self.sql.roll_back_transaction())
+    }
+
+    /// Runs `work` with another timeout.
+    pub(super) fn with_timeout<T>(&mut self, timeout: Duration, work: impl FnOnce(&mut Self) -> T) -> T {
+        let usual = self.sql.set_timeout(timeout);
+        let result = work(self);
+        self.sql.set_timeout(usual);
+        result
+    }
+
+    /// Waits until the next connection attempt is allowed.
+    pub(super) fn pause(&self) {
+        self.sql.pause();
+    }
+}
+
+impl RowReader for Row {
+    type Error = SqlError;
+
+    fn optional_number(&self, column: &str) -> SqlResult<Option<u64>> {
+        let number: Option<i64> = self.try_get(column).map_err(|_| Self::invalid(column))?;
+        Ok(number.map(i64::cast_unsigned))
+    }
+
+    fn optional_bytes(&self, column: &str) -> SqlResult<Option<&[u8]>> {
+        self.try_get(column).map_err(|_| Self::invalid(column))
+    }
+
+    fn real(&self, column: &str) -> SqlResult<f64> {
+        self.try_get(column).map_err(|_| Self::invalid(column))
+    }
+
+    fn invalid(column: &str) -> SqlError {
+        SqlError::Failed(format!("the column {column} has an invalid value; check whether another program changed it"))
+    }
+}

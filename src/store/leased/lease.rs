@@ -1,0 +1,147 @@
+//! The lease of a store: one row that names its holder and an expiry time on the database's clock.
+//!
+//! Each operation is one statement that is safe to repeat and leaves no state in the database session.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::connection::{StoreConnection, StoreLocation, cells};
+use crate::base::time::whole_ms;
+use crate::store::decode::RowReader;
+use crate::store::error::{SqlError, SqlResult};
+
+/// The timeout for logging in and creating the tables.
+const SETUP_TIME: Duration = Duration::from_secs(5);
+
+/// The lease as the database last reported it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LeaseReading {
+    /// How often the lease has been taken.
+    pub(crate) term: u64,
+    /// The holder's address, unless the lease has expired.
+    pub(crate) address: Option<String>,
+    pub(crate) remaining: Duration,
+}
+
+/// The right to write a store, which the database checks in every commit.
+#[derive(Clone)]
+pub(crate) struct LeaseGrant {
+    pub(super) location: StoreLocation,
+    pub(super) lease_time: Duration,
+    /// A random number for this term. Unlike the term's number, it cannot recur after the database has lost commits.
+    pub(super) holder: u64,
+    term: u64,
+}
+
+impl LeaseGrant {
+    /// Returns how often the lease has been taken, including this time.
+    pub(crate) const fn term(&self) -> u64 {
+        self.term
+    }
+}
+
+/// One process's access to a store's lease.
+pub(crate) struct StoreLease {
+    connection: StoreConnection,
+    location: StoreLocation,
+    time: Duration,
+    routes_devices: bool,
+    /// Identifies this process, which need not wait for its own earlier lease to expire.
+    instance: u64,
+    is_prepared: bool,
+}
+
+impl StoreLease {
+    /// Validates the URL without connecting. A lease lasts for `time` after each renewal.
+    pub(crate) fn new(location: StoreLocation, time: Duration, routes_devices: bool) -> SqlResult<Self> {
+        // After one renewal has timed out, there must be time for another on a new connection.
+        let timeout = (time / 3).clamp(Duration::from_millis(500), SETUP_TIME);
+        let connection = StoreConnection::new(&location, timeout)?;
+        Ok(Self { connection, location, time, routes_devices, instance: random(), is_prepared: false })
+    }
+
+    /// Logs in and checks the schema version, without changing anything.
+    pub(crate) fn check(&mut self) -> SqlResult<()> {
+        self.connection.with_timeout(SETUP_TIME, StoreConnection::find).map(drop)
+    }
+
+    /// Creates the tables and the store, unless that has been done.
+    pub(crate) fn prepare(&mut self) -> SqlResult<()> {
+        if !self.is_prepared {
+            self.connection.with_timeout(SETUP_TIME, StoreConnection::create)?;
+            self.is_prepared = true;
+        }
+        Ok(())
+    }
+
+    /// Reads the lease. Also returns whether this process may take it.
+    pub(crate) fn state(&mut self) -> SqlResult<(LeaseReading, bool)> {
+        self.prepare()?;
+        let (state, instance) = read(&mut self.connection)?;
+        let is_available = state.address.is_none() || instance == Some(self.instance);
+        Ok((state, is_available))
+    }
+
+    /// Takes the lease unless another process holds it.
+    pub(crate) fn acquire(&mut self, address: &str) -> SqlResult<Option<LeaseGrant>> {
+        self.prepare()?;
+        if self.routes_devices {
+            self.check_no_other_device_store()?;
+        }
+        let holder = random();
+        let take = "UPDATE delivery_store
+                    SET term = term + 1, instance = $2, holder = $3, address = $4, routes_devices = ($5 = 1),
+                        expires_at = clock_timestamp() + $6 * interval '1 millisecond'
+                    WHERE id = $1 AND (expires_at <= clock_timestamp() OR instance = $2)
+                    RETURNING term AS value";
+        let values = cells![self.instance, holder, address, self.routes_devices, whole_ms(self.time)];
+        let term = self.connection.value(take, values)?;
+        Ok(term.map(|term| LeaseGrant { location: self.location.clone(), lease_time: self.time, holder, term }))
+    }
+
+    /// Fails while the relay of another store routes devices. A unique index settles a race between two stores.
+    fn check_no_other_device_store(&mut self) -> SqlResult<()> {
+        let other = "WITH expired AS (
+                         UPDATE delivery_store SET routes_devices = false, holder = NULL
+                         WHERE id <> $1 AND routes_devices AND expires_at <= statement_timestamp()
+                     )
+                     SELECT convert_to(name, 'UTF8') AS name FROM delivery_store
+                     WHERE id <> $1 AND routes_devices AND expires_at > statement_timestamp()";
+        let Some(row) = self.connection.run(other, Vec::new())?.pop() else { return Ok(()) };
+        Err(SqlError::Failed(format!(
+            "the store {:?} already routes the devices; set AEP_DEVICE_FAILOVER for one store only",
+            row.text("name")?
+        )))
+    }
+
+    /// Extends the lease. Returns false if another process has taken it.
+    pub(crate) fn renew(&mut self, grant: &LeaseGrant) -> SqlResult<bool> {
+        let renew = "UPDATE delivery_store SET expires_at = clock_timestamp() + $3 * interval '1 millisecond'
+                     WHERE id = $1 AND holder = $2 RETURNING term AS value";
+        Ok(self.connection.value(renew, cells![grant.holder, whole_ms(self.time)])?.is_some())
+    }
+
+    /// Lets another process take the lease at once.
+    pub(crate) fn release(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
+        let release = "UPDATE delivery_store SET holder = NULL, expires_at = DEFAULT WHERE id = $1 AND holder = $2";
+        self.connection.run(release, cells![grant.holder]).map(drop)
+    }
+}
+
+/// Returns the lease, and the id of the process that took it last.
+pub(super) fn read(connection: &mut StoreConnection) -> SqlResult<(LeaseReading, Option<u64>)> {
+    let query = "SELECT term, instance, address,
+                        greatest(0, ceil(1000 * extract(epoch FROM expires_at - clock_timestamp())))::bigint AS ms
+                 FROM delivery_store WHERE id = $1";
+    let deleted = || SqlError::Failed("the store was deleted from delivery_store; restart the relay".to_owned());
+    let row = connection.run(query, Vec::new())?.pop().ok_or_else(deleted)?;
+    let remaining = Duration::from_millis(row.number("ms")?);
+    let address = row.optional_text("address")?.filter(|_| !remaining.is_zero());
+    Ok((LeaseReading { term: row.number("term")?, address, remaining }, row.optional_number("instance")?))
+}
+
+fn random() -> u64 {
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    high ^ low
+}

@@ -1,0 +1,96 @@
+//! A delivery store in PostgreSQL, which several relays share. Only the relay that holds the store's lease writes.
+//!
+//! | File | Job |
+//! |---|---|
+//! | `schema.rs` | The tables and their migrations |
+//! | `connection.rs` | Runs statements for one named store |
+//! | `lease.rs` | Takes, renews and releases the lease |
+//! | `backend.rs` | Commits under the lease, and resolves commits whose outcome is unknown |
+//! | `batch.rs`, `changes.rs` | Turn a commit's edits into a few statements |
+//! | `letters.rs`, `read.rs` | Dead letters, queries and recovery |
+//! | `offline.rs`, `copy.rs` | Access for commands, without the lease |
+
+mod backend;
+mod batch;
+mod changes;
+mod connection;
+mod copy;
+mod lease;
+mod letters;
+mod offline;
+mod read;
+mod schema;
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::error::Error;
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, unbounded};
+
+use super::backend::StoreBackend;
+use super::extra::RecoveredState;
+use super::handle::{Asking, StoreHandle};
+use super::rows::{PendingRow, StoreAnswer};
+use super::worker::Worker;
+use super::{DEAD_LETTERS_MAX, Recovered};
+use crate::base::lease_term::LeaseTerm;
+use crate::engine::service::CoreId;
+use crate::ops::metrics::CoreMetrics;
+use backend::PostgresBackend;
+
+pub(crate) use super::error::SqlError;
+pub(crate) use connection::StoreLocation;
+pub(crate) use lease::{LeaseGrant, LeaseReading, StoreLease};
+pub(crate) use offline::OfflineStore;
+
+/// A store that this relay may write for one term of the lease.
+pub(crate) struct LeasedStore {
+    backend: PostgresBackend,
+    queue: Receiver<Asking>,
+    handle: StoreHandle,
+}
+
+impl LeasedStore {
+    /// Connects, and stops every earlier holder from committing.
+    pub(crate) fn open(grant: &LeaseGrant, term: Arc<LeaseTerm>) -> Result<Self, SqlError> {
+        let (sender, queue) = unbounded();
+        Ok(Self {
+            backend: PostgresBackend::open(grant, term, DEAD_LETTERS_MAX)?,
+            queue,
+            handle: StoreHandle::new(sender),
+        })
+    }
+
+    pub(crate) fn handle(&self) -> StoreHandle {
+        self.handle.clone()
+    }
+
+    /// Loads everything but the pending deliveries, and reserves each session's next `sequence_block` sequences.
+    pub(crate) fn recover(
+        &mut self,
+        sequence_block: u64,
+        recent_max: usize,
+    ) -> Result<(Recovered, RecoveredState), Box<dyn Error>> {
+        Ok((self.backend.recover(sequence_block)?, self.backend.state(recent_max)?))
+    }
+
+    /// Passes every pending delivery to `take`, ordered by session and sequence.
+    pub(crate) fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> Result<(), Box<dyn Error>> {
+        self.backend.each_pending(take)
+    }
+
+    /// Serves the handles on the calling thread, until they are all dropped or the term ends. Calls `on_ready` first.
+    pub(crate) fn run(
+        self,
+        metrics: Arc<CoreMetrics>,
+        answer: impl FnMut(CoreId, StoreAnswer),
+        on_ready: impl FnOnce(),
+    ) {
+        let Self { backend, queue, handle } = self;
+        let worker = Worker::new(backend, queue, handle.health(), metrics, answer);
+        drop(handle);
+        on_ready();
+        worker.run();
+    }
+}

@@ -1,0 +1,180 @@
+//! Tests of the lease and of commits under it. `store/tests/backends.rs` tests the rows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::backend::PostgresBackend;
+use super::{LeaseGrant, StoreLease, StoreLocation};
+use crate::base::lease_term::LeaseTerm;
+use crate::base::time::Deadline;
+use crate::store::backend::StoreBackend;
+use crate::store::rows::Edit;
+use crate::store::tests::{ScratchSchema, session};
+
+/// Long enough that a lease never expires by itself.
+const LEASE_TIME: Duration = Duration::from_secs(300);
+
+/// A temporary schema for stores.
+pub(in crate::store) struct ScratchStore(ScratchSchema);
+
+impl ScratchStore {
+    pub(in crate::store) fn new() -> Option<Self> {
+        ScratchSchema::new().map(Self)
+    }
+
+    pub(in crate::store) fn location(&self, name: &str) -> StoreLocation {
+        StoreLocation { url: self.0.url(), variable: "AEP_TEST_POSTGRES", name: name.to_owned() }
+    }
+
+    /// Opens the default store as a new process does once the lease has expired.
+    pub(in crate::store) fn take_over(&self, dead_letters_max: u64) -> PostgresBackend {
+        let mut lease = self.lease("default", false);
+        self.expire();
+        open(&lease.acquire("new").unwrap().unwrap(), dead_letters_max)
+    }
+
+    fn lease(&self, name: &str, routes_devices: bool) -> StoreLease {
+        let mut lease = StoreLease::new(self.location(name), LEASE_TIME, routes_devices).unwrap();
+        lease.prepare().unwrap();
+        lease
+    }
+
+    fn run(&self, statements: &str) {
+        self.0.connect().execute(statements).unwrap();
+    }
+
+    fn expire(&self) {
+        self.run("UPDATE delivery_store SET expires_at = now()");
+    }
+}
+
+fn open(grant: &LeaseGrant, dead_letters_max: u64) -> PostgresBackend {
+    PostgresBackend::open(grant, Arc::new(LeaseTerm::new(1, Deadline(u64::MAX))), dead_letters_max).unwrap()
+}
+
+fn save(store: &mut PostgresBackend, incarnation: u64) -> Result<(), String> {
+    store.write([Edit::SaveSession(session(incarnation))].iter(), &[]).map_err(|error| error.to_string())
+}
+
+fn sessions(store: &mut PostgresBackend) -> Vec<u64> {
+    store.recover(0).unwrap().sessions.iter().map(|row| row.incarnation).collect()
+}
+
+#[test]
+fn a_lease_has_one_holder_until_it_is_released_or_expires() {
+    let Some(store) = ScratchStore::new() else { return };
+    let (mut first, mut second) = (store.lease("default", false), store.lease("default", false));
+    let grant = first.acquire("a").unwrap().unwrap();
+    assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant).unwrap());
+    let (state, is_available) = second.state().unwrap();
+    assert_eq!((state.term, state.address.as_deref(), is_available), (1, Some("a"), false));
+    assert!(state.remaining > LEASE_TIME / 2 && state.remaining <= LEASE_TIME);
+
+    first.release(&grant).unwrap();
+    assert!(!first.renew(&grant).unwrap(), "a late renewal must not undo the release");
+    let taken = second.acquire("b").unwrap().unwrap();
+    first.release(&grant).unwrap();
+    assert!(first.acquire("a").unwrap().is_none(), "a late release must not end the next term");
+
+    store.expire();
+    assert_eq!(first.acquire("a").unwrap().unwrap().term(), 3);
+    assert!(!second.renew(&taken).unwrap());
+    assert!(first.acquire("a").unwrap().is_some(), "a process need not wait for its own lease");
+}
+
+#[test]
+fn relays_that_start_together_create_the_tables_once_and_one_gets_the_lease() {
+    let Some(store) = ScratchStore::new() else { return };
+    let holders = std::thread::scope(|scope| {
+        let relays = [(); 6].map(|()| scope.spawn(|| store.lease("default", false).acquire("a").unwrap().is_some()));
+        relays.into_iter().map(|relay| usize::from(relay.join().unwrap())).sum::<usize>()
+    });
+    assert_eq!(holders, 1);
+}
+
+#[test]
+fn an_earlier_holder_cannot_commit_after_a_takeover() {
+    let Some(store) = ScratchStore::new() else { return };
+    let mut paused = store.take_over(9);
+    save(&mut paused, 1).unwrap();
+    let mut active = store.take_over(9);
+    assert!(save(&mut paused, 2).is_err() && paused.has_closed());
+    save(&mut active, 3).unwrap();
+    assert_eq!(sessions(&mut active), [1, 3]);
+}
+
+#[test]
+fn a_commit_fails_once_the_lease_has_expired() {
+    let Some(store) = ScratchStore::new() else { return };
+    let mut backend = store.take_over(9);
+    store.expire();
+    assert!(save(&mut backend, 1).is_err() && backend.has_closed());
+}
+
+#[test]
+fn a_takeover_ends_the_open_transaction_of_a_paused_relay() {
+    let Some(store) = ScratchStore::new() else { return };
+    drop(store.take_over(9));
+    let mut paused = store.0.connect();
+    paused.set_timeout(LEASE_TIME);
+    paused.begin_transaction("UPDATE delivery_commit SET number = number + 1").unwrap();
+    save(&mut store.take_over(9), 1).unwrap();
+    assert!(paused.commit_transaction().is_err());
+}
+
+#[test]
+fn a_database_that_has_lost_commits_ends_the_term() {
+    let Some(store) = ScratchStore::new() else { return };
+    let mut backend = store.take_over(9);
+    save(&mut backend, 1).unwrap();
+    store.run("UPDATE delivery_commit SET number = previous; DELETE FROM delivery_session");
+    assert!(save(&mut backend, 2).is_err() && backend.has_closed());
+}
+
+#[test]
+fn a_refused_commit_leaves_nothing_and_keeps_the_term() {
+    let Some(store) = ScratchStore::new() else { return };
+    let mut backend = store.take_over(9);
+    store.run("ALTER TABLE delivery_session ADD CHECK (incarnation <> 2)");
+    let edits = [
+        Edit::SaveSession(session(1)),
+        Edit::EndSession(1),
+        Edit::SaveSession(session(1)),
+        Edit::SaveSession(session(2)),
+    ];
+    assert!(backend.write(edits.iter(), &[]).is_err() && !backend.has_closed());
+    save(&mut backend, 3).unwrap();
+    assert_eq!(sessions(&mut backend), [3]);
+}
+
+#[test]
+fn stores_with_different_names_have_their_own_leases_and_rows() {
+    let Some(store) = ScratchStore::new() else { return };
+    let mut backends = ["a", "b"].map(|name| open(&store.lease(name, false).acquire(name).unwrap().unwrap(), 9));
+    backends.iter_mut().for_each(|backend| save(backend, 1).unwrap());
+    backends[0].write([Edit::EndSession(1)].iter(), &[]).unwrap();
+    assert_eq!(backends.each_mut().map(sessions), [vec![], vec![1]]);
+}
+
+#[test]
+fn only_one_store_at_a_time_routes_devices() {
+    let Some(store) = ScratchStore::new() else { return };
+    let (mut first, mut second) = (store.lease("a", true), store.lease("b", true));
+    let grant = first.acquire("a").unwrap().unwrap();
+    assert!(second.acquire("b").is_err_and(|error| error.to_string().contains(r#"store "a" already routes"#)));
+    store.expire();
+    assert!(second.acquire("b").unwrap().is_some());
+    assert!(!first.renew(&grant).unwrap() && first.acquire("a").is_err());
+}
+
+#[test]
+fn a_newer_schema_is_refused() {
+    let Some(store) = ScratchStore::new() else { return };
+    drop(store.lease("default", false));
+    store.run("INSERT INTO delivery_schema VALUES (99)");
+    let refused = StoreLease::new(store.location("default"), LEASE_TIME, false).unwrap().prepare().unwrap_err();
+    assert_eq!(
+        refused.to_string(),
+        "the database has schema 99, but this version supports only up to 1; upgrade aep-relay"
+    );
+}

@@ -1,0 +1,243 @@
+//! The PostgreSQL client of the account and delivery stores: connects on demand, applies timeouts, and follows a
+//! failover.
+//!
+//! The async runtime belongs to the calling thread and runs only while that thread waits for a result.
+//!
+//! Invariants: every connection attempt, query and transaction has a timeout; a connection that timed out or became
+//! read-only is not reused; errors contain neither the password nor values from a row.
+
+mod connection;
+mod tls;
+mod url;
+
+use std::error::Error as _;
+use std::time::{Duration, Instant};
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, timeout_at};
+use tokio_postgres::config::LoadBalanceHosts;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Config, Error, Row};
+use uuid::Uuid;
+
+use self::connection::PostgresConnection;
+use self::tls::PostgresTls;
+use super::error::{SqlError, SqlResult};
+use crate::ops::renewable::RenewableFile;
+
+/// Default pause after connecting has failed.
+const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
+/// Default connect timeout per host if the URL lists several.
+const HOST_TIME: Duration = Duration::from_secs(2);
+/// SQLSTATE prefixes that call for a new connection: connection failure, lack of resources, operator intervention,
+/// and a write on a read-only server.
+const UNREACHABLE: [&str; 4] = ["08", "53", "57", "25006"];
+
+/// The value and type of a statement's parameter.
+pub(super) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// Runs SQL on the first writable host of a database URL.
+pub(super) struct PostgresEngine {
+    runtime: Runtime,
+    /// The host to try first is at the front.
+    hosts: Vec<Config>,
+    tls: PostgresTls,
+    prepared_statements: bool,
+    login_file: Option<RenewableFile>,
+    /// Timeout for a query or a whole transaction.
+    time: Duration,
+    /// Pause after connecting has failed.
+    retry_time: Duration,
+    /// Deadline of the current query or transaction.
+    until: Instant,
+    is_in_transaction: bool,
+    connection: Option<PostgresConnection>,
+    /// When connecting last failed, and why.
+    failure: Option<(Instant, SqlError)>,
+}
+
+impl PostgresEngine {
+    /// Validates the URL without connecting. `variable` names the URL in errors.
+    pub(super) fn new(url: &str, variable: &str, time: Duration) -> SqlResult<Self> {
+        let invalid = |why| SqlError::Failed(format!("{variable} is invalid: {why}"));
+        let url::PostgresUrl { mut hosts, tls, prepared_statements, login_file } = url::parse(url).map_err(invalid)?;
+        if hosts.iter().any(|host| host.get_load_balance_hosts() == LoadBalanceHosts::Random) {
+            hosts.sort_by_cached_key(|_| Uuid::new_v4());
+        }
+        let runtime = Builder::new_current_thread().enable_all().build();
+        Ok(Self {
+            runtime: runtime.map_err(|error| SqlError::Failed(error.to_string()))?,
+            hosts,
+            tls,
+            prepared_statements,
+            login_file,
+            time,
+            retry_time: RETRY_TIME,
+            until: Instant::now(),
+            is_in_transaction: false,
+            connection: None,
+            failure: None,
+        })
+    }
+
+    /// Sets the pause after connecting has failed.
+    pub(super) fn retrying_after(self, retry_time: Duration) -> Self {
+        Self { retry_time, ..self }
+    }
+
+    /// Blocks for the pause after a failure.
+    pub(super) fn pause(&self) {
+        self.runtime.block_on(async { sleep(self.retry_time).await });
+    }
+
+    /// Sets the timeout of later queries and transactions. Returns the previous one.
+    pub(super) const fn set_timeout(&mut self, time: Duration) -> Duration {
+        std::mem::replace(&mut self.time, time)
+    }
+
+    /// Gives the current transaction its whole timeout again.
+    pub(super) fn restart_timeout(&mut self) {
+        self.until = Instant::now() + self.time;
+    }
+
+    /// Adopts the user and password that the URL's file holds now. An unreadable or incomplete file changes nothing.
+    fn renew_login(&mut self) {
+        let renewed = self.login_file.as_ref().and_then(RenewableFile::read_again).filter(|url| url.contains('@'));
+        let Some(renewed) = renewed.and_then(|url| url::parse(&url).ok()?.hosts.pop()) else { return };
+        for host in &mut self.hosts {
+            if let Some(user) = renewed.get_user() {
+                // The database defaults to the user's name, and must not change with it.
+                if let (None, Some(database)) = (host.get_dbname(), host.get_user().map(str::to_owned)) {
+                    host.dbname(database);
+                }
+                host.user(user);
+            }
+            if let Some(password) = renewed.get_password() {
+                host.password(password);
+            }
+        }
+    }
+
+    /// Tries each host once.
+    fn connect(&mut self) -> SqlResult<PostgresConnection> {
+        if let Some((at, error)) = &self.failure
+            && at.elapsed() < self.retry_time
+        {
+            return Err(error.clone());
+        }
+        self.renew_login();
+        let time = if self.hosts.len() > 1 { self.time.min(HOST_TIME) } else { self.time };
+        let mut errors = Vec::new();
+        for _ in 0..self.hosts.len() {
+            match self.runtime.block_on(PostgresConnection::open(&self.hosts[0], &self.tls, time)) {
+                Ok(connection) => return Ok(connection),
+                Err(error) => errors.push(error),
+            }
+            self.hosts.rotate_left(1);
+        }
+        Err(self.failure.insert((Instant::now(), combined(errors))).1.clone())
+    }
+
+    fn disconnect(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            self.runtime.block_on(connection.close());
+        }
+    }
+
+    /// Runs `work` on the current connection, within the current deadline.
+    fn run_connected<T>(
+        &mut self,
+        work: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, Error>,
+    ) -> SqlResult<T> {
+        let lost = || SqlError::Unreachable("the connection to PostgreSQL was lost".to_owned());
+        let connection = self.connection.as_mut().ok_or_else(lost)?;
+        let done = self.runtime.block_on(async {
+            let Ok(done) = timeout_at(self.until.into(), work(connection)).await else {
+                connection.cancel().await;
+                return Err(SqlError::Unreachable(
+                    "the PostgreSQL query timed out; check the server's load and locks".to_owned(),
+                ));
+            };
+            done.map_err(|error| sql_error(&error))
+        });
+        if matches!(done, Err(SqlError::Unreachable(_))) {
+            self.disconnect();
+        }
+        done
+    }
+
+    /// Runs `work`, which must be safe to repeat. Reconnects if the connection is missing or turns out to be unusable.
+    fn start<T>(&mut self, work: impl AsyncFn(&mut PostgresConnection) -> Result<T, Error>) -> SqlResult<T> {
+        if self.connection.is_some() {
+            self.until = Instant::now() + self.time;
+            let done = self.run_connected(&work);
+            if self.connection.is_some() || self.until <= Instant::now() {
+                return done;
+            }
+        }
+        self.connection = Some(self.connect()?);
+        self.until = Instant::now() + self.time;
+        self.run_connected(&work)
+    }
+
+    /// Runs one statement. Outside a transaction, it may run twice.
+    pub(super) fn query(&mut self, statement: &str, parameters: &[SqlParameter<'_>]) -> SqlResult<Vec<Row>> {
+        let prepare = self.prepared_statements;
+        let run = async |connection: &mut PostgresConnection| connection.run(statement, parameters, prepare).await;
+        if self.is_in_transaction { self.run_connected(run) } else { self.start(run) }
+    }
+
+    /// Runs statements that have no parameters. Outside a transaction, they may run twice.
+    pub(super) fn execute(&mut self, statements: &str) -> SqlResult<()> {
+        let run = async |connection: &mut PostgresConnection| connection.run_all(statements).await;
+        if self.is_in_transaction { self.run_connected(run) } else { self.start(run) }
+    }
+
+    /// Begins a transaction, and runs the statements in `setup` in the same round trip.
+    pub(super) fn begin_transaction(&mut self, setup: &str) -> SqlResult<()> {
+        // The server gives up, and releases its locks, even if a cancel request cannot reach it.
+        let ms = self.time.as_millis().min(i32::MAX as u128);
+        self.execute(&format!(
+            "BEGIN; SET LOCAL statement_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}; {setup}"
+        ))
+        .inspect_err(|_| self.disconnect())?;
+        self.is_in_transaction = true;
+        Ok(())
+    }
+
+    /// Commits the transaction. After an error, it may or may not have been applied.
+    pub(super) fn commit_transaction(&mut self) -> SqlResult<()> {
+        let done = self.execute("COMMIT");
+        self.is_in_transaction = false;
+        done
+    }
+
+    pub(super) fn roll_back_transaction(&mut self) {
+        self.is_in_transaction = false;
+        if self.run_connected(async |connection| connection.run_all("ROLLBACK").await).is_err() {
+            self.disconnect();
+        }
+    }
+}
+
+fn sql_error(error: &Error) -> SqlError {
+    let is_unreachable = error.code().is_none_or(|code| UNREACHABLE.iter().any(|start| code.code().starts_with(start)));
+    if is_unreachable { SqlError::Unreachable(describe(error)) } else { SqlError::Failed(describe(error)) }
+}
+
+/// Merges the errors of several connection attempts. The result is temporary if any of them is.
+fn combined(mut errors: Vec<SqlError>) -> SqlError {
+    errors.dedup();
+    let text = errors.iter().map(SqlError::to_string).collect::<Vec<_>>().join("; ");
+    let is_temporary = errors.iter().any(|error| matches!(error, SqlError::Unreachable(_)));
+    if is_temporary { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
+}
+
+/// Formats an error as one line. Omits a server error's details, which may contain values from a row.
+fn describe(error: &Error) -> String {
+    match (error.as_db_error(), error.source()) {
+        (Some(error), _) => error.message().to_owned(),
+        (None, Some(source)) => format!("{error}: {source}"),
+        (None, None) => error.to_string(),
+    }
+}

@@ -1,0 +1,432 @@
+//! One suite for both databases, and a comparison of the two under random edits.
+
+use proptest::prelude::{Rng, RngExt};
+use proptest::test_runner::{RngAlgorithm, TestRng};
+
+use super::*;
+use crate::store::backend::DeadLetterCount;
+use crate::store::leased::OfflineStore;
+use crate::store::leased::tests::ScratchStore;
+
+/// A temporary store that can be opened repeatedly, as by successive processes.
+trait TestStore {
+    fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static;
+}
+
+impl TestStore for Scratch {
+    fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static {
+        let directory = DataDirectory::make(self.path(), LOCK).unwrap();
+        let database = Database::new(schema::open(&directory.database()).unwrap(), dead_letters_max).unwrap();
+        FileBackend::new(database, directory)
+    }
+}
+
+impl TestStore for ScratchStore {
+    fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static {
+        self.take_over(dead_letters_max)
+    }
+}
+
+macro_rules! on_both_databases {
+    ($($name:ident)+) => {
+        mod on_sqlite {
+            $(#[test]
+            fn $name() {
+                super::$name(&super::Scratch::new());
+            })+
+        }
+        mod on_postgres {
+            $(#[test]
+            fn $name() {
+                super::ScratchStore::new().iter().for_each(super::$name);
+            })+
+        }
+    };
+}
+
+on_both_databases! {
+    committed_rows_survive_a_restart
+    queries_see_earlier_commits_and_return_pages
+    an_event_stays_while_a_delivery_of_it_is_pending
+    the_oldest_dead_letters_are_evicted_above_the_limit
+    the_session_with_the_most_dead_letters_loses_its_oldest
+    a_session_filter_pages_through_one_tenant_or_all
+    recent_events_are_deleted_after_their_window
+    cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart
+    names_and_ids_are_stored_byte_for_byte
+}
+
+fn ask(store: &mut impl StoreBackend, question: Question) -> Found {
+    store.query(&StoreQuery::Released(question)).unwrap()
+}
+
+fn pending_rows(store: &mut impl StoreBackend) -> Vec<PendingRow> {
+    let mut rows = Vec::new();
+    store.each_pending(&mut |row| rows.push(row)).unwrap();
+    rows
+}
+
+fn events(store: &mut impl StoreBackend, session: u64) -> Vec<EventRow> {
+    match ask(store, Question::Events { session, sequences: 0..1 << 40, bytes_max: 1 << 20 }) {
+        Found::Events { rows, more: false } => rows,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn committed_rows_survive_a_restart(place: &impl TestStore) {
+    let mut store = place.open(DEAD_LETTERS_MAX);
+    let recovered = store.recover(100).unwrap();
+    assert!(recovered.sessions.is_empty() && recovered.subscriptions.is_empty());
+    let running = Running::on(store);
+    let (first, second) = (session(3), SessionRow { replayable_since: Some(5), ..session(u64::MAX) });
+    let policy =
+        PolicyRow { max_attempts: 7, backoff_ms: 1, backoff_multiplier: 1.5, max_backoff_ms: 2, ack_timeout_ms: 10 };
+    let (third, fourth) = (pending(3, 1), PendingRow { policy: Some(policy), ..pending(3, 2) });
+    let edits = vec![
+        Edit::SaveSession(SessionRow { tenant: Some("t".to_owned()), ..first.clone() }),
+        Edit::SaveSession(first.clone()),
+        Edit::SaveSession(second.clone()),
+        Edit::SaveSubscription(subscription(3, 1)),
+        Edit::SaveSubscription(subscription(3, 2)),
+        Edit::Track(fourth.clone()),
+        Edit::Track(third.clone()),
+        Edit::Track(PendingRow { subscription: 2, ..pending(3, 1) }),
+    ];
+    assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
+    let attempt = Edit::Attempt { session: 3, sequence: 1, subscription: 1, attempts: 2, at_ms: 5 };
+    let reach = Edit::Reach { session: 3, subscription: 1, sequence: 2 };
+    let drop = Edit::DropSubscription { session: 3, subscription: 2 };
+    assert_eq!(running.commit(2, vec![reach, drop], vec![attempt]), committed(2));
+    running.end();
+
+    for restart in 0..2 {
+        let mut store = place.open(DEAD_LETTERS_MAX);
+        let recovered = store.recover(100).unwrap();
+        let goes_on = |row: &SessionRow| SessionRow { sequence_reserved: 1000 + restart * 100, ..row.clone() };
+        assert_eq!(recovered.sessions, [goes_on(&second), goes_on(&first)], "by incarnation as a signed number");
+        assert_eq!(recovered.subscriptions, [SubscriptionRow { last_sequence: 2, ..subscription(3, 1) }]);
+        let third = PendingRow { attempts: 2, last_attempt_at_ms: Some(5), ..third.clone() };
+        assert_eq!(pending_rows(&mut store), [third, fourth.clone()]);
+    }
+}
+
+fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
+    let running = Running::on(place.open(DEAD_LETTERS_MAX));
+    let named = |sequence, id: &str| EventRow {
+        event_id: id.to_owned(),
+        replayable: true,
+        ..event(7, sequence, b"0123456789")
+    };
+    let events = [named(5, "b"), named(6, "a"), named(9, "b"), EventRow { session: 8, ..named(1, "b") }];
+    let letters = [("1", None), ("2", Some("t")), ("3", None), ("4", Some("t"))];
+    let letters = letters.map(|(id, tenant)| Edit::SaveDeadLetter(dead_letter(id, tenant, b"0123456789")));
+    running.handle.commit(CORE, 1, events.clone().map(Edit::SaveEvent).into(), letters.into());
+    running.handle.ask(CORE, 5, Question::SequenceOf { session: 7, event_id: "b".to_owned() });
+    let answers: Vec<_> = running.answers.iter().take(2).map(|(_, answer)| answer).collect();
+    assert_eq!(answers, [committed(1), StoreAnswer::Answered { token: 5, found: Some(Found::Sequence(Some(5))) }]);
+
+    let page = |sequences, bytes_max| running.find(Question::Events { session: 7, sequences, bytes_max });
+    assert_eq!(page(0..100, 22), Found::Events { rows: events[..2].to_vec(), more: true });
+    assert_eq!(page(6..9, 0), Found::Events { rows: events[1..2].to_vec(), more: false });
+    assert_eq!(page(7..9, 0), Found::Events { rows: Vec::new(), more: false });
+    assert_eq!(running.find(Question::SequenceOf { session: 7, event_id: "c".to_owned() }), Found::Sequence(None));
+
+    let found = |question| {
+        let (ids, more) = ids(running.find(question));
+        (ids.concat(), more)
+    };
+    assert_eq!(found(dead_letters(None, 3, 999)), ("123".to_owned(), true));
+    assert_eq!(found(dead_letters(Some("3"), 3, 999)), ("4".to_owned(), false));
+    assert_eq!(found(dead_letters(Some("1"), 3, 20)), ("2".to_owned(), true));
+    let of_tenant = |after: &str| Question::DeadLetters {
+        tenant: Some("t".to_owned()),
+        after: Some(after.to_owned()),
+        limit: 1,
+        bytes_max: 0,
+    };
+    assert_eq!(found(of_tenant("")), ("2".to_owned(), true));
+    assert_eq!(found(of_tenant("2")), ("4".to_owned(), false));
+    assert_eq!(found(Question::DeadLetter("3".to_owned())), ("3".to_owned(), false));
+    assert_eq!(running.commit(2, vec![Edit::DropDeadLetter("3".to_owned())], Vec::new()), committed(2));
+    assert_eq!(found(Question::DeadLetter("3".to_owned())), (String::new(), false));
+    assert_eq!(running.handle.dead_letters(), 3);
+    running.end();
+}
+
+fn an_event_stays_while_a_delivery_of_it_is_pending(place: &impl TestStore) {
+    let running = Running::on(place.open(DEAD_LETTERS_MAX));
+    let mut edits: Vec<_> = (1..=4).map(|n| Edit::SaveEvent(event(7, n, b"{}"))).collect();
+    edits.extend([Edit::Track(pending(7, 2)), Edit::DropEvents { session: 7, sequences: 1..4 }]);
+    assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
+    let Found::Events { rows, .. } = running.find(Question::Events { session: 7, sequences: 0..9, bytes_max: 999 })
+    else {
+        panic!("events were asked for");
+    };
+    assert_eq!(rows.iter().map(|row| row.sequence).collect::<Vec<_>>(), [2, 4]);
+    running.end();
+}
+
+fn the_oldest_dead_letters_are_evicted_above_the_limit(place: &impl TestStore) {
+    let mut database = place.open(2);
+    let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter(id, None, b"{}")));
+    database.write(letters.iter(), &[]).unwrap();
+    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, pushed_out: 2, acknowledged: 0 });
+    assert_eq!(ids(ask(&mut database, dead_letters(None, 9, 99))).0, ["3", "4"]);
+}
+
+fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStore) {
+    let mut database = place.open(4);
+    let letter = |id, session: &str, tenant| {
+        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter(id, tenant, b"{}") })
+    };
+    let held = |database: &mut _| ids(ask(database, dead_letters(None, 9, 999))).0;
+    database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter(), &[]).unwrap();
+    database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter(), &[]).unwrap();
+    assert_eq!(held(&mut database), ["1", "2", "5", "6"]);
+    assert_eq!(database.last_evicted(), "forgotten");
+    database.write([Edit::DropDeadLetter("5".to_owned())].iter(), &[]).unwrap();
+    database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter(), &[]).unwrap();
+    assert_eq!(held(&mut database), ["2", "6", "7", "8"]);
+}
+
+fn a_session_filter_pages_through_one_tenant_or_all(place: &impl TestStore) {
+    let mut database = place.open(9);
+    let letters = [("1", "w", Some("b")), ("2", "x", None), ("3", "w", None), ("4", "w", Some("b"))];
+    let edits = letters.map(|(id, session, tenant)| {
+        Edit::SaveDeadLetter(DeadLetterRow { session: session.to_owned(), ..dead_letter(id, tenant, b"{}") })
+    });
+    database.write(edits.iter(), &[]).unwrap();
+    let wanted = |tenant: Option<&str>, after: &str| {
+        let (session, tenant, after) = ("w".to_owned(), tenant.map(str::to_owned), after.to_owned());
+        SessionLetters { session, tenant, after, limit: 2, bytes_max: 999 }
+    };
+    let mut page = |tenant, after| {
+        let (ids, more) = ids(database.query(&StoreQuery::SessionLetters(wanted(tenant, after))).unwrap());
+        (ids.concat(), more)
+    };
+    assert_eq!(page(None, ""), ("13".to_owned(), true));
+    assert_eq!(page(None, "1"), ("34".to_owned(), false));
+    assert_eq!(page(Some("b"), ""), ("14".to_owned(), false));
+    assert_eq!(database.query(&StoreQuery::SessionLetterCount(wanted(None, ""))).unwrap(), Found::Count(3));
+}
+
+fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
+    let mut database = place.open(4);
+    for time in 0..100 {
+        let mut row = RecentEventsRow::new(time, 10);
+        row.push(7, [time, u64::MAX]);
+        database.write(iter::empty(), &[ExtraEdit::SaveRecentEvents(row)]).unwrap();
+    }
+    let mut loaded = |most| {
+        let rows = database.state(most).unwrap().recent;
+        rows.iter().flat_map(RecentEventsRow::events).collect::<Vec<_>>()
+    };
+    assert_eq!(loaded(usize::MAX).len(), 11);
+    assert_eq!(loaded(2), [(7, [98, u64::MAX]), (7, [99, u64::MAX])]);
+}
+
+fn cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart(place: &impl TestStore) {
+    let mut store = place.open(9);
+    let rows = |id, count| {
+        (1..=count).map(move |n| Edit::SaveEvent(event(id, n, b"{}"))).chain([Edit::SaveSession(session(id))])
+    };
+    let edits: Vec<_> = rows(1, 2500).chain(rows(2, 3)).chain(rows(u64::MAX, 3)).collect();
+    store.write(edits.iter().chain(&[Edit::EndSession(1)]), &[]).unwrap();
+    while store.tidy().unwrap() {}
+    assert_eq!([1, 2, u64::MAX].map(|id| events(&mut store, id).len()), [0, 3, 3]);
+    store.write([Edit::EndSession(u64::MAX)].iter(), &[]).unwrap();
+    drop(store);
+    let mut store = place.open(9);
+    while store.tidy().unwrap() {}
+    assert_eq!([1, 2, u64::MAX].map(|id| events(&mut store, id).len()), [0, 3, 0]);
+}
+
+fn names_and_ids_are_stored_byte_for_byte(place: &impl TestStore) {
+    let text = "a\0b'; DROP TABLE event; -- \\x00 \u{1f980}";
+    let stored = EventRow { event_id: text.to_owned(), replayable: true, ..event(7, 1, text.as_bytes()) };
+    let subscribed = SubscriptionRow { source: text.to_owned(), ..subscription(7, 1) };
+    let edits =
+        [Edit::SaveSession(session(7)), Edit::SaveSubscription(subscribed.clone()), Edit::SaveEvent(stored.clone())];
+    let mut store = place.open(9);
+    store.write(edits.iter(), &[]).unwrap();
+    assert_eq!(events(&mut store, 7), [stored]);
+    assert_eq!(store.recover(0).unwrap().subscriptions, [subscribed]);
+    assert_eq!(
+        ask(&mut store, Question::SequenceOf { session: 7, event_id: text.to_owned() }),
+        Found::Sequence(Some(1))
+    );
+}
+
+const SESSIONS: [u64; 2] = [1, u64::MAX];
+
+/// Returns a commit whose edits often change the same few rows, in any order.
+fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<ExtraEdit>) {
+    let mut below = |bound: u64| random.random_range(0..bound);
+    let (mut edits, mut extra) = (Vec::new(), Vec::new());
+    for _ in 0..below(40) {
+        let (id, sequence, number) = (SESSIONS[below(2) as usize], 1 + below(4), 1 + below(2) as u32);
+        let (value, attempt, tenant) = (below(1000), below(3) as u32, [None, Some("t")][below(2) as usize]);
+        let (letter, event_id) = (format!("dl_{}", below(6)), format!("e{}", below(2)));
+        let policy = PolicyRow {
+            max_attempts: 3,
+            backoff_ms: value,
+            backoff_multiplier: 1.1,
+            max_backoff_ms: 9,
+            ack_timeout_ms: 8,
+        };
+        let payload = format!(r#"{{"attempts":{attempt},"sequence":{sequence}}}"#);
+        edits.extend(match below(30) {
+            0..=2 => Some(Edit::SaveSession(SessionRow {
+                replayable_since: tenant.map(|_| value),
+                heartbeat_ms: value,
+                ..session(id)
+            })),
+            3 => Some(Edit::SaveSessionState(SessionStateRow {
+                session: id,
+                is_ready: attempt > 0,
+                dormant_since_ms: tenant.map(|_| value),
+            })),
+            4 | 5 => {
+                Some(Edit::SaveSubscription(SubscriptionRow { last_sequence: sequence, ..subscription(id, number) }))
+            }
+            6 => Some(Edit::Reach { session: id, subscription: number, sequence: value }),
+            7..=9 => Some(Edit::SaveEvent(EventRow {
+                replayable: attempt > 0,
+                ..event(id, sequence, &b"x".repeat(3 * value as usize))
+            })),
+            10..=13 => Some(Edit::Track(PendingRow {
+                subscription: number,
+                attempts: attempt,
+                policy: tenant.map(|_| policy),
+                ..pending(id, sequence)
+            })),
+            14 => Some(Edit::Attempt { session: id, sequence, subscription: number, attempts: attempt, at_ms: value }),
+            15 | 16 => Some(Edit::Reject(RejectionRow {
+                session: id,
+                sequence,
+                subscription: number,
+                attempt,
+                at_ms: value,
+                error: letter,
+                retryable: tenant.is_some(),
+            })),
+            17 | 18 => Some(Edit::Settle { session: id, sequence, subscription: number }),
+            19 => Some(Edit::DropEvents { session: id, sequences: sequence..sequence + 1 + below(2) }),
+            20 => [Edit::DropSubscription { session: id, subscription: number }, Edit::EndSession(id)]
+                .get(below(4) as usize)
+                .cloned(),
+            21 => Some(Edit::SaveEndedSession(EndedSessionRow {
+                name: letter,
+                is_closed: attempt > 0,
+                ended_at_ms: 1_790_000_000_000 + value,
+            })),
+            22 | 23 => Some(Edit::SaveDeadLetter(DeadLetterRow {
+                event_id,
+                ..dead_letter(&letter, tenant, payload.as_bytes())
+            })),
+            24 => Some(Edit::DropDeadLetter(letter)),
+            25 => Some(Edit::AcknowledgeDeadLetters {
+                session: "s".to_owned(),
+                tenant: tenant.map(str::to_owned),
+                event_id,
+            }),
+            kind => {
+                extra.push(match kind {
+                    26 | 27 => ExtraEdit::SaveLease(LeaseRow {
+                        session: id,
+                        sequence,
+                        subscription: number,
+                        attempt,
+                        worker: letter.into(),
+                        task_hash: u32::MAX,
+                        timeout_ms: value,
+                    }),
+                    28 => ExtraEdit::ReleaseLease(ReleaseRow {
+                        session: id,
+                        sequence,
+                        subscription: number,
+                        worker_failures: attempt as u8,
+                    }),
+                    _ => ExtraEdit::AcknowledgeDeadLetter {
+                        session: "s".into(),
+                        tenant: tenant.map(Arc::from),
+                        event_id,
+                        sequence,
+                    },
+                });
+                None
+            }
+        });
+    }
+    (edits, extra)
+}
+
+/// Describes everything in a store, one sorted line per row.
+fn contents(store: &mut impl StoreBackend) -> Vec<String> {
+    fn lines<T: std::fmt::Debug>(rows: Vec<T>) -> Vec<String> {
+        rows.iter().map(|row| format!("{row:?}")).collect()
+    }
+    let pending = lines(pending_rows(store));
+    let (recovered, state) = (store.recover(0).unwrap(), store.state(usize::MAX).unwrap());
+    let questions = [dead_letters(None, 99, usize::MAX), Question::DeadLetterCount("t".to_owned())];
+    let mut all = [
+        pending,
+        lines(recovered.sessions),
+        lines(recovered.subscriptions),
+        lines(state.sessions),
+        lines(state.ended),
+        lines(state.rejections),
+        lines(state.leases),
+        lines(state.suspects),
+        lines(state.recent),
+        lines(state.history),
+        lines(SESSIONS.iter().flat_map(|id| events(store, *id)).collect()),
+        lines(questions.map(|question| ask(store, question)).into()),
+        vec![store.dead_letters().held.to_string()],
+    ]
+    .concat();
+    all.sort();
+    all
+}
+
+fn seeded(seed: u8) -> TestRng {
+    TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32])
+}
+
+#[test]
+fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
+    let (file, Some(database)) = (Scratch::new(), ScratchStore::new()) else { return };
+    let (mut sqlite, mut postgres) = (TestStore::open(&file, 99), database.open(99));
+    let mut random = seeded(1);
+    for commit in 0..150 {
+        let (edits, extra) = random_commit(&mut random);
+        sqlite.write(edits.iter(), &extra).unwrap();
+        postgres.write(edits.iter(), &extra).unwrap();
+        assert_eq!(contents(&mut postgres), contents(&mut sqlite), "commit {commit}: {edits:?} {extra:?}");
+        assert_eq!(postgres.dead_letters(), sqlite.dead_letters());
+    }
+}
+
+#[test]
+fn a_copy_has_every_row_and_needs_an_empty_store() {
+    for seed in 0..4 {
+        let (file, Some(database)) = (Scratch::new(), ScratchStore::new()) else { return };
+        let (mut sqlite, mut random) = (TestStore::open(&file, 99), seeded(seed));
+        for time in 0..8 {
+            let (edits, mut extra) = random_commit(&mut random);
+            let mut recent = RecentEventsRow::new(time, 1000);
+            recent.push(1, [time, u64::MAX]);
+            extra.push(ExtraEdit::SaveRecentEvents(recent));
+            sqlite.write(edits.iter(), &extra).unwrap();
+        }
+        sqlite.recover(0).unwrap();
+        let expected = contents(&mut sqlite);
+        drop(sqlite);
+        let source = OpenStore::existing(file.path()).unwrap();
+        let copy = || OfflineStore::create(&database.location("default")).unwrap().copy_from(&source);
+        assert!(copy().unwrap().contains(&("recent_events", 8)));
+        assert!(copy().unwrap_err().to_string().contains("not empty"));
+        assert_eq!(contents(&mut database.open(99)), expected);
+        assert!(copy().unwrap_err().to_string().contains("a relay is active"));
+    }
+}
