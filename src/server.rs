@@ -10,6 +10,7 @@ mod cluster;
 mod devices;
 mod embedded;
 mod ending;
+mod failover;
 mod io_uring;
 mod manager;
 mod preflight;
@@ -33,6 +34,7 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 pub use embedded::{Server, ServerAddress, ServerBuilder, ServerError};
+pub(crate) use failover::session_store;
 pub use process::{run, run_with_log};
 
 use crate::base::listen_address::ListenAddress;
@@ -44,11 +46,13 @@ use crate::ops::auth::Access;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
 use crate::ops::vitals::LifePhase;
+use crate::protocol::leased::Leased;
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
 use admin::{ADMIN, AdminEngine};
-use devices::{ACCOUNTS, DeviceCores, PUSH};
+use devices::{ACCOUNTS, DeviceThreads, OpenDevices, PUSH};
 use ending::Ending;
+use failover::{Failover, LEASE, LeaseThread};
 use reload::{RELOAD, Reloading};
 use sessions::{STORE, SessionCores};
 use tls::ServerTls;
@@ -62,6 +66,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
     let mut warnings = config.warnings();
     warnings.extend(preflight::check_storage(config)?);
     warnings.extend(devices::check(config)?);
+    warnings.extend(failover::check(config)?);
     preflight::check_sockets(config)?;
     Ok(warnings)
 }
@@ -72,7 +77,8 @@ struct Running {
     reloading: Arc<Reloading>,
     /// Ends when the cores have, with everything written.
     store: Option<JoinHandle<()>>,
-    push: Option<devices::DevicesEnd>,
+    lease: Option<LeaseThread>,
+    devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
     admin: Option<AdminEngine>,
     ending: Arc<Ending>,
@@ -98,55 +104,60 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<Running, Box<dyn
     }
     let metrics = metrics_of(&config);
     let sessions = SessionCores::open(&config, &metrics)?;
-    let devices = DeviceCores::open(&config, &metrics)?;
-    let [given, given_to_admin] = manager::ServiceManager::of(&config).sockets()?;
+    let devices = OpenDevices::open(&config, &metrics)?;
+    let mut failover = Failover::open(&config)?;
+    let manager = manager::ServiceManager::of(&config);
+    let [given, given_to_admin] = manager.sockets()?;
     let admin = manager::admin_settings(&config, &given_to_admin)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
     live.set_extra_limits(config.extra_limits.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
     let bound = bind(&config, given, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound = bound.with_proxies(&config.clients.proxies);
-    let (ending, questions) = Ending::of(bound.handle(), &config, &metrics);
+    let (ending, questions) =
+        Ending::of(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stopper));
     let reloading = Arc::new(Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls));
     auth::start(&reloading.auth, &config, &ending.vitals, &metrics, RELOAD)?;
     let _renewal = renewal::start(&reloading)?;
     let admin = admin.as_ref().map(|admin| {
-        let accounts = devices.as_ref().map(DeviceCores::accounts);
+        let accounts = devices.as_ref().map(OpenDevices::accounts);
         let steering = admin::Helm { ending: Arc::clone(&ending), reloading: Arc::clone(&reloading), accounts };
         admin::start(admin, given_to_admin, &config, bound.address(), &metrics, steering)
     });
     let admin = admin.transpose()?;
-    let (mut sessions, store) = match sessions {
-        Some(sessions) => sessions.start(bound.address(), bound.poster(), metrics.thread(STORE))?,
-        None => (Vec::new(), None),
-    };
-    let (mut devices, push) = match devices {
-        Some(devices) => {
-            let authority = Arc::clone(&reloading.auth.authority);
-            devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), authority)?
-        }
-        None => (Vec::new(), None),
-    };
+    let sessions = sessions.map(|sessions| sessions.start(bound.address(), bound.poster(), metrics.thread(STORE)));
+    let (sessions, store) = sessions.transpose()?.unzip();
+    let sessions =
+        sessions.or_else(|| Some(failover.as_mut().filter(|_| config.limits.sessions)?.add_sessions(config.cores)));
+    let devices = devices.map(|devices| {
+        devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), Arc::clone(&reloading.auth.authority))
+    });
+    let (builder, devices) = devices.transpose()?.unzip();
+    let device_cores = builder.map(|builder| match failover.as_mut().filter(|_| config.failover.includes_devices) {
+        Some(failover) => failover.add_devices(builder, config.cores),
+        None => builder.build().map(Leased::Always).collect(),
+    });
     // The port is this process's by now, so no other one takes the same snapshot.
     let (mut relays, left) = relays(&config, &metrics);
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &ending.vitals, stop_requested)?;
     let (mut relays, mut questions) = (relays.into_iter(), questions.into_iter());
-    let engine = bound.start(|core: CoreId| {
-        let core = usize::from(core.0);
-        let sessions = sessions.get_mut(core).and_then(Option::take);
-        let devices = devices.get_mut(core).and_then(Option::take);
+    let (mut sessions, mut device_cores) = (sessions.into_iter().flatten(), device_cores.into_iter().flatten());
+    let poster = bound.poster();
+    let engine = bound.start(|_| {
         let relay = relays.next().expect("a relay for each core");
-        let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
+        let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions.next(), device_cores.next()));
         gateway.watched(questions.next()).with_auth(&reloading.auth)
     })?;
+    let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &ending));
+    let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;
     let watchdog = (admin.is_some() || ending.manager.has_watchdog())
         .then(|| watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&ending.vitals), ending.manager));
     let watchdog = watchdog.transpose().inspect_err(|_| engine.handle().stop())?;
     cluster.await_refill();
     ending.vitals.enter(LifePhase::Serving);
     tell_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
-    Ok(Running { engine, cluster, reloading, store, push, admin, ending, left, watchdog, _renewal })
+    Ok(Running { engine, cluster, reloading, store, lease, devices, admin, ending, left, watchdog, _renewal })
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
@@ -190,6 +201,7 @@ fn metrics_of(config: &Config) -> Metrics {
         (config.limits.devices.on, PUSH),
         (config.admin.is_some(), ADMIN),
         (config.cluster.is_some(), CLUSTER),
+        (config.uses_lease(), LEASE),
         (true, RELOAD),
     ];
     let threads: Vec<&str> = threads.into_iter().filter(|(runs, _)| *runs).map(|(_, thread)| thread).collect();
@@ -240,6 +252,7 @@ fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenA
         ("snapshot", config.snapshot.is_some()),
         ("cluster", config.cluster.is_some()),
         ("sessions", limits.sessions),
+        ("lease", config.uses_lease()),
         ("devices", limits.devices.on),
         ("push", limits.devices.on && config.push_url.is_some()),
     ];
@@ -271,8 +284,9 @@ impl Running {
     /// Blocks until the cores have been told to stop and have drained. Then writes the snapshot, closes the databases
     /// and stops the other threads.
     fn wait(self) -> ShutdownReport {
-        let Self { engine, cluster, store, push, admin, left, watchdog, .. } = self;
+        let Self { engine, cluster, store, lease, devices, admin, left, watchdog, .. } = self;
         let outcome = engine.join();
+        drop(lease);
         cluster.leave();
         let snapshot = left.map_or(Ok(()), |(path, left, shared)| {
             snapshot::save(&path, left.try_iter().collect(), &shared.counts.lapsed_claims)
@@ -280,8 +294,8 @@ impl Running {
         drop(admin);
         // A panic of the store has already been reported.
         store.map(JoinHandle::join);
-        if let Some(push) = push {
-            push.wait();
+        if let Some(devices) = devices {
+            devices.wait();
         }
         drop(watchdog);
         ShutdownReport { outcome, snapshot }

@@ -21,6 +21,9 @@ pub(super) fn document(watched: &WatchedRelay, uptime_s: u64, busy_percent: &[u6
     if let Some(cluster) = vitals.cluster().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
         members.raw("cluster", &cluster);
     }
+    if let Some(lease) = vitals.lease().and_then(|lease| simd_json::to_vec(&lease).ok()) {
+        members.raw("lease", &lease);
+    }
     members.raw("hanging", &array(vitals.hanging().map(|core| core.to_string())));
     let cores = busy_percent.iter().enumerate().map(|(index, busy)| {
         let metrics = watched.metrics.core(index);

@@ -7,6 +7,7 @@ mod backup;
 mod check_config;
 #[cfg(feature = "client")]
 mod client;
+mod copy_sessions;
 mod dead_letters;
 #[cfg(feature = "client")]
 mod demo;
@@ -47,11 +48,11 @@ pub fn report(stop: Stop) -> ExitCode {
     status
 }
 
-#[cfg_attr(not(feature = "client"), allow(unused_variables, reason = "every command here needs the feature"))]
 fn run_extra(command: &ExtraCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     match *command {
         #[cfg(feature = "client")]
         ExtraCommand::Hook(ref command) => client::hook::run(command, config),
+        ExtraCommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
     }
 }
 

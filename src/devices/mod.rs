@@ -42,12 +42,13 @@ use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRefusal};
 use crate::protocol::by_conn::ByConn;
 use crate::protocol::inflow::{Inflow, Pace};
+use crate::protocol::leased::{LEASE_LOST, Leasable};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
-use crate::protocol::{Protocol, Refused, Request};
+use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
@@ -127,6 +128,13 @@ impl Devices {
             is_draining: false,
             shared,
         }
+    }
+
+    /// Makes the tokens of database queries unique to a term of the lease, so that late answers to an earlier term's
+    /// queries are ignored.
+    pub(crate) fn in_term(mut self, term: u64) -> Self {
+        self.questions.skip_tokens_below(term << 40);
+        self
     }
 
     #[cfg(test)]
@@ -518,5 +526,29 @@ impl Protocol for Devices {
     fn on_goodbye(&mut self, out: &mut dyn Post<DeviceMail>) -> Work {
         self.sockets.say_goodbye(out.outbox());
         Work::Idle
+    }
+}
+
+impl Leasable for Devices {
+    const PATHS: &'static [Path<DeviceEndpoint>] = api::PATHS;
+    const GROUP: Group = DEVICES.group;
+
+    fn refused(refused: Refused) -> Response {
+        refusal::refused_response(refused)
+    }
+
+    fn access_refused(refused: AccessRefusal) -> Response {
+        refusal::access_response(refused)
+    }
+
+    fn unavailable(message: &'static str) -> Response {
+        Refusal::new(HttpCode::Busy, message).response(refusal::come_back_later())
+    }
+
+    fn end_connections(&mut self, out: &mut dyn Outbox) {
+        for conn in std::mem::take(&mut self.requests) {
+            out.respond(conn, Self::unavailable(LEASE_LOST));
+        }
+        self.sockets.say_goodbye(out);
     }
 }

@@ -59,6 +59,10 @@ impl Questions {
         Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
     }
 
+    pub(super) const fn skip_tokens_below(&mut self, token: u64) {
+        self.next = token;
+    }
+
     /// Sends a query. Even a refusal is reported later, not during this call.
     pub fn ask(&mut self, now: Now, pending: PendingQuestion, question: AccountQuestion) {
         self.ask_with(now, pending, question, JwtDetails::default());

@@ -23,11 +23,25 @@ pub(super) struct Clock {
     date: Date,
 }
 
+/// Lets a background thread read the clock that the cores use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EngineClock(Instant);
+
+impl EngineClock {
+    pub(crate) fn now(self) -> Now {
+        Now(whole_ms(self.0.elapsed()))
+    }
+}
+
 impl Clock {
     pub(super) fn start() -> Self {
         let time_of_day = SystemTime::now();
         let date = Date::at(time_of_day);
         Self { started: Instant::now(), precise: Duration::ZERO, now: Now(0), awake_since: Now(0), time_of_day, date }
+    }
+
+    pub(super) const fn shared(&self) -> EngineClock {
+        EngineClock(self.started)
     }
 
     /// Returns the last reading.

@@ -73,6 +73,7 @@ use ::mio::{Poll, Waker};
 use crossbeam_channel::unbounded;
 
 pub use self::core::drain::Outcome;
+pub(crate) use clock::EngineClock;
 pub use mailbox::post::Poster;
 pub(crate) use thread::ThreadGroup;
 pub use thread::spawn;
@@ -118,6 +119,7 @@ pub struct Engine {
     address: ListenAddress,
     process: Arc<Process>,
     threads: Vec<JoinHandle<Outcome>>,
+    clock: EngineClock,
 }
 
 /// Controls an engine from other threads, before and after its start.
@@ -326,11 +328,15 @@ impl<M: Mail> Bound<M> {
         };
         let threads = ready.into_iter().enumerate().map(spawn).collect::<Result<Vec<_>, Error>>();
         let threads = threads.map_err(|error| StartError::Thread(cores, error))?;
-        Ok(Engine { address, process, threads })
+        Ok(Engine { address, process, threads, clock: clock.shared() })
     }
 }
 
 impl Engine {
+    pub(crate) const fn clock(&self) -> EngineClock {
+        self.clock
+    }
+
     /// Binds the port, and creates each core's poll instance and message queues.
     ///
     /// # Errors

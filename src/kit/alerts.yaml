@@ -156,3 +156,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} skipped invalid records. Check what else publishes to the NATS stream."
+      - alert: AepRelayNoActiveRelay
+        expr: aep_relay_lease_remaining_seconds == 0 and ignoring (role) aep_relay_lease_role{role="standby"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is a standby and sees no active relay. Check PostgreSQL; the relay's log has the cause."
+      - alert: AepRelayLeaseLost
+        expr: increase(aep_relay_lease_losses_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} lost its lease and disconnected its workers. Check its connection to PostgreSQL."

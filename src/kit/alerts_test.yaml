@@ -275,3 +275,26 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
             exp_annotations: { summary: "The TLS certificate of r has under 14 days left. Renew it and reload the relay." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_lease_role{job="aep-relay", instance="r", role="standby"}', values: 1x30 }
+      - { series: 'aep_relay_lease_remaining_seconds{job="aep-relay", instance="r"}', values: 9x10 0x20 }
+      - { series: 'aep_relay_lease_role{job="aep-relay", instance="no-lease", role="standby"}', values: 0x30 }
+      - { series: 'aep_relay_lease_remaining_seconds{job="aep-relay", instance="no-lease"}', values: 0x30 }
+    alert_rule_test:
+      - { alertname: AepRelayNoActiveRelay, eval_time: 10m }
+      - alertname: AepRelayNoActiveRelay
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r is a standby and sees no active relay. Check PostgreSQL; the relay's log has the cause." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_lease_losses_total{job="aep-relay", instance="r"}', values: 0x10 1x20 }
+    alert_rule_test:
+      - { alertname: AepRelayLeaseLost, eval_time: 10m }
+      - alertname: AepRelayLeaseLost
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r lost its lease and disconnected its workers. Check its connection to PostgreSQL." }

@@ -15,6 +15,7 @@ mod command;
 mod database;
 mod dead_letters;
 mod embedded;
+mod failover;
 mod file;
 pub(crate) mod files;
 #[cfg(feature = "client")]
@@ -73,6 +74,7 @@ use crate::ops::origins::{Origins, is_origin};
 use crate::ops::scoped::{AuthSettings, ClientLimits};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
 use command::scope::SettingScope;
+use failover::{FailoverSettings, SESSION_DATABASE};
 use files::{FileReader, ReadFiles};
 use setting::{Setting, Settings};
 use table::{BYTES_MAX, DEVICES, SESSIONS, resolve_limit_rows, rows};
@@ -143,6 +145,7 @@ pub struct Config {
     pub limits: Limits,
     pub(crate) extra_limits: ExtraLimits,
     pub(crate) cluster: Option<ClusterSettings>,
+    pub(crate) failover: FailoverSettings,
     pub(crate) tls: TlsSettings,
     /// The `[auth]` table. Even an empty one turns authentication on.
     pub(crate) auth: Option<AuthSettings>,
@@ -308,9 +311,15 @@ impl Config {
             admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
         let (limits, memory, is_scaled) = resolve_limits(&settings, cores, machine)?;
         token::check_distinct(auth.as_ref(), [&token, &admin_token])?;
-        let database_url = database::resolve(&settings)?;
+        let database_url = database::resolve(&settings, "database-url")?;
+        let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
         let admin_secret = ("admin-token", admin_token.is_some(), admin_source);
-        let secrets = [("token", token.is_some(), token_source), admin_secret, database::listed(database_url.as_ref())];
+        let secrets = [
+            ("token", token.is_some(), token_source),
+            admin_secret,
+            database::listed("database-url", database_url.as_ref()),
+            database::listed(SESSION_DATABASE, failover.session_database_url.as_ref()),
+        ];
         Ok(Self {
             listed: listed::list(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
             command: resolve_command(args, &settings)?,
@@ -322,6 +331,7 @@ impl Config {
             admin,
             admin_token,
             cluster: table::cluster::resolve(&settings)?,
+            failover,
             io_uring: io_uring(&settings)?,
             tls: table::tls::resolve(&settings)?,
             snapshot: settings.path("snapshot")?,
@@ -369,6 +379,16 @@ impl Config {
     pub fn address(&self) -> ListenAddress {
         let port = || SocketAddr::new(self.host.ip(), self.port).into();
         self.socket.clone().map_or_else(port, ListenAddress::Unix)
+    }
+
+    /// Returns the URL of the session transport's database, if the transport is enabled and uses PostgreSQL.
+    pub(crate) fn session_database(&self) -> Option<&DatabaseUrl> {
+        self.failover.session_database_url.as_ref().filter(|_| self.limits.sessions)
+    }
+
+    /// Returns whether the relay competes with other relays for a lease.
+    pub(crate) fn uses_lease(&self) -> bool {
+        self.session_database().is_some() || self.failover.includes_devices
     }
 
     /// Returns the warnings to log at startup.
@@ -447,6 +467,8 @@ impl Config {
             "host" | "port" if self.socket.is_some() => "with --listen",
             "data-dir" if !sessions && !devices => "without --sessions or --devices",
             "data-dir" | "sessions" | "devices" => return None,
+            "store-name" | "lease-time" if self.uses_lease() => return None,
+            "store-name" | "lease-time" => "without AEP_SESSION_DATABASE_URL or --device-failover",
             flag if flag.starts_with("admin-") && self.admin.is_none() => "without --admin",
             _ if row.heading == table::cluster::CLUSTER && self.cluster.is_none() => "without --cluster-url",
             _ if row.heading == SESSIONS && !sessions => "without --sessions",

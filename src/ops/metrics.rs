@@ -46,6 +46,7 @@ use std::sync::atomic::Ordering;
 pub use exposition::Format;
 pub(crate) use extra::ExtraMetrics;
 pub(crate) use extra::refusals::TokenRefusal;
+pub(crate) use extra::roles::LeaseRole;
 pub use labels::{
     AdminAction, AdminLabels, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label,
     LaggingOver, PushOutcome, RejectionCode, ReloadOutcome, RequestLabels, StatusClass,

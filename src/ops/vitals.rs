@@ -43,6 +43,23 @@ pub struct Vitals {
     hanging: AtomicU64,
     /// `None` unless the relay is part of a cluster.
     cluster: Mutex<Option<ClusterStatus>>,
+    /// `None` unless the relay competes for a lease.
+    lease: Mutex<Option<LeaseStatus>>,
+}
+
+/// The store's lease as this relay last saw it.
+#[derive(Debug, Clone, serde::Serialize)]
+pub(crate) struct LeaseStatus {
+    pub store: String,
+    /// `active` or `standby`.
+    pub role: &'static str,
+    /// How often the lease has been taken.
+    pub term: u64,
+    /// The address of the relay that holds the lease.
+    pub holder: Option<String>,
+    pub remaining_ms: u64,
+    /// Why the last check failed.
+    pub error: Option<String>,
 }
 
 /// The cluster as this relay sees it.
@@ -74,11 +91,20 @@ impl Default for Vitals {
             lacks_keys: AtomicBool::new(false),
             hanging: AtomicU64::new(0),
             cluster: Mutex::default(),
+            lease: Mutex::default(),
         }
     }
 }
 
 impl Vitals {
+    pub(crate) fn lease(&self) -> Option<LeaseStatus> {
+        self.lease.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_lease(&self, status: LeaseStatus) {
+        *self.lease.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+    }
+
     /// Returns the state of the cluster, if the relay is part of one.
     pub(crate) fn cluster(&self) -> Option<ClusterStatus> {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -6,4 +6,6 @@
 pub enum ExtraEndpoint {
     /// `GET /history`
     History,
+    /// `GET /healthz/active`
+    Role,
 }

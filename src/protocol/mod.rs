@@ -18,6 +18,7 @@
 //! | [`barrier`] | Waiting until other cores have acknowledged all work sent to them |
 //! | [`gather`] | Collecting parts of a response from every core |
 //! | [`inflow`] | Queueing inter-core messages that the current event loop iteration has no time to process |
+//! | [`leased`] | Running a protocol only while the relay holds a lease |
 //!
 //! # Adding a protocol
 //!
@@ -323,6 +324,7 @@ pub(crate) mod by_conn;
 pub(crate) mod extra;
 pub(crate) mod gather;
 pub(crate) mod inflow;
+pub(crate) mod leased;
 pub mod moment;
 pub(crate) mod owners;
 pub(crate) mod paging;

@@ -1,4 +1,4 @@
-//! The device relay, put together: its accounts are open before the port is.
+//! Assembles the device relay. Its account database is opened before the port is.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +19,22 @@ use crate::store::accounts::question::AccountsTold;
 use crate::store::accounts::{AccountsConfig, OpenAccounts};
 use crate::store::push::{self, PushEnd, PushLimits};
 
-/// The accounts' thread, as its metrics are named.
+/// Names the metrics of the accounts thread.
 pub(super) const ACCOUNTS: &str = "accounts";
-/// The push thread, likewise.
+/// Names the metrics of the push thread.
 pub(super) const PUSH: &str = "push";
 /// How long shutdown waits for the account database to close. Exiting earlier loses no committed data.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
 
-/// The device relay of each core before the port is open.
-pub(super) struct DeviceCores {
+/// The device relay before its accounts thread has started.
+pub(super) struct OpenDevices {
     accounts: OpenAccounts,
-    shared: Arc<DevicesShared>,
-    cores: Vec<Devices>,
-    /// Sends what phones that are not connected are told, if there is a server for that.
+    shared: DevicesShared,
     push: Option<PushEnd>,
 }
 
-impl DeviceCores {
-    /// Opens the accounts, if the relay is to run.
+impl OpenDevices {
+    /// Opens the account database and starts the push thread, if the device relay is enabled.
     pub(super) fn open(config: &Config, metrics: &Metrics) -> Result<Option<Self>, StoreError> {
         let limits = &config.limits.devices;
         if !limits.on {
@@ -44,15 +42,13 @@ impl DeviceCores {
         }
         let accounts = accounts_config(config);
         accounts.check_policy()?;
-        let accounts = OpenAccounts::open(&accounts)?;
+        let open = if config.failover.includes_devices { OpenAccounts::open_for_standby } else { OpenAccounts::open };
+        let accounts = open(&accounts)?;
         let (topic, handle) = (config.push_topic.clone(), Some(accounts.handle()));
         let start = |url| push::start_with(url, topic, handle, PushLimits::default(), metrics.thread(PUSH));
         let (handle, push) = config.push_url.as_deref().map(start).transpose()?.unzip();
         let shared = DevicesShared::new(limits.clone(), config.cores, metrics.clone(), handle, Secrets::default());
-        let shared = Arc::new(shared);
-        let core = |core| Devices::new(core, Arc::clone(&shared), accounts.handle());
-        let cores = shared.owners.every_core().map(core).collect();
-        Ok(Some(Self { accounts, shared, cores, push }))
+        Ok(Some(Self { accounts, shared, push }))
     }
 
     /// Returns a handle to the account database.
@@ -67,31 +63,50 @@ impl DeviceCores {
         poster: Poster<AllMail>,
         metrics: Arc<CoreMetrics>,
         authority: Arc<Authority>,
-    ) -> Result<(Vec<Option<Devices>>, Option<DevicesEnd>), StoreError> {
-        let Self { mut accounts, shared, cores, push } = self;
+    ) -> Result<(DeviceBuilder, DeviceThreads), StoreError> {
+        let Self { mut accounts, shared, push } = self;
         accounts.check_jwts_with(Box::new(move |account, jwt_id| authority.policy().allows_account(account, jwt_id)));
-        // Not all of it: the push thread ends when the last core has.
+        // The closure must not hold `shared`, because the push thread ends only when its last handle is dropped.
         let owners = shared.owners;
-        let tell = move |told| {
-            let core = match &told {
+        let send = move |message| {
+            let core = match &message {
                 AccountsTold::Answer(core, ..) => *core,
                 AccountsTold::Revoked(user, _) => owners.owner_of(user.0.as_bytes()),
             };
-            poster.send_fanout(core, OneOf::Third(api::mail_of(told)));
+            poster.send_fanout(core, OneOf::Third(api::mail_of(message)));
         };
-        let end = DevicesEnd { push, accounts: accounts.handle() };
-        accounts.start(&address.to_string(), metrics, tell)?;
-        Ok((cores.into_iter().map(Some).collect(), Some(end)))
+        let handle = accounts.handle();
+        accounts.start(&address.to_string(), metrics, send)?;
+        Ok((DeviceBuilder { first: shared, accounts: handle.clone() }, DeviceThreads { push, accounts: handle }))
+    }
+}
+
+/// Builds the device relay of every core: once, or for each term of the lease.
+pub(super) struct DeviceBuilder {
+    /// Has the settings, the push handle and the owner cores, which the accounts thread also uses.
+    first: DevicesShared,
+    accounts: AccountsHandle,
+}
+
+impl DeviceBuilder {
+    /// Returns device relays with a new instance id and new secrets, as after a restart.
+    pub(super) fn build(&self) -> impl Iterator<Item = Devices> {
+        let DevicesShared { limits, metrics, owners, push, .. } = &self.first;
+        let mut shared =
+            DevicesShared::new(limits.clone(), owners.cores(), metrics.clone(), push.clone(), Secrets::default());
+        shared.owners = *owners;
+        let shared = Arc::new(shared);
+        owners.every_core().map(move |core| Devices::new(core, Arc::clone(&shared), self.accounts.clone()))
     }
 }
 
 /// The threads that outlive the cores at shutdown.
-pub(super) struct DevicesEnd {
+pub(super) struct DeviceThreads {
     push: Option<PushEnd>,
     accounts: AccountsHandle,
 }
 
-impl DevicesEnd {
+impl DeviceThreads {
     /// Waits briefly for the last pushes, and then closes the account database.
     pub(super) fn wait(self) {
         if let Some(push) = self.push {
@@ -112,7 +127,7 @@ pub(super) fn check(config: &Config) -> Result<Option<String>, StoreError> {
     accounts.check_database()
 }
 
-fn accounts_config(config: &Config) -> AccountsConfig {
+pub(super) fn accounts_config(config: &Config) -> AccountsConfig {
     AccountsConfig {
         data_dir: config.data_dir.clone(),
         database_url: config.database_url.as_ref().map(|url| url.with_login_file()),

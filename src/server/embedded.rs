@@ -121,6 +121,11 @@ impl ServerBuilder {
         self.secret("AEP_DATABASE_URL", url.into())
     }
 
+    /// Stores the session transport's data in this PostgreSQL database, like `AEP_SESSION_DATABASE_URL`.
+    pub fn session_database_url(self, url: impl Into<String>) -> Self {
+        self.secret("AEP_SESSION_DATABASE_URL", url.into())
+    }
+
     fn secret(mut self, name: &'static str, value: String) -> Self {
         self.settings.secrets.push((name, value));
         self

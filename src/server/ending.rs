@@ -20,6 +20,8 @@ use crate::ops::config::Config;
 use crate::ops::metrics::{ConnectionKind, CoreMetrics, Metrics};
 use crate::ops::vitals::{LifePhase, Vitals};
 
+/// How long requests in flight may delay the release of the lease.
+const HANDOVER_TIME: Duration = Duration::from_secs(1);
 /// Between two steps.
 const STEP: Duration = Duration::from_millis(100);
 /// For a core's answer.
@@ -36,17 +38,25 @@ pub(super) struct Ending {
     pub(super) questions: Vec<Sender<Inquiry>>,
     /// How long it takes to send everybody away, unless said otherwise.
     spread: Duration,
+    /// Tells the lease thread, if there is one, to hand the lease over.
+    handover: Option<Sender<Duration>>,
 }
 
 impl Ending {
     /// That of a process whose engine is not started yet, and for each core the questions that it is to answer: by who
     /// watches the process, and by who sends clients away.
-    pub(super) fn of(engine: EngineHandle, config: &Config, metrics: &Metrics) -> (Arc<Self>, Vec<Receiver<Inquiry>>) {
+    pub(super) fn of(
+        engine: EngineHandle,
+        config: &Config,
+        metrics: &Metrics,
+        manager: ServiceManager,
+        handover: Option<Sender<Duration>>,
+    ) -> (Arc<Self>, Vec<Receiver<Inquiry>>) {
         let spread = config.limits.drain_spread;
         let is_asked = config.admin.is_some() || !spread.is_zero();
         let (questions, receivers) = (0..config.cores).filter(|_| is_asked).map(|_| unbounded()).unzip();
-        let (manager, metrics) = (ServiceManager::of(config), metrics.clone());
-        (Arc::new(Self { engine, vitals: Arc::default(), manager, metrics, questions, spread }), receivers)
+        let metrics = metrics.clone();
+        (Arc::new(Self { engine, vitals: Arc::default(), manager, metrics, questions, spread, handover }), receivers)
     }
 
     /// Begins the end, over that time if it is one, and else over the one that is set. Whoever asks once more does not
@@ -54,6 +64,10 @@ impl Ending {
     pub(super) fn begin(self: &Arc<Self>, spread: Option<Duration>) {
         let spread = if self.vitals.enter(LifePhase::Draining) { spread } else { Some(Duration::ZERO) };
         let (ending, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
+        if let Some(handover) = &self.handover {
+            // A gradual shutdown closes the port long before the cores stop, so the standby must take over now.
+            let _has_ended = handover.send(if spread.is_zero() { HANDOVER_TIME } else { Duration::ZERO });
+        }
         let goodbyes = move || {
             ending.say_goodbyes(spread);
             ending.stop();

@@ -43,7 +43,8 @@ pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
 /// Returns the databases that the relay will open in the data directory.
 fn databases(config: &Config) -> impl Iterator<Item = &'static str> {
     let has_accounts = config.limits.devices.on && config.database_url.is_none();
-    config.limits.sessions.then_some(DELIVERY_FILE).into_iter().chain(has_accounts.then_some(ACCOUNTS_FILE))
+    let has_sessions = config.limits.sessions && config.session_database().is_none();
+    has_sessions.then_some(DELIVERY_FILE).into_iter().chain(has_accounts.then_some(ACCOUNTS_FILE))
 }
 
 fn check_data_directory(config: &Config) -> Result<(), String> {

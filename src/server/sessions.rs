@@ -1,30 +1,32 @@
-//! The session transport, put together: everything that was stored is back before the port opens.
+//! Assembles the session transport: at startup from `delivery.db`, or for each term of the lease from PostgreSQL.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::SystemTime;
 
 use super::AllMail;
 use crate::base::listen_address::ListenAddress;
+use crate::base::time::Now;
 use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
+use crate::protocol::leased::Leased;
+use crate::protocol::moment::Moment;
 use crate::sessions::Sessions;
 use crate::sessions::event::TypeRule;
 use crate::sessions::mail::SessionMail;
 use crate::sessions::owner::SEQUENCES_RESERVED;
-use crate::sessions::recovery::recover_with_state;
+use crate::sessions::recovery::recover_at;
 use crate::sessions::shared::{DedupLimits, SessionsShared};
-use crate::store::{OpenStore, StoreError};
+use crate::store::leased::LeasedStore;
+use crate::store::{OpenStore, StoreError, StoreHandle};
 
-/// The store's thread, as its metrics are named.
+/// Names the metrics of the store thread.
 pub(super) const STORE: &str = "store";
 
-/// The session transport of each core, until it is taken, and the store's thread.
-pub(super) type StartedSessions = (Vec<Option<Sessions>>, Option<JoinHandle<()>>);
-
-/// The session transport before the port is open: everything that was stored is back.
+/// The session transport of each core, restored from `delivery.db` before the port opens.
 pub(super) struct SessionCores {
     store: OpenStore,
     cores: Vec<Sessions>,
@@ -32,33 +34,52 @@ pub(super) struct SessionCores {
 }
 
 impl SessionCores {
-    /// Opens the store, if the transport is to run.
+    /// Opens `delivery.db`, if the transport is enabled and does not use PostgreSQL.
     pub(super) fn open(config: &Config, metrics: &Metrics) -> Result<Option<Self>, StoreError> {
-        if !config.limits.sessions {
+        if !config.limits.sessions || config.session_database().is_some() {
             return Ok(None);
         }
         let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED)?;
-        let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
-        let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
-        shared.dedup = DedupLimits::of(&config.extra_limits);
-        let (state, shared) = (store.state(shared.dedup.entries_max)?, Arc::new(shared));
-        let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
-        let mut cores: Vec<Sessions> = shared.owners.every_core().map(core).collect();
-        recover_with_state(|take| store.each_pending(take), recovered, state, &mut cores, SystemTime::now())?;
+        let state = store.state(DedupLimits::of(&config.extra_limits).entries_max)?;
+        let mut cores = empty_cores(config, metrics, &store.handle());
+        let at = Moment { now: Now(0), time: SystemTime::now() };
+        recover_at(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
         Ok(Some(Self { store, tls: config.limits.tls, cores }))
     }
 
-    /// Starts the store's thread, whose answers are mail.
+    /// Starts the store thread, which sends its results to the cores.
     pub(super) fn start(
         self,
         address: &ListenAddress,
         poster: Poster<AllMail>,
         metrics: Arc<CoreMetrics>,
-    ) -> Result<StartedSessions, StoreError> {
+    ) -> Result<(Vec<Leased<Sessions>>, JoinHandle<()>), StoreError> {
         let answer = move |core, answer| poster.send_fanout(core, OneOf::Second(SessionMail::Store(answer)));
         // The dead letter commands read the address from the lock file.
         let scheme = if self.tls && matches!(address, ListenAddress::Inet(_)) { "https://" } else { "" };
         let thread = self.store.start(&format!("{scheme}{address}"), metrics, answer)?;
-        Ok((self.cores.into_iter().map(Some).collect(), Some(thread)))
+        Ok((self.cores.into_iter().map(Leased::Always).collect(), thread))
     }
+}
+
+/// Restores the session transport of each core from a store whose lease this relay has taken.
+pub(super) fn load(
+    store: &mut LeasedStore,
+    config: &Config,
+    metrics: &Metrics,
+    now: impl FnOnce() -> Now,
+) -> Result<Vec<Sessions>, Box<dyn Error>> {
+    let (recovered, state) = store.recover(SEQUENCES_RESERVED, DedupLimits::of(&config.extra_limits).entries_max)?;
+    let mut cores = empty_cores(config, metrics, &store.handle());
+    let at = Moment { now: now(), time: SystemTime::now() };
+    recover_at(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
+    Ok(cores)
+}
+
+fn empty_cores(config: &Config, metrics: &Metrics, store: &StoreHandle) -> Vec<Sessions> {
+    let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
+    let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
+    shared.dedup = DedupLimits::of(&config.extra_limits);
+    let shared = Arc::new(shared);
+    shared.owners.every_core().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
 }

@@ -37,6 +37,7 @@ use crate::engine::service::{Admits, ConnId, CoreId, Ending, Group, Outbox, Post
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
 use crate::protocol::inflow::{Inflow, Pace};
+use crate::protocol::leased::Leasable;
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
 use crate::protocol::routes::Path;
@@ -471,5 +472,26 @@ impl Protocol for Sessions {
             recovery::save_positions(self.owner.desk());
         }
         work
+    }
+}
+
+impl Leasable for Sessions {
+    const PATHS: &'static [Path<SessionEndpoint>] = endpoints::PATHS;
+    const GROUP: Group = SESSIONS.group;
+
+    fn refused(refused: Refused) -> Response {
+        error::refused(refused)
+    }
+
+    fn access_refused(refused: AccessRefusal) -> Response {
+        error::access_refused(refused)
+    }
+
+    fn unavailable(message: &'static str) -> Response {
+        error::refusal(503, message)
+    }
+
+    fn end_connections(&mut self, out: &mut dyn Outbox) {
+        self.abandon(out);
     }
 }

@@ -43,17 +43,6 @@ pub fn recover(
     recover_at(each_pending, found, RecoveredState::default(), cores, Moment { now: Now(0), time })
 }
 
-/// Calls [`recover_at`] for a process that has just started.
-pub(crate) fn recover_with_state(
-    each_pending: impl FnOnce(&mut dyn FnMut(PendingRow)) -> Result<(), StoreError>,
-    found: Recovered,
-    state: RecoveredState,
-    cores: &mut [Sessions],
-    time: SystemTime,
-) -> Result<(), StoreError> {
-    recover_at(each_pending, found, state, cores, Moment { now: Now(0), time })
-}
-
 /// Restores everything that [`recover`] does, and also session states, leases, nacks, recent events and the age of
 /// replayable history. All restored timers count from `at`.
 pub(crate) fn recover_at<E>(

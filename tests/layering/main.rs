@@ -72,7 +72,7 @@ const BESIDES: &[(&str, &str)] = &[("sessions", "store"), ("devices", "store")];
 /// What has a home: the words that betray it, and where they may stand outside of unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[
     (&["mio::"], &["engine/"]),
-    (&["socket2::"], &["engine/", "commands/agent.rs"]),
+    (&["socket2::"], &["engine/", "commands/http.rs"]),
     (
         &["Instant::now", ".elapsed()"],
         &[
@@ -84,7 +84,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/",
             "store/worker.rs",
             "store/accounts/handle.rs",
-            "store/accounts/postgres",
+            "store/postgres.rs",
             "store/accounts/worker.rs",
             "store/push/worker.rs",
         ],
@@ -119,7 +119,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "store/backup.rs",
             "store/directory.rs",
             "store/accounts/policy.rs",
-            "store/accounts/postgres/tls.rs",
+            "store/postgres/tls.rs",
             "commands/client/hook/",
             "commands/client/link.rs",
             "commands/client/publish",
@@ -128,25 +128,15 @@ const HOMES: &[(&[&str], &[&str])] = &[
     ),
     (&["async_nats::"], &["cluster/"]),
     (&["rusqlite::"], &["store/"]),
-    (&["tokio::", "tokio_postgres::"], &["cluster/", "store/accounts/postgres"]),
-    (
-        &["ureq::"],
-        &[
-            "auth/jwks.rs",
-            "commands/agent.rs",
-            "commands/dead_letters/relay.rs",
-            "commands/client/",
-            "ops/https.rs",
-            "store/push/gorush.rs",
-        ],
-    ),
+    (&["tokio::", "tokio_postgres::"], &["cluster/", "store/postgres", "store/accounts/postgres.rs", "store/leased/"]),
+    (&["ureq::"], &["auth/jwks.rs", "commands/http.rs", "commands/client/", "ops/https.rs", "store/push/gorush.rs"]),
     (
         &["std::net", "TcpListener", "TcpStream"],
         &[
             "admin/tail.rs",
             "base/listen_address.rs",
             "cluster/nats/payload.rs",
-            "commands/agent.rs",
+            "commands/http.rs",
             "engine/",
             "ops/config.rs",
             "ops/config/admin.rs",

@@ -310,6 +310,11 @@ async function settings() {
   about = await ask("state");
   began = Date.now() - 1000 * about.uptime_s;
   fill("settings", about.settings, (s) => s.name, (s) => [s.name, s.value, s.source]);
+  $("lease").hidden = !about.lease;
+  if (about.lease) {
+    $("lease-role").textContent = about.lease.role;
+    fill("leases", [about.lease], (l) => l.store, (l) => [l.store, l.holder ?? "no relay", `${l.term}`, `${(l.remaining_ms / 1000).toFixed(1)} s`, l.error ?? "none"]);
+  }
   $("cluster").hidden = !about.cluster;
   if (!about.cluster) return;
   $("cluster-state").textContent = about.cluster.ready ? "in sync with NATS" : "NOT in sync with NATS";
@@ -338,7 +343,7 @@ async function open() {
         if (kind === "second") seconds = [...seconds, JSON.parse(data)].slice(-SECONDS);
         draw();
         if (told++ % 2) lists().catch(quiet);
-        else if (about.cluster) settings().catch(quiet);
+        else if (about.cluster || about.lease) settings().catch(quiet);
       });
     } catch (error) { if (error.message === "token") return; }
     state("away", "reconnecting");

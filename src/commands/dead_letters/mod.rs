@@ -1,10 +1,10 @@
-//! `aep-relay dlq`: lists, shows, redrives and drops dead letters.
+//! The `aep-relay dlq` commands.
 //!
-//! If a relay holds the data directory, the command uses its HTTP API (`relay.rs`). Otherwise it opens the database
-//! (`file.rs`). Both return pages in the same JSON format.
+//! They use a running relay's API (`relay.rs`) or read the database (`stored.rs`). Both return pages in the API's
+//! format.
 
-mod file;
 mod relay;
+mod stored;
 
 use std::error::Error;
 use std::fmt;
@@ -12,10 +12,12 @@ use std::io::Write;
 
 use super::table::TextTable;
 use crate::ops::config::{Config, DeadLetterCommand};
+use crate::server::session_store;
+use crate::store::leased::OfflineStore;
 use crate::store::{OpenStore, StoreError};
 use crate::wire::json::{Value, value_at};
-use file::StoredLetters;
 use relay::RunningRelay;
+use stored::{FileLetters, PostgresLetters};
 
 const PAGE_RECORDS_MAX: u64 = 1000;
 
@@ -54,13 +56,7 @@ trait DeadLetterSource {
 }
 
 pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let mut source: Box<dyn DeadLetterSource> = match OpenStore::existing(&config.data_dir) {
-        Ok(store) => Box::new(StoredLetters(store)),
-        Err(StoreError::Locked(_, address)) if !address.is_empty() => {
-            Box::new(RunningRelay::new(&address, config.token.as_ref()))
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let mut source = open(config)?;
     match command {
         DeadLetterCommand::List { tenant, limit, json } => {
             let shown = if *json { None } else { Some(TextTable::new(LETTER_HEAD)) };
@@ -80,6 +76,24 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
             apply_to_each(&ids, "dropped", out, |id| source.delete(id))
         }
         DeadLetterCommand::Drop(id) => source.delete(id),
+    }
+}
+
+/// Chooses where the dead letters come from: `--url`, the store in PostgreSQL, or the data directory.
+fn open(config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Error>> {
+    let token = config.token.as_ref();
+    if let Some(url) = &config.arguments.relay_url {
+        return Ok(Box::new(RunningRelay::at(url.clone(), token)));
+    }
+    if let Some(location) = session_store(config) {
+        let mut store = OfflineStore::existing(&location)?;
+        let active = store.active_address()?.map(|address| RunningRelay::new(&address, token));
+        return Ok(Box::new(PostgresLetters { store: store.into(), active }));
+    }
+    match OpenStore::existing(&config.data_dir) {
+        Ok(store) => Ok(Box::new(FileLetters(store))),
+        Err(StoreError::Locked(_, address)) if !address.is_empty() => Ok(Box::new(RunningRelay::new(&address, token))),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -5,21 +5,27 @@ use std::error::Error;
 use super::{DeadLetterSource, LetterFilter, LetterRefused};
 use crate::commands::http::{HttpClient, HttpSendError, RelayRequest, percent_encode, tls_for_lock_holder};
 use crate::ops::auth::Token;
+use crate::ops::https;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
 
-/// The relay that holds the data directory's lock.
+/// A client of the dead letter API.
 pub(super) struct RunningRelay {
     http: HttpClient,
     authorization: Option<String>,
 }
 
 impl RunningRelay {
-    /// Creates a client for the `address` in the lock file.
+    /// Creates a client for the `address` in the data directory's lock file or in a store's lease.
     pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
         let secure = address.strip_prefix("https://");
         let url = RelayUrl::of_listener(secure.unwrap_or(address)).with_tls(secure.is_some());
         let tls = secure.map(tls_for_lock_holder).unwrap_or_default();
+        Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
+    }
+
+    pub(super) fn at(url: RelayUrl, token: Option<&Token>) -> Self {
+        let tls = url.is_secure().then(https::trusting_system).unwrap_or_default();
         Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
     }
 

@@ -55,7 +55,6 @@ impl<M: Mail> Poster<M> {
     }
 
     /// Sends a message of a crate-private type, in order with this thread's other messages in that lane.
-    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread sends such messages"))]
     pub(crate) fn send_extra(&self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
         let mail = AnyMail::Extra(mail);
         match lane {

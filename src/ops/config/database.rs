@@ -1,15 +1,13 @@
-//! Reads the PostgreSQL URL from `AEP_DATABASE_URL` or `--database-url-file`.
+//! Reads a PostgreSQL URL from a variable such as `AEP_DATABASE_URL`, or from a file.
 //!
 //! No flag takes the URL itself: it may hold a password, and every user of a machine can read process arguments.
 //! Errors never quote the value.
 
 use std::fmt;
 
-use super::setting::{ConfigError, Settings, Source};
+use super::setting::{ConfigError, Settings, Source, variable_of};
 use super::token;
 use crate::ops::renewable::RenewableFile;
-
-const VARIABLE: &str = "AEP_DATABASE_URL";
 
 /// The URL of a PostgreSQL database. It is not displayed.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,17 +48,19 @@ impl fmt::Debug for DatabaseUrl {
 }
 
 /// Returns the setting's name, whether it is set, and its source.
-pub(super) fn listed(url: Option<&DatabaseUrl>) -> (&'static str, bool, Source) {
-    ("database-url", url.is_some(), url.map_or(Source::Default, |url| url.1))
+pub(super) fn listed(name: &'static str, url: Option<&DatabaseUrl>) -> (&'static str, bool, Source) {
+    (name, url.is_some(), url.map_or(Source::Default, |url| url.1))
 }
 
-pub(super) fn resolve(settings: &Settings<'_>) -> Result<Option<DatabaseUrl>, ConfigError> {
+/// Reads the secret setting `name`, such as `database-url`.
+pub(super) fn resolve(settings: &Settings<'_>, name: &str) -> Result<Option<DatabaseUrl>, ConfigError> {
+    let (variable, flag) = (variable_of(name), format!("{name}-file"));
     let parse = |url: &str| {
         let is_postgres = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
         (is_postgres && url.bytes().all(|byte| byte.is_ascii_graphic())).then(|| url.to_owned())
     };
     let accepted = "postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded";
-    let (url, source) = token::secret(settings, VARIABLE, "database-url-file", accepted, parse)?;
-    let file = token::secret_file(settings, VARIABLE, "database-url-file")?;
+    let (url, source) = token::secret(settings, &variable, &flag, accepted, parse)?;
+    let file = token::secret_file(settings, &variable, &flag)?;
     Ok(url.map(|url| DatabaseUrl(url, source, file)))
 }

@@ -2,6 +2,8 @@
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
 
+use crate::ops::relay_url::RelayUrl;
+
 /// A `dlq` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeadLetterCommand {
@@ -86,6 +88,8 @@ pub(super) fn command() -> Command {
         "to-all",
         "Resend the event to every matching tracked subscription of the tenant, not only the one that failed",
     );
+    let url = flag("url", "Send the request to the relay or load balancer at this URL");
+    let url = url.value_name("URL").value_parser(RelayUrl::parse);
     let redrive = verb("redrive", "Deliver dead letters again (needs a running relay)", "redrive --session worker");
     verb(
         "dlq",
@@ -94,15 +98,20 @@ pub(super) fn command() -> Command {
     )
     .subcommand_required(true)
     .disable_help_subcommand(true)
-    .subcommands([
-        list,
-        verb("show", "Print one dead letter as JSON", "show dl_01a29b091be20000000201ff9df884")
-            .arg(id().required(true)),
-        selecting(redrive).arg(to_all.action(ArgAction::SetTrue)),
-        selecting(verb("drop", "Delete dead letters", "drop --session worker")),
-    ])
+    .subcommands(
+        [
+            list,
+            verb("show", "Print one dead letter as JSON", "show dl_01a29b091be20000000201ff9df884")
+                .arg(id().required(true)),
+            selecting(redrive).arg(to_all.action(ArgAction::SetTrue)),
+            selecting(verb("drop", "Delete dead letters", "drop --session worker")),
+        ]
+        .map(|verb| verb.arg(url.clone())),
+    )
 }
 
 const AFTER_HELP: &str = "If a relay is running on the data directory (--data-dir), the command contacts it and needs \
                           its token (AEP_TOKEN or --token-file). Otherwise the command opens the database itself, and \
-                          no relay can start there until it ends. The exit status is 1 on failure.";
+                          no relay can start there until it ends. With AEP_SESSION_DATABASE_URL, list and show \
+                          read PostgreSQL, and the other commands contact the active relay. The exit status is 1 on \
+                          failure.";

@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use super::{Config, ReloadError};
 
 /// The settings whose files are not watched. The relay reads the two credentials again when it reconnects.
-const UNWATCHED: [&str; 4] = ["config", "tls-ca", "database-url-file", "cluster-password-file"];
+const UNWATCHED: [&str; 5] =
+    ["config", "tls-ca", "database-url-file", "session-database-url-file", "cluster-password-file"];
 
 /// Identifies one version of a file. It follows symbolic links, so it changes when Kubernetes swaps `..data`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

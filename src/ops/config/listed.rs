@@ -20,7 +20,7 @@ pub struct ListedSetting {
 /// Lists all settings. `secrets` have no flag; `found` holds values whose defaults depend on the machine.
 pub(super) fn list(
     settings: &Settings<'_>,
-    secrets: [(&'static str, bool, Source); 3],
+    secrets: [(&'static str, bool, Source); 4],
     limits: &AllLimits,
     found: [(&'static str, usize); 2],
 ) -> Vec<ListedSetting> {

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::fmt;
 
+use super::failover::SESSION_DATABASE;
 use super::listed::ListedSetting;
 use super::setting::{ConfigError, Setting, Source};
 use super::table::{SettingRow, rows};
@@ -66,10 +67,14 @@ impl Config {
             needs_restart.push("admin-token");
         }
         // The list shows only whether a secret is set, so compare the secrets themselves.
-        let [old_url, new_url] =
-            [self, &new].map(|config| config.database_url.as_ref().map(DatabaseUrl::without_renewable));
-        if new_url != old_url && !needs_restart.contains(&"database-url") {
-            needs_restart.push("database-url");
+        for (name, old, new) in [
+            ("database-url", &self.database_url, &new.database_url),
+            (SESSION_DATABASE, &self.failover.session_database_url, &new.failover.session_database_url),
+        ] {
+            let [old, new] = [old, new].map(|url| url.as_ref().map(DatabaseUrl::without_renewable));
+            if new != old && !needs_restart.contains(&name) {
+                needs_restart.push(name);
+            }
         }
         let [old_cluster, new_cluster] =
             [self, &new].map(|config| config.cluster.as_ref().map(ClusterSettings::without_renewable));

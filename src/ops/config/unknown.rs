@@ -20,8 +20,15 @@ impl UnknownVariables {
     pub(super) fn among(names: impl IntoIterator<Item = String>) -> Self {
         let mut settings: Vec<String> = rows().map(SettingRow::variable).collect();
         // These are not in the table. `cargo run` passes on the last two from the build script.
-        let others =
-            ["AEP_TOKEN", "AEP_ADMIN_TOKEN", "AEP_CLUSTER_PASSWORD", "AEP_DATABASE_URL", "AEP_URL", "AEP_ADMIN_URL"];
+        let others = [
+            "AEP_TOKEN",
+            "AEP_ADMIN_TOKEN",
+            "AEP_CLUSTER_PASSWORD",
+            "AEP_DATABASE_URL",
+            "AEP_SESSION_DATABASE_URL",
+            "AEP_URL",
+            "AEP_ADMIN_URL",
+        ];
         settings.extend(others.into_iter().chain(["AEP_BUILD", "AEP_COMMIT"]).map(str::to_owned));
         let mut unknown = Self::default();
         let mut names: Vec<String> = names.into_iter().filter(|name| name.starts_with("AEP_")).collect();

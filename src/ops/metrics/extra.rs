@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use super::{Counter, Counters, Gauge, MetricRow};
+use super::{Counter, Counters, Gauge, Gauges, MetricRow};
 
 table! {
     /// The extra metrics of one core or thread, written by it alone.
@@ -22,6 +22,31 @@ table! {
     tokens_refused: Counters<refusals::TokenRefusal>,
     /// Configured JWT issuers for which the relay has no verification key.
     jwt_issuers_without_keys: Gauge,
+
+    /// 1 for the role that this relay has on its store's lease. Both values are 0 on a relay without a lease.
+    lease_role: Gauges<roles::LeaseRole>,
+    /// Seconds left on the store's lease, whichever relay holds it. 0 if none does, or if the last check failed.
+    lease_remaining_seconds: Gauge,
+    /// Times that this relay became the active one.
+    lease_takeovers: Counter,
+    /// Times that this relay lost the lease other than by shutting down.
+    lease_losses: Counter,
+    /// Attempts to read, take or renew the lease that failed with a database error.
+    lease_errors: Counter,
+}
+
+pub(super) mod roles {
+    use crate::ops::metrics::labels::{Label, labels};
+
+    labels! {
+        /// A relay's role on a store's lease.
+        LeaseRole as "role" {
+            /// The relay holds the lease and serves the store.
+            Active => "active",
+            /// The relay waits to take over.
+            Standby => "standby",
+        }
+    }
 }
 
 pub(super) mod refusals {

@@ -13,12 +13,14 @@ use super::hook::{self, HookCommand};
 use super::scope::SettingScope;
 #[cfg(feature = "client")]
 use crate::ops::config::setting::{ConfigError, Settings, Source};
+use crate::ops::relay_url::RelayUrl;
 
 /// A subcommand that is not a `CliCommand`.
 #[derive(Debug, Clone)]
 pub(crate) enum ExtraCommand {
     #[cfg(feature = "client")]
     Hook(HookCommand),
+    CopySessions,
 }
 
 /// The parts of the command line that the released types cannot hold.
@@ -27,6 +29,8 @@ pub(crate) struct ExtraArguments {
     pub(crate) command: Option<ExtraCommand>,
     /// `dlq list --session`.
     pub(crate) listed_session: Option<String>,
+    /// `dlq --url`.
+    pub(crate) relay_url: Option<RelayUrl>,
     /// `tail --last`.
     #[cfg(feature = "client")]
     pub(crate) last: Option<u64>,
@@ -46,7 +50,17 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
     vec![
         #[cfg(feature = "client")]
         (hook::command(), SettingScope::Client),
+        (copy_sessions(), SettingScope::CopySessions),
     ]
+}
+
+fn copy_sessions() -> Command {
+    Command::new("copy-sessions").about("Copy delivery.db into a PostgreSQL store").after_help(
+        "Copies the sessions, tasks and dead letters in --data-dir to the database at AEP_SESSION_DATABASE_URL, in one \
+         transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on \
+         success, 1 on failure.\n\n\
+         Example:\n  aep-relay copy-sessions --data-dir /var/lib/aep-relay",
+    )
 }
 
 impl ExtraArguments {
@@ -63,8 +77,10 @@ impl ExtraArguments {
             Some(("pub", given)) => Self { capture: given.get_one("capture").cloned(), ..none },
             Some(("dlq", given)) => {
                 let list = given.subcommand_matches("list");
-                Self { listed_session: list.and_then(|list| list.get_one("session").cloned()), ..none }
+                let relay_url = given.subcommand().and_then(|(_, verb)| verb.get_one("url").cloned());
+                Self { listed_session: list.and_then(|list| list.get_one("session").cloned()), relay_url, ..none }
             }
+            Some(("copy-sessions", _)) => Self { command: Some(ExtraCommand::CopySessions), ..none },
             _ => none,
         }
     }

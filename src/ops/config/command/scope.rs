@@ -15,6 +15,7 @@ pub(in crate::ops::config) enum SettingScope {
     DeadLetters,
     Accounts,
     Backup,
+    CopySessions,
     Demo,
     Generate,
     Jwt,
@@ -27,9 +28,28 @@ impl SettingScope {
             Self::Server => return true,
             Self::Client => &["config", "token", "token-file", "tls-ca"],
             Self::Operator => &["config", "admin-token", "admin-token-file", "tls-ca"],
-            Self::DeadLetters => &["config", "sessions", "data-dir", "token", "token-file"],
+            Self::DeadLetters => &[
+                "config",
+                "sessions",
+                "data-dir",
+                "token",
+                "token-file",
+                "session-database-url",
+                "session-database-url-file",
+                "store-name",
+            ],
             Self::Accounts => &["config", "devices", "data-dir", "database-url", "database-url-file"],
-            Self::Backup => &["config", "data-dir", "database-url", "database-url-file"],
+            Self::Backup => &[
+                "config",
+                "data-dir",
+                "database-url",
+                "database-url-file",
+                "session-database-url",
+                "session-database-url-file",
+            ],
+            Self::CopySessions => {
+                &["config", "data-dir", "session-database-url", "session-database-url-file", "store-name"]
+            }
             Self::Demo => &["port", "log", "log-format"],
             Self::Generate => &[],
             Self::Jwt => &["config", "auth"],

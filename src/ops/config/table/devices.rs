@@ -62,6 +62,14 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         reloadable: false,
         kind: SettingKind::Custom("PATH"),
     },
+    SettingRow {
+        flag: "device-failover",
+        heading: DEVICES,
+        help: "Route devices only while this relay holds the lease, so that other relays can be its standbys: on or off",
+        default: Some("default off"),
+        reloadable: false,
+        kind: SettingKind::Custom("ON|OFF"),
+    },
     bytes(
         "device-frame-bytes",
         "Maximum size of one frame from a device. A larger frame closes the connection (1009)",

@@ -26,6 +26,31 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
+        flag: "session-database-url-file",
+        heading: SESSIONS,
+        help: "File that contains the PostgreSQL URL for sessions, as an alternative to AEP_SESSION_DATABASE_URL",
+        default: Some("default: SQLite in the data directory"),
+        reloadable: false,
+        kind: SettingKind::Custom("PATH"),
+    },
+    SettingRow {
+        flag: "store-name",
+        heading: SESSIONS,
+        help: "Name of the store in PostgreSQL. Of the relays with the same name, one is active and the others are \
+               standbys",
+        default: Some("default default"),
+        reloadable: false,
+        kind: SettingKind::Custom("NAME"),
+    },
+    SettingRow {
+        flag: "lease-time",
+        heading: SESSIONS,
+        help: "How long after the active relay last renewed its lease a standby takes over, from 1 to 300 seconds",
+        default: Some("default 10"),
+        reloadable: false,
+        kind: SettingKind::Custom("SECONDS"),
+    },
+    SettingRow {
         flag: "session-types",
         heading: SESSIONS,
         help: "Event types to accept: standard (the types that the protocol defines) or open (any dotted name)",

@@ -1,0 +1,414 @@
+//! Runs a protocol only while this relay holds a store's lease, and answers for it as a standby otherwise.
+//!
+//! For each [term](LeaseTerm) of the lease, a background thread builds a new value of the protocol for every core and
+//! sends it as a [`TermOffer`]. When the term ends, the core ends the protocol's connections and drops the value.
+//! Messages between cores carry their term's id, so that a later term never receives them.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender};
+
+use super::by_conn::ByConn;
+use super::extra::ExtraEndpoint;
+use super::principal::{Principal, TokenLapse};
+use super::refusal::come_back_later;
+use super::routes::{Auth, Path};
+use super::{AccessRefusal, Protocol, Refused, Request};
+use crate::base::lease_term::LeaseTerm;
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
+use crate::engine::service::{
+    Admits, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, Outbox, Post, Response, Undone, Verdict,
+    Who, Work,
+};
+use crate::limits::Limits;
+use crate::ops::metrics;
+use crate::wire::http1::answer::json_response;
+use crate::wire::json::ObjectWriter;
+
+/// The error message for the requests that are in flight when a term ends.
+pub(crate) const LEASE_LOST: &str = "the relay lost its lease, and the request may or may not have been applied; retry";
+const STANDBY: &str = "this relay is a standby; retry, or send the request to the active relay";
+
+/// The health check that tells a load balancer which relay is active.
+const ROLE_PATHS: &[Path<ExtraEndpoint>] = &[Path {
+    pattern: "/healthz/active",
+    label: metrics::Endpoint::Health,
+    methods: &[("GET", Auth::Open, ExtraEndpoint::Role), ("HEAD", Auth::Open, ExtraEndpoint::Role)],
+}];
+
+/// A protocol that can have a standby. It has no extra paths. The items without `self` let a standby answer for it.
+pub(crate) trait Leasable: Protocol<Mail: Sync> {
+    const PATHS: &'static [Path<Self::Endpoint>];
+    const GROUP: Group;
+
+    /// Does what [`Protocol::refusal`] does.
+    fn refused(refused: Refused) -> Response;
+
+    /// Does what [`Protocol::access_refusal`] does.
+    fn access_refused(refused: AccessRefusal) -> Response;
+
+    /// Returns a response with status 503 and `Retry-After`.
+    fn unavailable(message: &'static str) -> Response;
+
+    /// Answers every request that awaits a response with 503, and ends all streams and WebSockets. Leaves requests
+    /// alone whose body is still arriving.
+    fn end_connections(&mut self, out: &mut dyn Outbox);
+}
+
+/// One core's part of a term.
+pub(crate) struct TermOffer<P> {
+    pub(crate) protocol: P,
+    pub(crate) term: Arc<LeaseTerm>,
+    /// Dropped together with the protocol, which tells the lease thread that this core is done.
+    pub(crate) _in_use: Sender<()>,
+}
+
+/// A message that is valid only within one term.
+pub(crate) struct TermMail<M> {
+    term: u64,
+    mail: AnyMail<M>,
+}
+
+impl<M: Mail + Sync> TermMail<M> {
+    /// Wraps a background thread's message for the term with this id.
+    pub(crate) fn wrap(term: u64, mail: M) -> ExtraMail {
+        ExtraMail::new(Self { term, mail: AnyMail::Released(mail) })
+    }
+}
+
+impl<M: Mail> Mail for TermMail<M> {
+    fn weight(&self) -> usize {
+        self.mail.weight()
+    }
+
+    fn group(&self) -> Group {
+        self.mail.group()
+    }
+}
+
+/// Adds the term's id to the messages that a protocol sends.
+struct TermPost<'a, M> {
+    post: &'a mut dyn Post<M>,
+    term: u64,
+}
+
+impl<M: Mail + Sync> TermPost<'_, M> {
+    fn send(&mut self, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
+        self.post.mail_extra(to, lane, ExtraMail::new(TermMail { term: self.term, mail }));
+    }
+}
+
+impl<M: Mail + Sync> Post<M> for TermPost<'_, M> {
+    fn outbox(&mut self) -> &mut dyn Outbox {
+        self.post.outbox()
+    }
+
+    fn out(&self) -> &dyn Outbox {
+        self.post.out()
+    }
+
+    fn mail_ingest(&mut self, to: CoreId, mail: M) {
+        self.send(to, ExtraLane::Ingest, AnyMail::Released(mail));
+    }
+
+    fn mail_fanout(&mut self, to: CoreId, mail: M) {
+        self.send(to, ExtraLane::Fanout, AnyMail::Released(mail));
+    }
+
+    fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
+        self.send(to, ExtraLane::IngestReserved, AnyMail::Released(mail));
+    }
+
+    fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
+        self.send(to, ExtraLane::FanoutReserved, AnyMail::Released(mail));
+    }
+
+    fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
+        self.send(to, lane, AnyMail::Extra(mail));
+    }
+
+    fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
+        self.post.ingest_room(to, group)
+    }
+}
+
+/// A core's state for a protocol that depends on the lease.
+pub(crate) struct LeaseFollower<P> {
+    offers: Receiver<TermOffer<P>>,
+    current: Option<TermOffer<P>>,
+    /// The requests of the current term whose body is still arriving.
+    bodies: ByConn<()>,
+    /// The arguments of the last reload, which a new term has not seen.
+    reloaded: Option<(Limits, bool)>,
+    is_draining: bool,
+}
+
+impl<P: Leasable> LeaseFollower<P> {
+    /// Returns the current term, if the protocol may run. Takes a new offer first, because another core may already be
+    /// sending messages for it.
+    fn active(&mut self, now: Now) -> Option<&mut TermOffer<P>> {
+        if self.current.is_none() {
+            self.current = self.offers.try_recv().ok().filter(|_| !self.is_draining);
+            if let (Some(offer), Some((limits, control))) = (&mut self.current, &self.reloaded) {
+                offer.protocol.on_reload(limits, *control);
+            }
+        }
+        self.current.as_mut().filter(|offer| offer.term.check(now) && offer.term.is_loaded())
+    }
+
+    /// Drops the protocol if its term has ended.
+    fn end_lapsed_term(&mut self, out: &mut dyn Outbox) {
+        if let Some(mut offer) = self.current.take_if(|offer| offer.term.has_ended()) {
+            offer.protocol.end_connections(out);
+            out.tell_undone(P::GROUP, Undone::default());
+            self.bodies = ByConn::default();
+        }
+    }
+}
+
+/// A protocol that runs either always or only while the relay holds the lease.
+pub(crate) enum Leased<P> {
+    Always(P),
+    WhileActive(Box<LeaseFollower<P>>),
+}
+
+impl<P: Leasable> Leased<P> {
+    /// Returns a standby that runs the protocols that it receives from `offers`.
+    pub(crate) fn standby(offers: Receiver<TermOffer<P>>) -> Self {
+        let follower =
+            LeaseFollower { offers, current: None, bodies: ByConn::default(), reloaded: None, is_draining: false };
+        Self::WhileActive(Box::new(follower))
+    }
+
+    fn protocol(&self) -> Option<&P> {
+        match self {
+            Self::Always(protocol) => Some(protocol),
+            Self::WhileActive(follower) => follower.current.as_ref().map(|offer| &offer.protocol),
+        }
+    }
+
+    /// Calls the protocol. Returns `None` on a standby.
+    fn call<R>(
+        &mut self,
+        out: &mut dyn Post<P::Mail>,
+        callback: impl FnOnce(&mut P, &mut dyn Post<P::Mail>) -> R,
+    ) -> Option<R> {
+        match self {
+            Self::Always(protocol) => Some(callback(protocol, out)),
+            Self::WhileActive(follower) => {
+                let offer = follower.active(out.out().now())?;
+                Some(callback(&mut offer.protocol, &mut TermPost { post: out, term: offer.term.id() }))
+            }
+        }
+    }
+
+    /// Returns the protocol's verdict on a request, or the standby's.
+    fn finish_request(&mut self, conn: ConnId, verdict: Option<Verdict>) -> Verdict {
+        if let (Self::WhileActive(follower), Some(Verdict::ReadBody { .. })) = (self, &verdict) {
+            follower.bodies.insert(conn, ());
+        }
+        verdict.unwrap_or_else(|| Verdict::Respond(P::unavailable(STANDBY)))
+    }
+}
+
+impl<P: Leasable> Protocol for Leased<P> {
+    type Mail = P::Mail;
+    type Endpoint = P::Endpoint;
+
+    fn paths(&self) -> &'static [Path<P::Endpoint>] {
+        P::PATHS
+    }
+
+    fn group(&self) -> Group {
+        P::GROUP
+    }
+
+    fn refusal(&self, refused: Refused) -> Response {
+        P::refused(refused)
+    }
+
+    fn access_refusal(&self, refused: AccessRefusal) -> Response {
+        P::access_refused(refused)
+    }
+
+    fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
+        if matches!(self, Self::WhileActive(_)) { ROLE_PATHS } else { &[] }
+    }
+
+    fn on_extra_request(
+        &mut self,
+        out: &mut dyn Post<P::Mail>,
+        _conn: ConnId,
+        _endpoint: ExtraEndpoint,
+        _request: &Request<'_>,
+        _principal: Option<&Arc<Principal>>,
+    ) -> Verdict {
+        Verdict::Respond(match self.call(out, |_, _| ()) {
+            Some(()) => json_response(200, Vec::new(), &br#"{"role":"active"}"#[..]),
+            None => json_response(503, come_back_later(), &br#"{"role":"standby"}"#[..]),
+        })
+    }
+
+    fn on_request(
+        &mut self,
+        out: &mut dyn Post<P::Mail>,
+        conn: ConnId,
+        endpoint: P::Endpoint,
+        request: &Request<'_>,
+    ) -> Verdict {
+        let verdict = self.call(out, |protocol, out| protocol.on_request(out, conn, endpoint, request));
+        self.finish_request(conn, verdict)
+    }
+
+    fn on_scoped_request(
+        &mut self,
+        out: &mut dyn Post<P::Mail>,
+        conn: ConnId,
+        endpoint: P::Endpoint,
+        request: &Request<'_>,
+        principal: &Arc<Principal>,
+    ) -> Verdict {
+        let verdict =
+            self.call(out, |protocol, out| protocol.on_scoped_request(out, conn, endpoint, request, principal));
+        self.finish_request(conn, verdict)
+    }
+
+    fn on_body(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, tag: u32, body: Vec<u8>) {
+        let is_expected = match self {
+            Self::Always(_) => true,
+            Self::WhileActive(follower) => follower.bodies.remove(conn).is_some(),
+        };
+        if !is_expected || self.call(out, |protocol, out| protocol.on_body(out, conn, tag, body)).is_none() {
+            out.outbox().respond(conn, P::unavailable(STANDBY));
+        }
+    }
+
+    fn on_message(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, message: Message<'_>) -> Flow {
+        // If the term has just ended, this iteration's `on_turn` closes the connection.
+        self.call(out, |protocol, out| protocol.on_message(out, conn, message)).unwrap_or(Flow::Continue)
+    }
+
+    fn on_mail(&mut self, out: &mut dyn Post<P::Mail>, from: CoreId, mail: P::Mail) {
+        self.call(out, |protocol, out| protocol.on_mail(out, from, mail));
+    }
+
+    fn on_extra_mail(&mut self, out: &mut dyn Post<P::Mail>, from: CoreId, mail: ExtraMail) {
+        let follower = match self {
+            Self::Always(protocol) => return protocol.on_extra_mail(out, from, mail),
+            Self::WhileActive(follower) => follower,
+        };
+        let Some(TermMail { term, mail }) = mail.open() else { return };
+        let Some(offer) = follower.active(out.out().now()).filter(|offer| offer.term.id() == term) else { return };
+        let out = &mut TermPost { post: out, term };
+        match mail {
+            AnyMail::Released(mail) => offer.protocol.on_mail(out, from, mail),
+            AnyMail::Extra(mail) => offer.protocol.on_extra_mail(out, from, mail),
+        }
+    }
+
+    fn on_turn(&mut self, out: &mut dyn Post<P::Mail>) -> Work {
+        let work = self.call(out, P::on_turn);
+        if let (Self::WhileActive(follower), None) = (self, work) {
+            follower.end_lapsed_term(out.outbox());
+        }
+        work.unwrap_or(Work::Idle)
+    }
+
+    fn next_deadline(&self) -> Option<Deadline> {
+        match self {
+            Self::Always(protocol) => protocol.next_deadline(),
+            // The core ends the term itself, because the lease thread may be waiting for the database.
+            Self::WhileActive(follower) => follower.current.as_ref().and_then(|offer| {
+                let own = offer.protocol.next_deadline().filter(|_| offer.term.is_loaded());
+                own.into_iter().chain([offer.term.expires_at()]).min()
+            }),
+        }
+    }
+
+    fn on_reload(&mut self, limits: &Limits, control: bool) {
+        match self {
+            Self::Always(protocol) => protocol.on_reload(limits, control),
+            Self::WhileActive(follower) => {
+                follower.reloaded = Some((limits.clone(), control));
+                follower.current.iter_mut().for_each(|offer| offer.protocol.on_reload(limits, control));
+            }
+        }
+    }
+
+    fn on_drain(&mut self, out: &mut dyn Post<P::Mail>) {
+        let is_running = self.call(out, P::on_drain).is_some();
+        if let Self::WhileActive(follower) = self {
+            follower.is_draining = true;
+            // A term that is still loading must not start during the shutdown.
+            follower.current.iter().filter(|_| !is_running).for_each(|offer| offer.term.end());
+        }
+    }
+
+    fn on_goodbye(&mut self, out: &mut dyn Post<P::Mail>) -> Work {
+        let work = self.call(out, P::on_goodbye).unwrap_or(Work::Idle);
+        if let (Self::WhileActive(follower), Work::Idle) = (self, work) {
+            follower.end_lapsed_term(out.outbox());
+            // The lease can be released while the other protocols are still closing their connections.
+            follower.current = None;
+        }
+        work
+    }
+
+    fn on_closing(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+        if let Self::WhileActive(follower) = self {
+            follower.bodies.remove(conn);
+        }
+        self.call(out, |protocol, out| protocol.on_closing(out, conn));
+    }
+
+    fn on_gone(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, ending: Ending) {
+        self.call(out, |protocol, out| protocol.on_gone(out, conn, ending));
+    }
+
+    fn on_drained(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+        self.call(out, |protocol, out| protocol.on_drained(out, conn));
+    }
+
+    fn on_overflow(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+        self.call(out, |protocol, out| protocol.on_overflow(out, conn));
+    }
+
+    fn on_alarm(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+        self.call(out, |protocol, out| protocol.on_alarm(out, conn));
+    }
+
+    fn on_token_lapse(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, lapse: TokenLapse) {
+        self.call(out, |protocol, out| protocol.on_token_lapse(out, conn, lapse));
+    }
+
+    fn dismiss(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+        self.call(out, |protocol, out| protocol.dismiss(out, conn));
+    }
+
+    fn health(&self, members: &mut ObjectWriter) {
+        self.protocol().into_iter().for_each(|protocol| protocol.health(members));
+    }
+
+    fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
+        self.protocol().into_iter().for_each(|protocol| protocol.describe(conn, members, in_full));
+    }
+
+    fn hears_late(&self, input: LateInput<'_>) -> bool {
+        self.protocol().is_some_and(|protocol| protocol.hears_late(input))
+    }
+
+    fn who(&self, conn: ConnId) -> Who {
+        self.protocol().map(|protocol| protocol.who(conn)).unwrap_or_default()
+    }
+
+    fn is_quiescent(&self) -> bool {
+        self.protocol().is_none_or(P::is_quiescent)
+    }
+
+    fn on_end(self) {
+        if let Self::Always(protocol) = self {
+            protocol.on_end();
+        }
+    }
+}

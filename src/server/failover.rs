@@ -1,0 +1,179 @@
+//! Runs the session transport and the device relay only while this relay holds its store's lease.
+//!
+//! The lease thread (`keeper.rs`) takes, renews and releases the lease. For each term it starts a second thread
+//! (`term.rs`), which loads the store, hands the protocols to the cores and then writes the store. Renewals therefore
+//! never wait for a load or a commit.
+
+mod keeper;
+mod report;
+mod term;
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+
+use super::AllMail;
+use super::devices::DeviceBuilder;
+use super::ending::Ending;
+use crate::base::listen_address::ListenAddress;
+use crate::devices::Devices;
+use crate::engine::{Engine, Poster, spawn};
+use crate::ops::config::Config;
+use crate::ops::metrics::Metrics;
+use crate::protocol::leased::{Leasable, Leased, TermOffer};
+use crate::sessions::Sessions;
+use crate::store::backup::DELIVERY_FILE;
+use crate::store::leased::{SqlError, StoreLease, StoreLocation};
+use keeper::LeaseKeeper;
+use report::LeaseReporter;
+use term::TermRunner;
+
+/// Names the metrics of the lease thread.
+pub(super) const LEASE: &str = "lease";
+
+/// How long startup waits for the first attempt to take the lease, and shutdown for its release.
+const WAIT_TIME: Duration = Duration::from_secs(5);
+
+/// Returns the store that `AEP_SESSION_DATABASE_URL` and `--store-name` select.
+pub(crate) fn session_store(config: &Config) -> Option<StoreLocation> {
+    let url = config.failover.session_database_url.as_ref()?.with_login_file();
+    Some(StoreLocation { url, variable: "AEP_SESSION_DATABASE_URL", name: config.failover.store_name.clone() })
+}
+
+/// Creates the lease and runs `connect` on it. Also returns a warning if the database is unreachable, because the relay
+/// then starts as a standby.
+fn open_lease(
+    config: &Config,
+    connect: fn(&mut StoreLease) -> Result<(), SqlError>,
+) -> Result<Option<(StoreLease, Option<String>)>, String> {
+    let settings = &config.failover;
+    let location = session_store(config).filter(|_| config.limits.sessions).or_else(|| {
+        let url = config.database_url.as_ref().filter(|_| settings.includes_devices)?.with_login_file();
+        Some(StoreLocation { url, variable: "AEP_DATABASE_URL", name: settings.store_name.clone() })
+    });
+    let Some(location) = location else { return Ok(None) };
+    let variable = location.variable;
+    let mut lease =
+        StoreLease::new(location, settings.lease_time, settings.includes_devices).map_err(|error| error.to_string())?;
+    match connect(&mut lease) {
+        Ok(()) => Ok(Some((lease, None))),
+        Err(SqlError::Unreachable(why)) => {
+            Ok(Some((lease, Some(format!("cannot reach the database at {variable}: {why}")))))
+        }
+        Err(SqlError::Failed(why)) => Err(format!("cannot use the database at {variable}: {why}")),
+    }
+}
+
+/// Checks the database as startup does, without changing anything. Returns warnings.
+pub(super) fn check(config: &Config) -> Result<Vec<String>, String> {
+    let unreachable = open_lease(config, StoreLease::check)?.and_then(|(_, warning)| warning);
+    Ok(unreachable.into_iter().chain(ignored_file(config)).collect())
+}
+
+fn ignored_file(config: &Config) -> Option<String> {
+    let file = config.data_dir.join(DELIVERY_FILE);
+    (config.session_database().is_some() && file.exists()).then(|| {
+        format!(
+            "{} is ignored, because AEP_SESSION_DATABASE_URL is set; copy it with aep-relay copy-sessions before the \
+             first start, and then move it away",
+            file.display()
+        )
+    })
+}
+
+/// The lease, and the channels to the cores, before the cores have started.
+pub(super) struct Failover {
+    lease: StoreLease,
+    sessions: Vec<Sender<TermOffer<Sessions>>>,
+    devices: Option<(DeviceBuilder, Vec<Sender<TermOffer<Devices>>>)>,
+    stop: (Sender<Duration>, Receiver<Duration>),
+}
+
+impl Failover {
+    /// Connects and creates the tables, if the relay uses a lease.
+    pub(super) fn open(config: &Config) -> Result<Option<Self>, String> {
+        let Some((lease, warning)) = open_lease(config, StoreLease::prepare)? else { return Ok(None) };
+        for warning in warning.into_iter().chain(ignored_file(config)) {
+            tracing::warn!("{warning}");
+        }
+        Ok(Some(Self { lease, sessions: Vec::new(), devices: None, stop: unbounded() }))
+    }
+
+    /// Returns the channel that makes the relay give up the lease. A message is how long requests may still take.
+    pub(super) fn stopper(&self) -> Sender<Duration> {
+        self.stop.0.clone()
+    }
+
+    /// Puts the session transport under the lease, and returns its standby for each core.
+    pub(super) fn add_sessions(&mut self, cores: usize) -> Vec<Leased<Sessions>> {
+        let (offers, standbys) = standbys(cores);
+        self.sessions = offers;
+        standbys
+    }
+
+    /// Puts the device relay under the lease, and returns its standby for each core.
+    pub(super) fn add_devices(&mut self, builder: DeviceBuilder, cores: usize) -> Vec<Leased<Devices>> {
+        let (offers, standbys) = standbys(cores);
+        self.devices = Some((builder, offers));
+        standbys
+    }
+
+    /// Starts the lease thread. Waits until the relay is active or knows that it is a standby.
+    pub(super) fn start(
+        self,
+        config: &Config,
+        engine: &Engine,
+        poster: Poster<AllMail>,
+        metrics: &Metrics,
+        ending: &Ending,
+    ) -> Result<LeaseThread, Box<dyn Error>> {
+        let Self { lease, sessions, devices, stop: (stopper, stop) } = self;
+        let reporter =
+            LeaseReporter::new(&config.failover.store_name, metrics.extra_thread(LEASE), Arc::clone(&ending.vitals));
+        let address = advertised_address(engine.address(), config.limits.tls);
+        let (config, metrics) = (config.clone(), metrics.clone());
+        let runner =
+            TermRunner { config, metrics, engine: engine.handle(), clock: engine.clock(), poster, sessions, devices };
+        let ((starting, started), (running, ended)) = (bounded::<()>(0), bounded::<()>(0));
+        let keeper = LeaseKeeper::new(lease, address, Arc::new(runner), reporter, stop, starting);
+        spawn("lease", move || {
+            keeper.run();
+            drop(running);
+        })
+        .map_err(|error| format!("cannot start the lease thread: {error}"))?;
+        let _disconnected = started.recv_timeout(WAIT_TIME);
+        Ok(LeaseThread { stopper, ended })
+    }
+}
+
+fn standbys<P: Leasable>(cores: usize) -> (Vec<Sender<TermOffer<P>>>, Vec<Leased<P>>) {
+    (0..cores).map(|_| unbounded()).map(|(sender, offers)| (sender, Leased::standby(offers))).unzip()
+}
+
+/// Returns the address at which `aep-relay dlq` on another machine can reach this relay.
+fn advertised_address(address: &ListenAddress, uses_tls: bool) -> String {
+    let scheme = if uses_tls { "https://" } else { "" };
+    match address {
+        ListenAddress::Inet(address) if address.ip().is_unspecified() => {
+            format!("{scheme}{}:{}", rustix::system::uname().nodename().to_string_lossy(), address.port())
+        }
+        ListenAddress::Inet(address) => format!("{scheme}{address}"),
+        ListenAddress::Unix(_) => address.to_string(),
+    }
+}
+
+/// The running lease thread. Dropping this releases the lease and waits briefly for the thread.
+pub(super) struct LeaseThread {
+    stopper: Sender<Duration>,
+    ended: Receiver<()>,
+}
+
+impl Drop for LeaseThread {
+    fn drop(&mut self) {
+        let _has_ended = self.stopper.send(Duration::ZERO);
+        // If the database does not respond, the lease expires instead.
+        let _disconnected = self.ended.recv_timeout(WAIT_TIME);
+    }
+}

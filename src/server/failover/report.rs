@@ -1,0 +1,89 @@
+//! Publishes the relay's role and the state of the lease: in the log, the metrics and the admin API.
+
+use std::sync::Arc;
+
+use tracing::{info, warn};
+
+use crate::base::time::whole_ms;
+use crate::ops::metrics::{ExtraMetrics, LeaseRole};
+use crate::ops::vitals::{LeaseStatus, Vitals};
+use crate::store::leased::{LeaseReading, SqlError};
+
+pub(super) struct LeaseReporter {
+    status: LeaseStatus,
+    metrics: Arc<ExtraMetrics>,
+    vitals: Arc<Vitals>,
+    /// The term of another relay that was last logged.
+    logged_term: Option<u64>,
+}
+
+impl LeaseReporter {
+    pub(super) fn new(store: &str, metrics: Arc<ExtraMetrics>, vitals: Arc<Vitals>) -> Self {
+        let status =
+            LeaseStatus { store: store.to_owned(), role: "", term: 0, holder: None, remaining_ms: 0, error: None };
+        let mut reporter = Self { status, metrics, vitals, logged_term: None };
+        reporter.set_active(false);
+        reporter
+    }
+
+    /// Records what the database has said about the lease.
+    pub(super) fn saw(&mut self, state: LeaseReading) {
+        if self.status.error.take().is_some() {
+            info!(store = self.status.store, "the lease's database works again");
+        }
+        (self.status.term, self.status.holder) = (state.term, state.address);
+        self.status.remaining_ms = whole_ms(state.remaining);
+        self.publish();
+    }
+
+    /// Records that another relay holds the lease.
+    pub(super) fn standing_by(&mut self, state: LeaseReading) {
+        if self.logged_term.replace(state.term) != Some(state.term) {
+            info!(store = self.status.store, active = ?state.address.as_deref().unwrap_or_default(), "this relay is a standby");
+        }
+        self.saw(state);
+    }
+
+    /// Records a database error. Only the first of a series is logged.
+    pub(super) fn failed(&mut self, error: &SqlError) {
+        self.metrics.lease_errors.increment();
+        if self.status.error.replace(error.to_string()).is_none() {
+            warn!(store = self.status.store, "cannot take or renew the lease: {error}");
+        }
+        (self.status.holder, self.status.remaining_ms) = (None, 0);
+        self.publish();
+    }
+
+    pub(super) fn activated(&mut self) {
+        info!(store = self.status.store, term = self.status.term, "this relay took the lease and is active");
+        self.metrics.lease_takeovers.increment();
+        self.set_active(true);
+    }
+
+    pub(super) fn lost(&mut self) {
+        warn!(
+            store = self.status.store,
+            "this relay lost the lease, disconnected the store's clients and is a standby"
+        );
+        self.metrics.lease_losses.increment();
+        self.set_active(false);
+    }
+
+    pub(super) fn released(&mut self) {
+        info!(store = self.status.store, "this relay released the lease");
+        (self.status.holder, self.status.remaining_ms) = (None, 0);
+        self.set_active(false);
+    }
+
+    fn set_active(&mut self, is_active: bool) {
+        self.status.role = if is_active { "active" } else { "standby" };
+        self.metrics.lease_role.set(LeaseRole::Active, u64::from(is_active));
+        self.metrics.lease_role.set(LeaseRole::Standby, u64::from(!is_active));
+        self.publish();
+    }
+
+    fn publish(&self) {
+        self.metrics.lease_remaining_seconds.set(self.status.remaining_ms.div_ceil(1000));
+        self.vitals.set_lease(self.status.clone());
+    }
+}

@@ -1,0 +1,114 @@
+//! The thread of one term: loads the store, hands the protocols to the cores, and then writes the store.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use crossbeam_channel::Sender;
+use tracing::{error, warn};
+
+use crate::base::lease_term::LeaseTerm;
+use crate::devices::Devices;
+use crate::engine::service::CoreId;
+use crate::engine::service::extra::ExtraLane;
+use crate::engine::{EngineClock, EngineHandle, Poster};
+use crate::ops::config::Config;
+use crate::ops::metrics::Metrics;
+use crate::protocol::leased::{TermMail, TermOffer};
+use crate::server::devices::{DeviceBuilder, accounts_config};
+use crate::server::sessions::STORE;
+use crate::server::{AllMail, sessions};
+use crate::sessions::Sessions;
+use crate::sessions::mail::SessionMail;
+use crate::store::leased::{LeaseGrant, LeasedStore};
+
+/// What every term needs.
+pub(super) struct TermRunner {
+    pub(super) config: Config,
+    pub(super) metrics: Metrics,
+    pub(super) engine: EngineHandle,
+    pub(super) clock: EngineClock,
+    pub(super) poster: Poster<AllMail>,
+    /// One channel per core, or none if the session transport does not depend on the lease.
+    pub(super) sessions: Vec<Sender<TermOffer<Sessions>>>,
+    pub(super) devices: Option<(DeviceBuilder, Vec<Sender<TermOffer<Devices>>>)>,
+}
+
+impl TermRunner {
+    /// Runs a term. `in_use` gets a message once the cores serve, and disconnects when they and this thread are done.
+    pub(super) fn run(&self, grant: &LeaseGrant, term: &Arc<LeaseTerm>, in_use: &Sender<()>) {
+        let activate = || {
+            term.set_loaded();
+            self.wake_cores();
+            let _keeper_has_ended = in_use.send(());
+        };
+        match self.load(grant, term, in_use) {
+            Ok(Some(store)) => {
+                let answer = |core, answer| {
+                    let mail = TermMail::wrap(term.id(), SessionMail::Store(answer));
+                    self.poster.send_extra(core, ExtraLane::Fanout, mail);
+                };
+                store.run(self.metrics.thread(STORE), answer, activate);
+            }
+            Ok(None) => activate(),
+            Err(error) => {
+                if !term.has_ended() {
+                    error!("cannot load the store {:?}: {error}", self.config.failover.store_name);
+                }
+                term.end();
+            }
+        }
+        self.wake_cores();
+    }
+
+    /// Offers each core its protocols. Returns the store, if the session transport uses one.
+    fn load(
+        &self,
+        grant: &LeaseGrant,
+        term: &Arc<LeaseTerm>,
+        in_use: &Sender<()>,
+    ) -> Result<Option<LeasedStore>, Box<dyn Error>> {
+        let mut store = (!self.sessions.is_empty()).then(|| LeasedStore::open(grant, Arc::clone(term))).transpose()?;
+        if let Some(store) = &mut store {
+            let cores = sessions::load(store, &self.config, &self.metrics, || self.clock.now())?;
+            offer(cores.into_iter(), &self.sessions, term, in_use);
+        }
+        if let Some((builder, offers)) = self.devices.as_ref().filter(|_| !term.has_ended()) {
+            if let Err(error) = accounts_config(&self.config).mark_all_offline() {
+                warn!("cannot mark the previous relay's devices offline: {error}");
+            }
+            offer(builder.build().map(|devices| devices.in_term(term.id())), offers, term, in_use);
+        }
+        Ok(store)
+    }
+
+    /// Makes each core look at the term.
+    pub(super) fn wake_cores(&self) {
+        (0..).map(CoreId).take(self.config.cores).for_each(|core| _ = self.engine.rouse(core));
+    }
+
+    /// Resets the gauges of the protocols' state, once the cores have dropped it.
+    pub(super) fn clear_gauges(&self) {
+        for metrics in (0..self.config.cores).map(|core| self.metrics.core(core)).chain([self.metrics.thread(STORE)]) {
+            if !self.sessions.is_empty() {
+                metrics.session_pending.set(0);
+                metrics.session_dormant_subscriptions.set(0);
+                metrics.dead_letters.set(0);
+                metrics.store_queue_bytes.set(0);
+            }
+            if self.devices.is_some() {
+                metrics.device_routes.set(0);
+            }
+        }
+    }
+}
+
+fn offer<P>(
+    protocols: impl Iterator<Item = P>,
+    cores: &[Sender<TermOffer<P>>],
+    term: &Arc<LeaseTerm>,
+    in_use: &Sender<()>,
+) {
+    for (protocol, core) in protocols.zip(cores) {
+        let _core_has_ended = core.send(TermOffer { protocol, term: Arc::clone(term), _in_use: in_use.clone() });
+    }
+}
