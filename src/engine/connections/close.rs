@@ -11,6 +11,7 @@ use crate::engine::connection::close_state::Linger;
 use crate::engine::connection::membership::OnList;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::ConnectionMut;
+use crate::engine::connections::resources::leave_shared_stream;
 use crate::engine::service::{Ending, WebSocketClose};
 use crate::limits::{CLOSE_TIME, DISCARD_TIME};
 use crate::wire::http1::StreamFraming;
@@ -90,7 +91,7 @@ impl ConnectionMut<'_> {
         conn.queue.cut(self.resources.output.blocks(), message_len);
         self.resources.count_backlog(conn, backlog);
         // The mark of a truncated piece no longer gives its offset in the stream.
-        self.resources.leave_shared_stream(conn);
+        leave_shared_stream(self.resources, conn);
         match &conn.protocol {
             ProtocolState::WebSocket(_) => {
                 self.queue(|_, out| out.extend_from_slice(last));

@@ -31,7 +31,7 @@ use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::delay::HeldWrites;
 use crate::engine::connections::latency::FlushLatency;
 use crate::engine::connections::lists::WorkLists;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
 use crate::engine::service::ConnId;
 use crate::engine::write_queue::WriteQueue;
 
@@ -73,7 +73,7 @@ impl Connections {
         if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted()) {
             tls.close();
         }
-        resources.leave_shared_stream(&mut conn);
+        leave_shared_stream(resources, &mut conn);
         let backlog = conn.queue.backlog_bytes();
         conn.queue.clear(resources.output.blocks());
         resources.count_backlog(&conn, backlog);

@@ -40,40 +40,40 @@ impl<M: Mail> Context<M> {
     pub(in crate::engine) fn new(resources: CoreResources, mailbox: Mailbox<AnyMail<M>>) -> Self {
         Self { connections: Connections::new(), resources, mailbox, asked: Cell::default() }
     }
+}
 
-    /// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
-    pub(in crate::engine) fn end_turn(&mut self) {
-        let Self { resources, mailbox, asked, .. } = self;
-        mailbox.dispatch();
-        asked.take();
-        let blocks = resources.output.blocks();
-        blocks.end_turn();
-        resources.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
-        resources.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
-    }
+/// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
+pub(in crate::engine) fn end_turn<M: Mail>(context: &mut Context<M>) {
+    let Context { resources, mailbox, asked, .. } = context;
+    mailbox.dispatch();
+    asked.take();
+    let blocks = resources.output.blocks();
+    blocks.end_turn();
+    resources.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
+    resources.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
+}
 
-    /// Returns the connection if it accepts pushes.
-    fn find_open(&mut self, id: ConnId) -> Option<ConnectionMut<'_>> {
-        self.connections.find(id, &mut self.resources).filter(|conn| conn.takes_pushes())
-    }
+/// Returns the connection if it accepts pushes.
+fn find_open<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<ConnectionMut<'_>> {
+    context.connections.find(id, &mut context.resources).filter(|conn| conn.takes_pushes())
+}
 
-    /// Queues a message for a core. Debug builds check the rules of the lane.
-    #[inline]
-    fn send(&mut self, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
-        match lane {
-            ExtraLane::Ingest => {
-                let asked = self.asked.get()[mail.group().index()] & bit(to) != 0;
-                debug_assert!(asked, "client input is sent only after a check for capacity");
-                debug_assert!(!self.mailbox.has_ended_ingest(), "only replies follow the end of a lane");
-                self.mailbox.send_ingest(to, mail);
-            }
-            ExtraLane::Fanout => {
-                debug_assert!(!self.mailbox.has_ended_fanout(), "only replies follow the end of a lane");
-                self.mailbox.send_fanout(to, mail);
-            }
-            ExtraLane::IngestReserved => self.mailbox.send_ingest(to, mail),
-            ExtraLane::FanoutReserved => self.mailbox.send_fanout(to, mail),
+/// Queues a message for a core. Debug builds check the rules of the lane.
+#[inline]
+fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
+    match lane {
+        ExtraLane::Ingest => {
+            let asked = context.asked.get()[mail.group().index()] & bit(to) != 0;
+            debug_assert!(asked, "client input is sent only after a check for capacity");
+            debug_assert!(!context.mailbox.has_ended_ingest(), "only replies follow the end of a lane");
+            context.mailbox.send_ingest(to, mail);
         }
+        ExtraLane::Fanout => {
+            debug_assert!(!context.mailbox.has_ended_fanout(), "only replies follow the end of a lane");
+            context.mailbox.send_fanout(to, mail);
+        }
+        ExtraLane::IngestReserved => context.mailbox.send_ingest(to, mail),
+        ExtraLane::FanoutReserved => context.mailbox.send_fanout(to, mail),
     }
 }
 
@@ -129,7 +129,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn set_heartbeat(&mut self, id: ConnId, interval: Duration) {
-        let Some(mut conn) = self.find_open(id) else { return };
+        let Some(mut conn) = find_open(self, id) else { return };
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
             protocol.set_interval(interval);
             let deadline = protocol.deadline();
@@ -138,25 +138,25 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn end_event_stream(&mut self, id: ConnId, last: &[u8]) {
-        if let Some(mut conn) = self.find_open(id) {
+        if let Some(mut conn) = find_open(self, id) {
             conn.end_event_stream(last);
         }
     }
 
     fn close_websocket(&mut self, id: ConnId, close: WebSocketClose<'_>) {
-        if let Some(mut conn) = self.find_open(id) {
+        if let Some(mut conn) = find_open(self, id) {
             conn.close_websocket(close, Ending::Service);
         }
     }
 
     fn cut(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
-        if let Some(mut conn) = self.find_open(id) {
+        if let Some(mut conn) = find_open(self, id) {
             conn.cut(last, close, ending);
         }
     }
 
     fn tolerate_stalls(&mut self, id: ConnId, tolerate: bool) {
-        if let Some(mut conn) = self.find_open(id) {
+        if let Some(mut conn) = find_open(self, id) {
             conn.flags.may_stall = tolerate;
             conn.socket.set_stall_timeout((!tolerate).then_some(PEER_SILENCE_MAX));
         }
@@ -186,7 +186,7 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn share_compression(&mut self, key: &mut Option<(u32, u32)>, end: u64, joiners: &mut dyn Iterator<Item = ConnId>) {
         for id in joiners {
-            if let Some(ConnectionMut { conn, resources, .. }) = self.find_open(id)
+            if let Some(ConnectionMut { conn, resources, .. }) = find_open(self, id)
                 && let Some(state) = &mut conn.compression
             {
                 resources.compression.compressors.join(key, state);
@@ -220,7 +220,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn notify_drained(&mut self, id: ConnId) {
-        if let Some(mut conn) = self.find_open(id) {
+        if let Some(mut conn) = find_open(self, id) {
             conn.flags.notify_drained = true;
             // The notification comes from the flush, so even an empty queue must be flushed.
             conn.schedule_flush();
@@ -275,23 +275,23 @@ impl<M: Mail> Post<M> for Context<M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::Ingest, AnyMail::Released(mail));
+        send(self, to, ExtraLane::Ingest, AnyMail::Released(mail));
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::Fanout, AnyMail::Released(mail));
+        send(self, to, ExtraLane::Fanout, AnyMail::Released(mail));
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::IngestReserved, AnyMail::Released(mail));
+        send(self, to, ExtraLane::IngestReserved, AnyMail::Released(mail));
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::FanoutReserved, AnyMail::Released(mail));
+        send(self, to, ExtraLane::FanoutReserved, AnyMail::Released(mail));
     }
 
     fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        self.send(to, lane, AnyMail::Extra(mail));
+        send(self, to, lane, AnyMail::Extra(mail));
     }
 
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {

@@ -80,13 +80,13 @@ impl CoreResources {
         self.metrics.requests.increment(RequestLabels { endpoint, status: StatusClass::of(status) });
         terms.map_or(&[], |terms| &terms.fields)
     }
+}
 
-    /// Stops sharing a compressor with other consumers, if the connection does.
-    pub(super) fn leave_shared_stream(&mut self, conn: &mut Connection) {
-        if let Some(state) = &mut conn.compression {
-            self.compression.compressors.leave(state);
-            self.extra_metrics.compressors.set(self.compression.compressors.in_use() as u64);
-        }
+/// Stops sharing a compressor with other consumers, if the connection does.
+pub(super) fn leave_shared_stream(resources: &mut CoreResources, conn: &mut Connection) {
+    if let Some(state) = &mut conn.compression {
+        resources.compression.compressors.leave(state);
+        resources.extra_metrics.compressors.set(resources.compression.compressors.in_use() as u64);
     }
 }
 

@@ -28,7 +28,7 @@ use crate::engine::connections::flush::batch::SendBatch;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::opening;
 use crate::engine::connections::opening::state::OpeningOrder;
-use crate::engine::connections::outbox::Context;
+use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::core::accept::{AcceptState, SocketHandover};
@@ -172,7 +172,7 @@ impl<S: Service> Core<S> {
         }
         let expects_more = self.accept_state.has_handovers();
         let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
-        self.host.context_mut().end_turn();
+        outbox::end_turn(self.host.context_mut());
         outcome
     }
 

@@ -13,7 +13,7 @@ use crate::engine::connection::membership::OnList;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
 use crate::engine::connections::output::CompressedOutput;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
 use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 
 /// Compressing a byte uses as much of a flush's budget as writing this many bytes.
@@ -28,7 +28,7 @@ impl FlushBudget {
             return;
         }
         if of.conn.queue.encrypted() == 0 && of.conn.compression.as_ref().is_none_or(|state| state.is_finished()) {
-            of.resources.leave_shared_stream(of.conn);
+            leave_shared_stream(of.resources, of.conn);
             of.conn.compression = None;
             return self.write(of);
         }

@@ -242,6 +242,7 @@ impl Directory {
         self.names.get(name).copied()
     }
 
+    /// Returns a session's name.
     #[cfg(test)]
     pub fn name(&self, id: SessionId) -> Option<&Arc<str>> {
         self.find(id).map(|session| &session.name)
