@@ -41,7 +41,7 @@ use crate::ops::metrics::{CoreMetrics, PushOutcome};
 use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRefusal};
 use crate::protocol::by_conn::ByConn;
-use crate::protocol::inflow::{Inflow, Pace};
+use crate::protocol::inflow::{Inflow, InflowLimits};
 use crate::protocol::leased::{LEASE_LOST, Leasable};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
@@ -72,7 +72,7 @@ use shared::DevicesShared;
 use sockets::Sockets;
 
 /// Limits the deliveries to connections per event loop iteration.
-const PACE: Pace = Pace { looks_per_turn: 8192, large_bytes: 1 << 20 };
+const PACE: InflowLimits = InflowLimits { work_per_iteration: 8192, large_bytes: 1 << 20 };
 
 /// The database query that identifies a caller.
 #[derive(Debug)]
@@ -220,13 +220,13 @@ impl Devices {
                 DeviceMail::Tell(conn, command) => {
                     let bytes = command.weight();
                     self.sockets.tell(out, conn, command);
-                    self.inflow.deal(bytes);
+                    self.inflow.record_processed(bytes);
                 }
                 DeviceMail::TellAll(user, except, text) => {
                     let except = except.filter(|except| except.core == self.core).map(|except| except.conn);
                     let told = self.sockets.tell_all(out, user, except, &text);
                     slice.spend(told);
-                    self.inflow.deal(text.len());
+                    self.inflow.record_processed(text.len());
                 }
                 DeviceMail::Respond(conn, response) => self.respond(out, conn, *response),
                 _ => debug_assert!(false, "mail for an owner"),

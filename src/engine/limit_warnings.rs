@@ -2,7 +2,7 @@
 
 use tracing::warn;
 
-use crate::base::seldom::Seldom;
+use crate::base::log_throttle::LogThrottle;
 use crate::base::time::Now;
 
 /// The released log target, which log filters may name.
@@ -22,12 +22,12 @@ pub(super) enum ProcessLimit {
 
 /// One log throttle per [`ProcessLimit`].
 #[derive(Debug, Default)]
-pub(super) struct LimitWarnings([Seldom; 4]);
+pub(super) struct LimitWarnings([LogThrottle; 4]);
 
 impl LimitWarnings {
     /// Counts an occurrence, and logs a warning if one is due.
     pub(super) fn note(&self, limit: ProcessLimit, now: Now) {
-        let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.happened(now)) else { return };
+        let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.record(now)) else { return };
         match limit {
             ProcessLimit::Connections => warn!(
                 target: LOG_TARGET,

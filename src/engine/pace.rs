@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_publishes_little_may_go_on_for_longer() {
+    fn light_publishers_are_paused_later_than_heavy_ones() {
         let limits = Limits::default();
         let (overdraft, now) = (limits.overdraft_bytes(), Now(1000));
         let pace = GroupPace::new(&limits);

@@ -53,7 +53,7 @@ impl<W> Barrier<W> {
     ///
     /// After a merge, that waiter waits for everything sent so far. The first waiter is never extended, because a
     /// steady stream of items would then delay it forever.
-    pub fn join_last(&mut self, merge: impl FnOnce(&mut W) -> bool) -> bool {
+    pub fn merge_into_last(&mut self, merge: impl FnOnce(&mut W) -> bool) -> bool {
         let is_first = self.waiting.len() == 1;
         let Some(last) = self.waiting.back_mut().filter(|_| !is_first) else { return false };
         let merged = merge(&mut last.waiter);
@@ -115,7 +115,7 @@ mod tests {
         for more in 1..=100 {
             barrier.hand_over(1);
             barrier.acknowledged(1);
-            let joined = barrier.join_last(|sum| {
+            let joined = barrier.merge_into_last(|sum| {
                 *sum += more;
                 true
             });
@@ -123,7 +123,7 @@ mod tests {
                 barrier.wait(more);
             }
         }
-        assert!(!barrier.join_last(|_| false), "who takes nothing in does not wait any longer");
+        assert!(!barrier.merge_into_last(|_| false), "who takes nothing in does not wait any longer");
         assert_eq!(barrier.waiting.len(), 2);
         barrier.hand_over(1);
         barrier.acknowledged(0);

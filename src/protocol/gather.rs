@@ -26,12 +26,12 @@ pub trait Gathering {
     fn take(&mut self, part: Self::Part);
 
     /// Returns the next query once all cores have replied, or `None` if the response is complete.
-    fn ask_again(&mut self) -> Option<Self::Ask>;
+    fn next_query(&mut self) -> Option<Self::Ask>;
 }
 
 /// The step that follows a completed round.
 #[derive(Debug)]
-pub enum NextAsk<G: Gathering> {
+pub enum GatherStep<G: Gathering> {
     /// Send this query to every core.
     Ask(G::Ask),
     /// Respond to the connection, which may have closed.
@@ -95,18 +95,18 @@ impl<G: Gathering> Gatherings<G> {
     }
 
     /// Merges one core's reply. Returns the next step once all `cores` have replied.
-    pub fn take(&mut self, part: G::Part, cores: usize) -> Option<NextAsk<G>> {
+    pub fn take(&mut self, part: G::Part, cores: usize) -> Option<GatherStep<G>> {
         let open = self.open.as_mut()?;
         open.gathering.take(part);
         open.missing -= 1;
         if open.missing > 0 {
             return None;
         }
-        if let Some(ask) = open.gathering.ask_again() {
+        if let Some(ask) = open.gathering.next_query() {
             open.missing = cores;
-            return Some(NextAsk::Ask(ask));
+            return Some(GatherStep::Ask(ask));
         }
-        self.open.take().map(|open| NextAsk::Answer(open.conn, open.gathering))
+        self.open.take().map(|open| GatherStep::Answer(open.conn, open.gathering))
     }
 
     /// Returns whether no gathering is queued or in progress.
@@ -147,7 +147,7 @@ mod tests {
             self.total += part;
         }
 
-        fn ask_again(&mut self) -> Option<usize> {
+        fn next_query(&mut self) -> Option<usize> {
             self.rounds -= 1;
             (self.rounds > 0).then_some(self.rounds)
         }
@@ -159,10 +159,10 @@ mod tests {
         gatherings.push(conn(7), sum(2));
         assert_eq!(gatherings.begin(3), Some(2));
         assert!(gatherings.take(1, 3).is_none() && gatherings.take(2, 3).is_none(), "a core has not answered");
-        assert!(matches!(gatherings.take(3, 3), Some(NextAsk::Ask(1))));
+        assert!(matches!(gatherings.take(3, 3), Some(GatherStep::Ask(1))));
         assert!(gatherings.take(10, 3).is_none() && gatherings.take(20, 3).is_none());
         match gatherings.take(30, 3) {
-            Some(NextAsk::Answer(to, Sum { total: 66, .. })) => assert_eq!(to, conn(7)),
+            Some(GatherStep::Answer(to, Sum { total: 66, .. })) => assert_eq!(to, conn(7)),
             other => panic!("{other:?}"),
         }
         assert!(gatherings.is_empty());
@@ -175,7 +175,7 @@ mod tests {
         let answered = |gatherings: &mut Gatherings<Sum>| {
             assert!(!gatherings.has_work() && gatherings.begin(1).is_none(), "one at a time");
             match gatherings.take(1, 1) {
-                Some(NextAsk::Answer(conn, _)) => conn,
+                Some(GatherStep::Answer(conn, _)) => conn,
                 other => panic!("{other:?}"),
             }
         };

@@ -6,9 +6,9 @@
 //! the resulting backpressure bounds the queue.
 //!
 //! The budget is reset at the end of [`Service::on_turn`](crate::engine::service::Service::on_turn), so it also covers
-//! the messages that arrive before the next call. An item of [`Pace::large_bytes`] or more takes milliseconds in each
-//! stage: parsing, buffering and delivery. Such an item uses up the budget in any stage ([`Inflow::deal`]), and a
-//! message of that size starts only on a full budget.
+//! the messages that arrive before the next call. An item of [`InflowLimits::large_bytes`] or more takes milliseconds
+//! in each stage: parsing, buffering and delivery. Such an item uses up the budget in any stage
+//! ([`Inflow::record_processed`]), and a message of that size starts only on a full budget.
 //!
 //! Invariants: messages leave in arrival order. An item is finished in the iteration in which it starts.
 
@@ -18,9 +18,9 @@ use crate::engine::service::{CoreId, Mail};
 
 /// The work limits of one event loop iteration.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct InflowLimits {
     /// The budget, in units such as items processed and subscriptions checked.
-    pub looks_per_turn: usize,
+    pub work_per_iteration: usize,
     /// The size from which an item needs a separate iteration for each stage.
     pub large_bytes: usize,
 }
@@ -45,7 +45,7 @@ impl TurnBudget {
 
     /// Returns whether all `items` have been processed.
     #[must_use]
-    pub fn is_through(&self, items: usize) -> bool {
+    pub fn is_complete(&self, items: usize) -> bool {
         self.item >= items
     }
 
@@ -67,15 +67,15 @@ struct WaitingMail<M> {
 pub struct Inflow<M> {
     waiting: VecDeque<WaitingMail<M>>,
     bytes: usize,
-    pace: Pace,
+    pace: InflowLimits,
     budget: TurnBudget,
     had_large: bool,
 }
 
 impl<M: Mail> Inflow<M> {
     #[must_use]
-    pub fn new(pace: Pace) -> Self {
-        let budget = TurnBudget { looks: pace.looks_per_turn, item: 0 };
+    pub fn new(pace: InflowLimits) -> Self {
+        let budget = TurnBudget { looks: pace.work_per_iteration, item: 0 };
         Self { waiting: VecDeque::new(), bytes: 0, pace, budget, had_large: false }
     }
 
@@ -95,7 +95,7 @@ impl<M: Mail> Inflow<M> {
             return None;
         }
         let is_large = self.waiting.front().is_some_and(|waiting| waiting.weight >= self.pace.large_bytes);
-        if is_large && self.budget.looks < self.pace.looks_per_turn {
+        if is_large && self.budget.looks < self.pace.work_per_iteration {
             return None;
         }
         let WaitingMail { from, mail, weight } = self.waiting.pop_front()?;
@@ -128,7 +128,7 @@ impl<M: Mail> Inflow<M> {
     }
 
     /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
-    pub fn deal(&mut self, bytes: usize) {
+    pub fn record_processed(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {
             self.budget.looks = 0;
             self.had_large = true;
@@ -143,7 +143,7 @@ impl<M: Mail> Inflow<M> {
 
     /// Resets the budget for the next iteration.
     pub fn begin_turn(&mut self) {
-        self.budget.looks = self.pace.looks_per_turn;
+        self.budget.looks = self.pace.work_per_iteration;
         self.had_large = false;
     }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
     use crate::engine::service::Group;
 
-    const PACE: Pace = Pace { looks_per_turn: 24, large_bytes: 2 << 10 };
+    const PACE: InflowLimits = InflowLimits { work_per_iteration: 24, large_bytes: 2 << 10 };
 
     /// A message of the given size in bytes.
     struct Letter(usize);
@@ -185,7 +185,7 @@ mod tests {
         let taken = |inflow: &mut Inflow<Letter>| {
             let (_, mail, budget) = inflow.take()?;
             budget.spend(1);
-            inflow.deal(mail.weight());
+            inflow.record_processed(mail.weight());
             Some(mail.weight() >= PACE.large_bytes)
         };
         assert_eq!((taken(&mut inflow), taken(&mut inflow)), (Some(false), None), "it is not the second of a turn");
@@ -201,12 +201,12 @@ mod tests {
         let mut inflow = Inflow::<Letter>::new(PACE);
         let budget = &mut inflow.budget;
         assert_eq!(budget.next_item(3), Some(0));
-        budget.spend(PACE.looks_per_turn);
-        assert_eq!((budget.next_item(3), budget.is_through(3)), (None, false));
+        budget.spend(PACE.work_per_iteration);
+        assert_eq!((budget.next_item(3), budget.is_complete(3)), (None, false));
         inflow.begin_turn();
         let budget = &mut inflow.budget;
         assert_eq!((budget.next_item(3), budget.next_item(3), budget.next_item(3)), (Some(1), Some(2), None));
-        assert!(budget.is_through(3));
+        assert!(budget.is_complete(3));
     }
 
     #[test]

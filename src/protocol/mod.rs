@@ -172,25 +172,25 @@
 //!   [`Post::ingest_room`] allow it. `admits` reports backpressure when consumers are slow, or when other cores have
 //!   many events left to deliver. There are three levels of backpressure: all publishers may continue
 //!   ([`Admits::Everything`]), only low-volume publishers may continue ([`Admits::Little`]), or all must wait
-//!   ([`Admits::Nothing`]). `pace::who_publishes_little_may_go_on_for_longer`.
+//!   ([`Admits::Nothing`]). `pace::light_publishers_are_paused_later_than_heavy_ones`.
 //! - Report the size of accepted events once, with [`Outbox::admitted`], when you send them to the core that owns their
 //!   session. The engine uses the reported sizes to limit the publishing rate while consumers are behind.
 //! - A protocol cannot refuse a message from another core. If a protocol queues messages to process later, it must
 //!   report their size with [`Outbox::tell_undone`], even for work that came from its own core. The engine applies
 //!   backpressure when a protocol reports too many unprocessed messages.
-//!   `mailbox::the_depth_counts_what_has_not_been_dealt_with`.
+//!   `mailbox::lane_depth_counts_unprocessed_messages`.
 //! - [`Post::mail_ingest_reserved`] and [`Post::mail_fanout_reserved`] send a message even if the queue is full. Bypass
 //!   the queue limit only for a bounded number of messages: replies, or one request per connection. Send the reply to a
 //!   message from the ingest queue through the fan-out queue, and vice versa. A message that reports its size as zero
 //!   is never held back by a queue's size limit. `engine/pacing::mail_that_breaks_the_rules_of_its_lane_is_found`.
 //! - In one event loop iteration, a core processes all waiting events for its consumers, but only a few hundred
 //!   messages of client input. Messages that arrive during an iteration wait for the next one.
-//!   `mailbox::no_more_is_taken_than_was_there`.
+//!   `mailbox::later_batches_wait_for_the_next_iteration`.
 //! - Messages from one core to another arrive in order if they use the same queue. A message that a core sends to
 //!   itself arrives in the next event loop iteration. A message can overtake one that was sent earlier through the
 //!   other queue. A protocol may handle a message for its own core with a direct function call, but that call can
 //!   overtake messages that are still queued. Use either direct calls or one queue for all messages that must stay in
-//!   order. `mailbox::mail_keeps_its_order_and_its_end`.
+//!   order. `mailbox::messages_and_end_marker_arrive_in_order`.
 //! - Background threads, such as the database thread, send messages to the cores through a [`Poster`]. A background
 //!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
 //!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
@@ -200,7 +200,7 @@
 //!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
 //!   reply is outstanding. `engine/posts::who_waits_for_room_of_a_core_waits_no_longer_than_it_lives`.
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
-//!   `mailbox::mail_leaves_with_the_weight_it_came_with`.
+//!   `mailbox::depth_uses_the_weight_at_sending`.
 //!
 //! # Closing a connection
 //!

@@ -47,7 +47,7 @@ impl RunPiece {
 
 /// A member whose write queue could not take all frames. It remains a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Behind<K> {
+pub struct FullMember<K> {
     pub member: GroupMember<K>,
     /// The index of the first frame that was not queued. No later frame was queued either.
     pub first: usize,
@@ -61,7 +61,7 @@ pub struct Settled<K> {
     /// The number of frames queued, summed over all members.
     pub queued: usize,
     /// The members whose queues were full, in member order.
-    pub behind: Vec<Behind<K>>,
+    pub behind: Vec<FullMember<K>>,
 }
 
 /// A set of connections and their pending frames.
@@ -155,7 +155,7 @@ impl<K: Copy> RunGroup<K> {
                 match out.push_run(member.conn, run, Room::Unreserved, end) {
                     Pushed::Queued => {}
                     Pushed::Full => {
-                        behind.push(Behind { member, first });
+                        behind.push(FullMember { member, first });
                         break;
                     }
                     Pushed::Gone | Pushed::NotOpen | Pushed::Stale => {
@@ -165,7 +165,7 @@ impl<K: Copy> RunGroup<K> {
                 }
             }
         }
-        behind.retain_mut(|Behind { member, first }| {
+        behind.retain_mut(|FullMember { member, first }| {
             while let Some(piece) = pieces.get(*first) {
                 match out.push_run(member.conn, piece.run, piece.room, piece.end) {
                     Pushed::Queued => *first += 1,

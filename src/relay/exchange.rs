@@ -89,7 +89,7 @@ impl Relay {
                     self.dispatch(out, from, mail);
                 }
             }
-            self.inflow.deal(bytes);
+            self.inflow.record_processed(bytes);
         }
     }
 

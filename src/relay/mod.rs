@@ -52,7 +52,7 @@ use crate::protocol::binding::Binding;
 use crate::protocol::body::BodyKind;
 use crate::protocol::by_conn::ByConn;
 use crate::protocol::extra::ExtraEndpoint;
-use crate::protocol::inflow::{Inflow, Pace};
+use crate::protocol::inflow::{Inflow, InflowLimits};
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal;
 use crate::protocol::routes::Path;
@@ -131,7 +131,7 @@ impl Relay {
     /// Creates the relay for `core`.
     #[must_use]
     pub fn new(core: CoreId, shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let pace = Pace { looks_per_turn: shared.budgets.looks, large_bytes: shared.budgets.large_bytes };
+        let pace = InflowLimits { work_per_iteration: shared.budgets.looks, large_bytes: shared.budgets.large_bytes };
         Self {
             core,
             websocket_rules: Arc::new(endpoints::websocket_rules(&shared.limits)),
@@ -174,7 +174,7 @@ impl Relay {
     /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
     fn parse_posts(&mut self, out: &mut dyn Outbox) {
         let PostParseOutcome { refused, empty, largest } = self.ingest.parse(&self.shared, &mut self.parser);
-        self.inflow.deal(largest);
+        self.inflow.record_processed(largest);
         for conn in empty {
             out.respond(conn, ingest::accepted_response(0));
         }
@@ -264,7 +264,7 @@ impl Relay {
     fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
         if !self.inflow.had_large() {
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
-            self.inflow.deal(largest);
+            self.inflow.record_processed(largest);
         }
         self.send_outgoing(out);
     }

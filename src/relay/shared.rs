@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering};
 
 use tracing::warn;
 
+use crate::base::log_throttle::LogThrottle;
 use crate::base::segment_pool::PoolBudget;
-use crate::base::seldom::Seldom;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
@@ -62,7 +62,7 @@ pub struct Counts {
     /// The memory used for hellos, subscriptions and claims, limited by `AEP_SUBSCRIPTION_BYTES`.
     remembered_bytes: AtomicUsize,
     /// Throttles the warning that this limit is reached.
-    refusals: Seldom,
+    refusals: LogThrottle,
     tick: AtomicU64,
     /// The number of sessions minus the reserved evictions. It can be briefly negative if the memory budget evicts a
     /// session whose eviction was already reserved.
@@ -92,7 +92,7 @@ impl Shared {
                 parties: AtomicUsize::new(0),
                 judgements: AtomicUsize::new(0),
                 remembered_bytes: AtomicUsize::new(0),
-                refusals: Seldom::default(),
+                refusals: LogThrottle::default(),
                 tick: AtomicU64::new(1),
                 sessions: AtomicIsize::new(0),
                 oldest: (0..cores).map(|_| AtomicU64::new(NO_SESSION)).collect(),
@@ -131,7 +131,7 @@ impl Shared {
     #[must_use]
     pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
         let refuses = self.remembers_too_much(more);
-        if refuses && let Some(times) = self.counts.refusals.happened(now) {
+        if refuses && let Some(times) = self.counts.refusals.record(now) {
             warn!(
                 times,
                 "AEP_SUBSCRIPTION_BYTES is reached: rejecting new subscriptions and large hello messages; raise \

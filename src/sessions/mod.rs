@@ -36,7 +36,7 @@ use crate::engine::service::extra::{ExtraLane, ExtraMail};
 use crate::engine::service::{Admits, ConnId, CoreId, Ending, Group, Outbox, Post, Response, Undone, Verdict, Work};
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
-use crate::protocol::inflow::{Inflow, Pace};
+use crate::protocol::inflow::{Inflow, InflowLimits};
 use crate::protocol::leased::Leasable;
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
@@ -59,7 +59,7 @@ use shared::SessionsShared;
 use streams::Streams;
 
 /// The work limit per event loop iteration. It counts events that the owner handles and streams that receive text.
-const PACE: Pace = Pace { looks_per_turn: 4096, large_bytes: 1 << 20 };
+const PACE: InflowLimits = InflowLimits { work_per_iteration: 4096, large_bytes: 1 << 20 };
 
 /// Caps `AEP_MAX_BODY`, because an event may have to be stored and SQLite limits a value to 10⁹ bytes.
 const BODY_BYTES_MAX: usize = 512 << 20;

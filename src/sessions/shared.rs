@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::base::seldom::Seldom;
+use crate::base::log_throttle::LogThrottle;
 use crate::limits::Limits;
 use crate::limits::extra::ExtraLimits;
 use crate::ops::metrics::Metrics;
@@ -50,9 +50,9 @@ pub struct SessionsShared {
     pub letters: LetterClaims,
     pub(crate) dedup: DedupLimits,
     /// Limits the warnings about new dead letters.
-    pub(crate) dead_letter_log: Arc<Seldom>,
+    pub(crate) dead_letter_log: Arc<LogThrottle>,
     /// Limits the warnings about events that were forgotten before their deduplication window ended.
-    pub(crate) dedup_log: Arc<Seldom>,
+    pub(crate) dedup_log: Arc<LogThrottle>,
 }
 
 impl SessionsShared {

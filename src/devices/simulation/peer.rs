@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::protocol::simulation::machine::At;
+use crate::protocol::simulation::machine::SimConn;
 use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::rows::DeviceKind;
 use crate::wire::websocket::frame::frame_len;
@@ -27,7 +27,7 @@ pub(super) struct Peer {
 /// A peer's connection.
 #[derive(Debug)]
 pub(super) struct Link {
-    pub(super) at: At,
+    pub(super) at: SimConn,
     pub(super) token: CredentialId,
     /// An incomplete frame.
     rest: Vec<u8>,
@@ -44,7 +44,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(at: At, token: CredentialId) -> Self {
+    pub(super) fn new(at: SimConn, token: CredentialId) -> Self {
         Self {
             at,
             token,

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::timeouts::{DESKTOP, DeviceScenario, OBSERVER, PHONE};
 use crate::engine::service::CoreId;
-use crate::protocol::simulation::machine::At;
+use crate::protocol::simulation::machine::SimConn;
 use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::question::{AccountFault, AccountQuestion};
 use crate::store::accounts::secret::SecretHash;
@@ -18,7 +18,7 @@ fn directory(name: &str) -> Value {
 }
 
 /// Returns the project directories that a device has received.
-fn directories(scenario: &mut DeviceScenario, at: At) -> Vec<String> {
+fn directories(scenario: &mut DeviceScenario, at: SimConn) -> Vec<String> {
     let told = scenario
         .receive(at)
         .into_iter()
@@ -27,7 +27,7 @@ fn directories(scenario: &mut DeviceScenario, at: At) -> Vec<String> {
 }
 
 /// Sends a project directory while the database is stalled.
-fn send_while_database_stalls(scenario: &mut DeviceScenario, at: At, name: &str) {
+fn send_while_database_stalls(scenario: &mut DeviceScenario, at: SimConn, name: &str) {
     scenario.machine.socket(at).unwrap().inbox.push_back(directory(name).to_string().into_bytes());
     (0..8).for_each(|_| scenario.turn());
 }
@@ -198,7 +198,7 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
 }
 
 /// Sends 16 updates of different threads to a phone that does not read, and returns the phone's connection.
-fn flood_stalled_phone(scenario: &mut DeviceScenario) -> At {
+fn flood_stalled_phone(scenario: &mut DeviceScenario) -> SimConn {
     let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     scenario.take_lease(phone);

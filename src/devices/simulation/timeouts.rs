@@ -8,10 +8,10 @@ use uuid::Uuid;
 use super::{Devices, devices};
 use crate::devices::api;
 use crate::limits::{DeviceLimits, Limits};
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::outbox::FANOUT;
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::store::accounts::SteppedAccounts;
 use crate::store::accounts::ids::DeviceId;
 use crate::store::accounts::rows::DeviceKind;
@@ -82,19 +82,19 @@ impl DeviceScenario {
         self.machine.cores[0].out.now.0
     }
 
-    fn connect(&mut self, device: u128, resume_token: Option<&str>) -> (At, Value) {
+    fn connect(&mut self, device: u128, resume_token: Option<&str>) -> (SimConn, Value) {
         self.connect_to(DESKTOP, device, resume_token)
     }
 
     /// Registers a device with a target desktop. Returns its connection and first frame.
-    pub(super) fn connect_to(&mut self, target: u128, device: u128, resume_token: Option<&str>) -> (At, Value) {
+    pub(super) fn connect_to(&mut self, target: u128, device: u128, resume_token: Option<&str>) -> (SimConn, Value) {
         let kind = if device == DESKTOP { "desktop" } else { "mobile" };
         let target = Uuid::from_u128(target);
         let fields = format!(
             "Authorization: Bearer {}\r\nX-Client-Type: {kind}\r\nX-Target-Desktop-Device-ID: {target}\r\n",
             self.secret
         );
-        let at = self.machine.connect(0, Ask::upgrade("/devices/socket").with_fields(&fields));
+        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_fields(&fields));
         let mut register = register(device);
         if let Some(token) = resume_token {
             register["resumeToken"] = json!(token);
@@ -105,9 +105,9 @@ impl DeviceScenario {
     }
 
     /// Opens a phone's WebSocket without registering.
-    fn open_phone(&mut self) -> At {
+    fn open_phone(&mut self) -> SimConn {
         let fields = format!("Authorization: Bearer {}\r\nX-Client-Type: mobile\r\n", self.secret);
-        let at = self.machine.connect(0, Ask::upgrade("/devices/socket").with_fields(&fields));
+        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_fields(&fields));
         self.settle();
         at
     }
@@ -115,21 +115,21 @@ impl DeviceScenario {
     /// Deletes a device over HTTP.
     pub(super) fn delete_device(&mut self, device: u128) {
         let line = format!("DELETE /api/devices/{}", Uuid::from_u128(device));
-        let at = self.machine.connect(0, Ask::new(&line, &format!("Authorization: Bearer {}\r\n", self.secret)));
+        let at = self.machine.connect(0, SimRequest::new(&line, &format!("Authorization: Bearer {}\r\n", self.secret)));
         self.settle();
         assert_eq!(self.machine.socket(at).unwrap().answers[0].status, 204);
     }
 
-    fn is_closing(&mut self, at: At) -> bool {
+    fn is_closing(&mut self, at: SimConn) -> bool {
         self.machine.socket(at).unwrap().is_closing()
     }
 
-    pub(super) fn send(&mut self, at: At, frame: &Value) {
+    pub(super) fn send(&mut self, at: SimConn, frame: &Value) {
         self.machine.socket(at).unwrap().inbox.push_back(frame.to_string().into_bytes());
         self.settle();
     }
 
-    pub(super) fn receive(&mut self, at: At) -> Vec<Value> {
+    pub(super) fn receive(&mut self, at: SimConn) -> Vec<Value> {
         let mut received = std::mem::take(&mut self.machine.socket(at).unwrap().received);
         let mut frames = Vec::new();
         while let Some(len) = frame_len(&received) {
@@ -143,24 +143,24 @@ impl DeviceScenario {
     }
 
     /// Counts the frames received, of any size.
-    pub(super) fn count_frames(&mut self, at: At) -> usize {
+    pub(super) fn count_frames(&mut self, at: SimConn) -> usize {
         let received = std::mem::take(&mut self.machine.socket(at).unwrap().received);
         let mut rest = &received[..];
         std::iter::from_fn(|| frame_len(rest).map(|len| rest = &rest[len..])).count()
     }
 
     /// Returns the desktop statuses received.
-    fn statuses(&mut self, at: At) -> Vec<String> {
+    fn statuses(&mut self, at: SimConn) -> Vec<String> {
         let frames = self.receive(at).into_iter().filter(|frame| frame["eventType"] == "device-status");
         frames.map(|frame| frame["payload"]["status"].as_str().unwrap().to_owned()).collect()
     }
 
-    pub(super) fn take_lease(&mut self, phone: At) {
+    pub(super) fn take_lease(&mut self, phone: SimConn) {
         let payload = json!({"appSessionId": "s", "active": true});
         self.send(phone, &json!({"type": "event", "eventType": "chat:timeline-interest", "payload": payload}));
     }
 
-    pub(super) fn update(&mut self, desktop: At, authorization: &Value, revision: u64) {
+    pub(super) fn update(&mut self, desktop: SimConn, authorization: &Value, revision: u64) {
         let payload = json!({"appSessionId": "s", "threadId": null, "authorizationGeneration": authorization,
                              "settlementEpoch": 0, "revision": revision, "snapshot": revision});
         self.send(desktop, &json!({"type": "event", "eventType": "chat:timeline-updated", "payload": payload}));

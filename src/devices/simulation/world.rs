@@ -10,10 +10,10 @@ use super::{Devices, devices};
 use crate::devices::api;
 use crate::limits::{DeviceLimits, Limits};
 use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::outbox::FANOUT;
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::store::accounts::SteppedAccounts;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::question::{AccountFault, AccountsTold};
@@ -33,7 +33,7 @@ pub(super) struct World {
     tokens: Vec<(UserId, CredentialId, String)>,
     peers: Vec<Peer>,
     /// Unanswered HTTP requests.
-    requests: Vec<At>,
+    requests: Vec<SimConn>,
     /// A counter for call ids and revisions.
     serial: u64,
 }
@@ -133,11 +133,11 @@ impl World {
         let bearer = format!("Authorization: Bearer {}\r\n", self.tokens[*account].2);
         let with_body = |line: &str, body: Value| {
             let fields = format!("{bearer}Content-Type: application/json\r\n");
-            Ask::with_body(line, &fields, [body.to_string().into_bytes()])
+            SimRequest::with_body(line, &fields, [body.to_string().into_bytes()])
         };
         let ask = match self.random.below(5) {
-            0 => Ask::new(&format!("DELETE /api/devices/{id}"), &bearer),
-            1 => Ask::new("GET /api/devices", &bearer),
+            0 => SimRequest::new(&format!("DELETE /api/devices/{id}"), &bearer),
+            1 => SimRequest::new("GET /api/devices", &bearer),
             2 => with_body(&format!("PATCH /api/devices/{id}"), json!({"relayEnabled": self.random.chance(1, 2)})),
             _ => with_body("POST /api/devices", json!({"id": id.to_string(), "type": kind.word(), "name": "again"})),
         };
@@ -154,7 +154,7 @@ impl World {
         self.tokens[account] = (user, token, secret);
     }
 
-    fn each_link(&mut self, peer: usize, mut act: impl FnMut(&mut Machine<Devices>, At)) {
+    fn each_link(&mut self, peer: usize, mut act: impl FnMut(&mut Machine<Devices>, SimConn)) {
         for link in &self.peers[peer].links {
             act(&mut self.machine, link.at);
         }
@@ -173,7 +173,7 @@ impl World {
             device.kind.word(),
         );
         let core = self.random.index(self.machine.cores.len());
-        let at = self.machine.connect(core, Ask::upgrade("/devices/socket").with_fields(&fields));
+        let at = self.machine.connect(core, SimRequest::upgrade("/devices/socket").with_fields(&fields));
         let mut register =
             json!({"type": "register", "deviceId": device.id.to_string(), "relayProtocolVersion": "1.0"});
         if let Some(token) = device.resume_token.as_ref().filter(|_| self.random.chance(2, 3)) {

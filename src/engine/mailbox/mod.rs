@@ -415,7 +415,7 @@ mod tests {
     const ONE: CoreId = CoreId(1);
 
     #[test]
-    fn mail_keeps_its_order_and_its_end() {
+    fn messages_and_end_marker_arrive_in_order() {
         let (_polls, mut cores) = pair::<Note>();
         cores[0].send_ingest(ONE, Note(1));
         cores[0].send_ingest(ONE, Note(2));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn the_depth_counts_what_has_not_been_dealt_with() {
+    fn lane_depth_counts_unprocessed_messages() {
         let (_polls, mut cores) = pair();
         cores[0].send_ingest(ONE, Note(100));
         assert_eq!((cores[0].ingest_bytes(CoreId(0), Group(0)), cores[0].ingest_bytes(ONE, Group(0))), (0, 100));
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_taken_than_was_there() {
+    fn later_batches_wait_for_the_next_iteration() {
         let (_polls, mut cores) = pair();
         for batch in [[1, 2], [3, 4]] {
             batch.into_iter().for_each(|weight| cores[0].send_fanout(ONE, Note(weight)));
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn mail_leaves_with_the_weight_it_came_with() {
+    fn depth_uses_the_weight_at_sending() {
         let (_polls, mut cores) = pair();
         cores[0].send_ingest(ONE, Growing(Cell::new(100)));
         cores[0].send_fanout(ONE, Growing(Cell::new(100)));

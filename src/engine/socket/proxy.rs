@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use ppp::{PartialResult, v1, v2};
 
-use crate::base::seldom::Seldom;
+use crate::base::log_throttle::LogThrottle;
 use crate::base::time::Now;
 use crate::ops::proxies::TrustedProxies;
 
@@ -22,7 +22,7 @@ const V1_BYTES_MAX: usize = 107;
 pub(in crate::engine) struct ProxyPolicy {
     /// Set before the cores start if the protocol is on.
     pub(in crate::engine) trusted: OnceLock<TrustedProxies>,
-    warnings: Seldom,
+    warnings: LogThrottle,
 }
 
 impl ProxyPolicy {
@@ -47,7 +47,7 @@ impl ProxyPolicy {
 
     /// Logs why a header was refused, at most once a minute.
     pub(in crate::engine) fn warn(&self, cause: &str, peer: Option<SocketAddr>, now: Now) {
-        if let Some(times) = self.warnings.happened(now) {
+        if let Some(times) = self.warnings.record(now) {
             let peer = peer.map(tracing::field::display);
             tracing::warn!(peer, times, "refused a connection with a PROXY protocol header: {cause}");
         }

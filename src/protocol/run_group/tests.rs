@@ -217,7 +217,7 @@ fn full_members_are_reported_and_others_get_every_frame() {
     let behind = [(7, 'b', 1), (9, 'd', 0)];
     assert_eq!(
         settled.behind,
-        behind.map(|(slot, key, first)| Behind { member: GroupMember { conn: conn(slot), key }, first })
+        behind.map(|(slot, key, first)| FullMember { member: GroupMember { conn: conn(slot), key }, first })
     );
     assert_eq!(settled.queued, 7);
     assert_eq!(out.take(7), pushes([("aaa", 3)]), "nothing behind what has no room, though it had");
@@ -240,7 +240,7 @@ fn frame_uses_the_queue_reserve_only_if_allowed() {
     let settled = group.settle(&mut out);
     assert_eq!(out.take(7), pushes([("aaa", 3), ("bbb", 6)]), "the second goes into the reserve");
     assert_eq!(out.take(8), pushes([]), "the first does not");
-    assert_eq!(settled.behind, [Behind { member: GroupMember { conn: conn(8), key: 'b' }, first: 0 }]);
+    assert_eq!(settled.behind, [FullMember { member: GroupMember { conn: conn(8), key: 'b' }, first: 0 }]);
     assert_eq!(settled.queued, 2);
 }
 

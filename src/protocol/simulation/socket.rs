@@ -11,13 +11,13 @@ use crate::wire::websocket::frame::frame_len;
 
 /// A client's request. The body arrives in fragments, the first together with the headers.
 #[derive(Debug, Clone)]
-pub(crate) struct Ask {
+pub(crate) struct SimRequest {
     pub(super) head: String,
     pub(super) body: VecDeque<Vec<u8>>,
     pub(super) principal: Option<Arc<Principal>>,
 }
 
-impl Ask {
+impl SimRequest {
     /// Creates a request without a body. `line` is the method and target, and each header in `fields` ends in CRLF.
     pub(crate) fn new(line: &str, fields: &str) -> Self {
         Self { head: format!("{line} HTTP/1.1\r\nHost: x\r\n{fields}\r\n"), body: VecDeque::new(), principal: None }
@@ -102,7 +102,7 @@ pub(crate) struct Socket {
     /// Bytes delivered to the peer that the test has not consumed.
     pub(crate) received: Vec<u8>,
     /// Requests that the core has not read.
-    pub(crate) requests: VecDeque<Ask>,
+    pub(crate) requests: VecDeque<SimRequest>,
     /// WebSocket messages that the core has not read.
     pub(crate) inbox: VecDeque<Vec<u8>>,
     /// Responses delivered to the peer that the test has not consumed.

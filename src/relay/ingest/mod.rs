@@ -267,7 +267,7 @@ impl Ingest {
         if owed == 0 {
             return;
         }
-        let joined = self.barrier.join_last(|last| {
+        let joined = self.barrier.merge_into_last(|last| {
             if last.answer.is_some() {
                 return false;
             }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use crate::base::time::Now;
 use crate::engine::service::{ConnId, CoreId};
-use crate::protocol::gather::{Gathering, Gatherings, NextAsk};
+use crate::protocol::gather::{GatherStep, Gathering, Gatherings};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
 
@@ -58,11 +58,11 @@ impl ConnectionLists {
     /// Adds one core's part of a list. Returns the response once the list is complete.
     pub fn on_part(&mut self, sent: &mut RelayMailQueue, part: Part, now: Now) -> Option<DeferredReply> {
         match self.gatherings.take(part, self.shared.owners.cores())? {
-            NextAsk::Ask(ask) => {
+            GatherStep::Ask(ask) => {
                 self.ask_all(sent, ask);
                 None
             }
-            NextAsk::Answer(conn, listed) => Some(listed.into_answer(conn, &self.shared, now)),
+            GatherStep::Answer(conn, listed) => Some(listed.into_answer(conn, &self.shared, now)),
         }
     }
 
@@ -193,7 +193,7 @@ impl Gathering for MergedList {
         }
     }
 
-    fn ask_again(&mut self) -> Option<Ask> {
+    fn next_query(&mut self) -> Option<Ask> {
         let share = self.sizes.take()?.share(self.bytes_max);
         Some(self.restricted(Ask::Entries { list: self.request.list(), share }))
     }
@@ -212,11 +212,11 @@ mod tests {
             of_core.iter().for_each(|bytes| sizes.add(*bytes));
             list.take(Part::Sizes(Box::new(sizes)));
         }
-        assert_eq!(list.ask_again(), Some(Ask::Entries { list: List::Roster, share }));
+        assert_eq!(list.next_query(), Some(Ask::Entries { list: List::Roster, share }));
         for part in parts {
             list.take(Part::Entries { entries: (*part).into(), truncated: false });
         }
-        assert_eq!(list.ask_again(), None, "this is all");
+        assert_eq!(list.next_query(), None, "this is all");
         (String::from_utf8(list.entries).unwrap(), list.truncated)
     }
 
@@ -241,7 +241,7 @@ mod tests {
     fn a_truncated_part_marks_the_list_as_truncated() {
         let mut list = MergedList::new(ListRequest::Connections, 100);
         assert_eq!(list.begin(), Ask::Sizes(List::Connections));
-        assert!(list.ask_again().is_some());
+        assert!(list.next_query().is_some());
         list.take(Part::Entries { entries: b"{1}".to_vec(), truncated: true });
         list.take(Part::Entries { entries: b"{2}".to_vec(), truncated: false });
         assert!(list.truncated);

@@ -95,7 +95,7 @@ impl Relay {
         }
         let Some(DeferredMessage { conn, text, parse, principal }) = self.deferred.pop_front() else { return };
         self.parties.take_awaiting(conn);
-        self.inflow.deal(text.len());
+        self.inflow.record_processed(text.len());
         if self.handle_text(out, conn, &text, Some(parse), principal.as_deref()) == Flow::Continue {
             out.outbox().resume(conn);
         }

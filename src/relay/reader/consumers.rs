@@ -23,7 +23,7 @@ use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::owners::CoreMask;
 use crate::protocol::principal::TokenLapse;
-use crate::protocol::run_group::{Behind, RunPiece};
+use crate::protocol::run_group::{FullMember, RunPiece};
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::cursor::LiveCursor;
@@ -306,7 +306,7 @@ impl Consumers {
         &mut self,
         out: &mut dyn Outbox,
         id: ClassId,
-        behind: &Behind<SubRef>,
+        behind: &FullMember<SubRef>,
         pieces: &[RunPiece],
         ends_with_cursor: bool,
     ) {

@@ -88,7 +88,7 @@ impl LiveDelivery {
             }
         }
         self.candidates = candidates;
-        if !slice.is_through(events) {
+        if !slice.is_complete(events) {
             return FanoutProgress::Partial;
         }
         consumers.cursor_mut().advance(fanout.owner, fanout.arrival);

@@ -1,6 +1,6 @@
 //! Simulated clients: their subscriptions and the decoded messages that they received.
 
-use crate::protocol::simulation::machine::At;
+use crate::protocol::simulation::machine::SimConn;
 use crate::wire::websocket::frame::frame_len;
 
 /// A filter, with the model's independent implementation of matching.
@@ -88,7 +88,7 @@ pub(super) enum Item {
 
 #[derive(Debug)]
 pub(super) struct Client {
-    pub(super) at: At,
+    pub(super) at: SimConn,
     pub(super) socket: bool,
     pub(super) alive: bool,
     pub(super) subs: Vec<Sub>,
@@ -98,7 +98,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(at: At, socket: bool) -> Self {
+    pub(super) fn new(at: SimConn, socket: bool) -> Self {
         Self { at, socket, alive: true, subs: Vec::new(), log: Vec::new(), rest: Vec::new(), next_sub: 0 }
     }
 

@@ -11,9 +11,9 @@ use crate::engine::service::Admits;
 use crate::limits::Limits;
 use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::Relay;
 use crate::relay::owner::{Owner, snapshot};
 use crate::wire::http1::chunk::chunk_len;
@@ -42,7 +42,7 @@ struct Watcher {
     filter: usize,
     is_socket: bool,
     cursor: String,
-    at: Option<At>,
+    at: Option<SimConn>,
     unparsed: Vec<u8>,
     is_live: bool,
     /// Matching events from this index on must be delivered. `None` until the first stream has opened.
@@ -150,7 +150,7 @@ struct CursorWorld {
     machine: Machine<Relay>,
     published: Vec<Published>,
     /// The unanswered POST of each session. One at a time keeps a session's events in order.
-    posts: BTreeMap<usize, At>,
+    posts: BTreeMap<usize, SimConn>,
     watchers: Vec<Watcher>,
     is_roomy: bool,
     is_cramped: bool,
@@ -223,14 +223,14 @@ impl CursorWorld {
         }
         watcher.is_owed_all = cursor == "start" && self.is_roomy && self.crashes == 0;
         let at = if watcher.is_socket {
-            let at = self.machine.connect(core, Ask::upgrade("/socket"));
+            let at = self.machine.connect(core, SimRequest::upgrade("/socket"));
             let subscribe = format!(r#"{{"type":"subscribe","id":"c","filter":{filter},"cursor":"{cursor}"}}"#);
             let hello = r#"{"type":"hello","versions":["0.1"]}"#;
             self.machine.socket(at).unwrap().inbox.extend([hello.into(), subscribe.into()]);
             at
         } else {
             let line = format!("GET /stream?cursor=now&filter={}", query(filter));
-            self.machine.connect(core, Ask::new(&line, &format!("Last-Event-ID: {cursor}\r\n")))
+            self.machine.connect(core, SimRequest::new(&line, &format!("Last-Event-ID: {cursor}\r\n")))
         };
         self.machine.socket(at).unwrap().window = self.random.pick(&[300, 1500, usize::MAX]);
         watcher.at = Some(at);

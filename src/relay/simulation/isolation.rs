@@ -6,9 +6,9 @@ use super::{publish, query, relays};
 use crate::limits::Limits;
 use crate::protocol::Protocol;
 use crate::protocol::principal::{Principal, TenantGrant, TokenLapse};
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::Relay;
 use crate::relay::event::Parser;
 use crate::relay::filter::grants::{ActivityGrants, GrantList};
@@ -46,7 +46,7 @@ fn event(author: &str, name: &str, seq: usize) -> String {
     )
 }
 
-fn send(machine: &mut Machine<Relay>, at: At, text: String) {
+fn send(machine: &mut Machine<Relay>, at: SimConn, text: String) {
     machine.socket(at).unwrap().inbox.push_back(text.into());
 }
 
@@ -65,14 +65,16 @@ fn run(seed: u64) -> Vec<(&'static str, String)> {
         let target = if random.chance(1, 3) { random.pick(&NAMES) } else { name };
         let filter = random.pick(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
         let socket = *sockets[own].get_or_insert_with(|| {
-            let at = machine.connect(core, Ask::upgrade("/socket").by(&by));
+            let at = machine.connect(core, SimRequest::upgrade("/socket").by(&by));
             send(&mut machine, at, format!(r#"{{"type":"hello","versions":["0.1"],"identity":{{"agent":"{name}"}},"capabilities":{{"control":{{"accepts":["control.cancel"]}}}}}}"#));
             clients.push((name, at));
             at
         });
         let from = random.pick(&["[]", "\"all\"", &positions]);
-        let stream =
-            Ask::new(&format!("GET /stream?filter={}&from={}", query(&filter), query(from.trim_matches('"'))), "");
+        let stream = SimRequest::new(
+            &format!("GET /stream?filter={}&from={}", query(&filter), query(from.trim_matches('"'))),
+            "",
+        );
         match random.below(24) {
             0..=2 => clients.push((name, machine.connect(core, publish(event(name, target, step).into()).by(&by)))),
             3..=6 => send(&mut machine, socket, event(name, target, step)),
@@ -101,7 +103,7 @@ fn run(seed: u64) -> Vec<(&'static str, String)> {
 fn finish(
     mut machine: Machine<Relay>,
     mut random: Random,
-    clients: Vec<(&'static str, At)>,
+    clients: Vec<(&'static str, SimConn)>,
 ) -> Vec<(&'static str, String)> {
     machine.rest(&mut random);
     machine.check_invariants();
@@ -142,7 +144,7 @@ fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
     let mut random = Random(0);
     let mut machine = relays(1, &Limits::default(), &mut random);
     for index in 0..200 {
-        machine.connect(0, Ask::new("GET /stream", "").by(&principal(&format!("n{}-", index % 50), FILTERS[2])));
+        machine.connect(0, SimRequest::new("GET /stream", "").by(&principal(&format!("n{}-", index % 50), FILTERS[2])));
     }
     machine.rest(&mut random);
     let (relay, text, mut found) = (&machine.cores[0].protocol, event("x", "n7-", 0), Vec::new());
@@ -162,7 +164,8 @@ fn a_deferred_gap_notice_counts_against_the_memory_limit() {
             relays(1, &Limits { buffer_events_max: 1, remembered_bytes_max, ..Limits::default() }, &mut random);
         machine.connect(0, publish([2, 4].map(|seq| event("x", &other, seq)).join("\n").into()));
         machine.rest(&mut random);
-        let at = machine.connect(0, Ask::new(&format!("GET /stream?from={from}"), "").by(&principal("n", FILTERS[1])));
+        let at = machine
+            .connect(0, SimRequest::new(&format!("GET /stream?from={from}"), "").by(&principal("n", FILTERS[1])));
         machine.rest(&mut random);
         let socket = machine.socket(at).unwrap();
         (socket.answers.iter().any(|answer| answer.status == 503), socket.is_closing())

@@ -25,7 +25,7 @@ use crate::ops::metrics::Metrics;
 use crate::protocol::owners::Owners;
 use crate::protocol::simulation::machine::Machine;
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 
 const SEEDS: u64 = 300;
 const STEPS: usize = 400;
@@ -49,8 +49,8 @@ fn query(text: &str) -> String {
     })
 }
 
-fn publish(lines: Vec<u8>) -> Ask {
-    Ask::with_body("POST /events", "Content-Type: application/x-ndjson\r\n", [lines])
+fn publish(lines: Vec<u8>) -> SimRequest {
+    SimRequest::with_body("POST /events", "Content-Type: application/x-ndjson\r\n", [lines])
 }
 
 /// Runs one seed, and returns a hash of all traffic.
@@ -148,7 +148,7 @@ fn a_connection_start_time_follows_the_wall_clock() {
     let mut machine = relays(1, &Limits::default(), &mut Random(0));
     for (seconds, since) in [(784_111_777, "1994-11-06T08:49:37Z"), (951_782_400, "2000-02-29T00:00:00Z")] {
         machine.cores[0].out.time_of_day = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let at = machine.connect(0, Ask::upgrade("/socket"));
+        let at = machine.connect(0, SimRequest::upgrade("/socket"));
         let connected = machine.cores[0].protocol.parties.get(at.conn).unwrap().since;
         assert_eq!(humantime::format_rfc3339_seconds(connected).to_string(), since);
     }
@@ -162,7 +162,7 @@ fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
         let mut random = Random(seed);
         let limits = Limits { claims_per_connection_max: 1, ..Limits::default() };
         let mut machine = relays(cores, &limits, &mut random);
-        let [emitter, sender] = [0, cores - 1].map(|core| machine.connect(core, Ask::upgrade("/socket")));
+        let [emitter, sender] = [0, cores - 1].map(|core| machine.connect(core, SimRequest::upgrade("/socket")));
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},"capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
         let event = |id: &str, kind: &str, session: &str, seq: &str| {
             format!(

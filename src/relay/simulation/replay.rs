@@ -2,15 +2,15 @@
 
 use super::{publish, relays};
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::Relay;
 
 /// Enough for several pages.
 const EVENTS: usize = 200;
 
-fn send(machine: &mut Machine<Relay>, at: At, text: &str) {
+fn send(machine: &mut Machine<Relay>, at: SimConn, text: &str) {
     machine.socket(at).unwrap().inbox.push_back(text.into());
 }
 
@@ -29,7 +29,7 @@ fn other_requests_do_not_advance_a_blocked_replay() {
         let mut random = Random(seed);
         let mut machine = relays(cores, &Limits::default(), &mut random);
         publish_events(&mut machine, cores - 1);
-        let at = machine.connect(0, Ask::upgrade("/socket"));
+        let at = machine.connect(0, SimRequest::upgrade("/socket"));
         send(&mut machine, at, r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"b"}}"#);
         machine.rest(&mut random);
 

@@ -3,9 +3,9 @@
 use super::{publish, relays};
 use crate::limits::Limits;
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::Relay;
 use crate::relay::shared::budgets::Budgets;
 
@@ -22,12 +22,12 @@ fn event(number: usize) -> String {
     )
 }
 
-fn send(machine: &mut Machine<Relay>, at: At, texts: impl IntoIterator<Item = String>) {
+fn send(machine: &mut Machine<Relay>, at: SimConn, texts: impl IntoIterator<Item = String>) {
     machine.socket(at).unwrap().inbox.extend(texts.into_iter().map(String::into_bytes));
 }
 
 /// Returns the text received since the last call.
-fn received(machine: &mut Machine<Relay>, at: At) -> String {
+fn received(machine: &mut Machine<Relay>, at: SimConn) -> String {
     String::from_utf8_lossy(&std::mem::take(&mut machine.socket(at).unwrap().received)).into_owned()
 }
 
@@ -51,7 +51,7 @@ fn a_client_with_many_subscriptions_does_not_block_others() {
     for (seed, cores) in (0..30).zip([1, 2, 4].into_iter().cycle()) {
         let mut random = Random(seed);
         let mut machine = relays(cores, &Limits::default(), &mut random);
-        let [many, one, bystander] = [(); 3].map(|()| machine.connect(0, Ask::upgrade("/socket")));
+        let [many, one, bystander] = [(); 3].map(|()| machine.connect(0, SimRequest::upgrade("/socket")));
         for at in [many, one, bystander] {
             send(&mut machine, at, [HELLO.into()]);
         }

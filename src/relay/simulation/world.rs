@@ -8,7 +8,7 @@ use super::client::{Client, ModelFilter, PublishedEvent, Start};
 use super::relays;
 use crate::engine::service::Admits;
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
 use crate::relay::{Relay, Shared};
 
@@ -27,7 +27,7 @@ pub(super) struct Session {
 }
 
 struct Post {
-    at: At,
+    at: SimConn,
     events: Vec<usize>,
 }
 

@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
-use crate::protocol::gather::{Gathering, Gatherings, NextAsk};
+use crate::protocol::gather::{GatherStep, Gathering, Gatherings};
 use crate::store::{DeadLetterRow, Edit, Found, Question, SessionLetters, StoreHandle, StoreQuery};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::ObjectWriter;
@@ -78,7 +78,7 @@ impl Gathering for Gathered {
         }
     }
 
-    fn ask_again(&mut self) -> Option<AdminAsk> {
+    fn next_query(&mut self) -> Option<AdminAsk> {
         None
     }
 }
@@ -312,26 +312,26 @@ impl Admin {
 
     fn handle_part(&mut self, sent: &mut Outbound, part: AdminPart) -> Option<(ConnId, Response)> {
         match self.gatherings.take(part, self.cores)? {
-            NextAsk::Ask(ask) => {
+            GatherStep::Ask(ask) => {
                 self.send(sent, &ask);
                 None
             }
-            NextAsk::Answer(conn, Gathered::Unsubscribe(_, _, found)) => Some(match found {
+            GatherStep::Answer(conn, Gathered::Unsubscribe(_, _, found)) => Some(match found {
                 Some(true) => (conn, no_content()),
                 Some(false) => (conn, error::refusal(404, "no such subscription")),
                 None => (conn, error::refusal(503, "the relay cannot write to its database; retry later")),
             }),
-            NextAsk::Answer(conn, Gathered::Stats(ask, parts, dead_letters)) => {
+            GatherStep::Answer(conn, Gathered::Stats(ask, parts, dead_letters)) => {
                 let mut body = ObjectWriter::default();
                 body.number("pending", lists::merge(&ask, parts).total);
                 body.number("deadLettered", dead_letters);
                 Some((conn, json_response(200, Vec::new(), body.finish())))
             }
-            NextAsk::Answer(conn, Gathered::List(ask, parts)) => Some((conn, lists::merge(&ask, parts).response())),
-            NextAsk::Answer(conn, Gathered::Redrive { taken: 0, is_refused: true, .. }) => {
+            GatherStep::Answer(conn, Gathered::List(ask, parts)) => Some((conn, lists::merge(&ask, parts).response())),
+            GatherStep::Answer(conn, Gathered::Redrive { taken: 0, is_refused: true, .. }) => {
                 Some((conn, error::refusal(503, "the relay cannot write to its database; retry later")))
             }
-            NextAsk::Answer(conn, Gathered::Redrive { taken: 0, is_afresh, .. }) => {
+            GatherStep::Answer(conn, Gathered::Redrive { taken: 0, is_afresh, .. }) => {
                 let why = if is_afresh {
                     "no tracked subscription matches the dead letter's event; create one, then redrive (resend) \
                      the event"
@@ -341,7 +341,7 @@ impl Admin {
                 };
                 Some((conn, error::refusal(409, why)))
             }
-            NextAsk::Answer(conn, Gathered::Redrive { letter, claim, taken, .. }) => {
+            GatherStep::Answer(conn, Gathered::Redrive { letter, claim, taken, .. }) => {
                 self.delete_letter(letter.id.clone(), claim);
                 let mut body = ObjectWriter::default();
                 body.string("id", &letter.id);

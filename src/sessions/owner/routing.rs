@@ -229,7 +229,7 @@ pub fn dead_letter(
         original: posted,
     };
     let payload = notice.payload_at(Some(key.sequence).filter(|sequence| *sequence > 0));
-    if let Some(count) = desk.shared.dead_letter_log.happened(at.now) {
+    if let Some(count) = desk.shared.dead_letter_log.record(at.now) {
         let (name, event, attempts) = (&session.name, pending.event_id(), pending.attempts());
         let error = std::str::from_utf8(fault).ok().and_then(|error| value_at(error, 0)?.member("message")?.string());
         warn!(

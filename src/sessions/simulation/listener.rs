@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::protocol::simulation::machine::At;
+use crate::protocol::simulation::machine::SimConn;
 use crate::wire::http1::chunk::chunk_len;
 
 /// A parsed cursor.
@@ -34,7 +34,7 @@ pub(super) enum Mark {
 
 #[derive(Debug)]
 pub(super) struct Listener {
-    pub(super) at: At,
+    pub(super) at: SimConn,
     pub(super) session: usize,
     pub(super) last_id: Option<String>,
     pub(super) marks: Vec<Mark>,
@@ -45,7 +45,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    pub(super) fn new(at: At, session: usize, last_id: Option<String>) -> Self {
+    pub(super) fn new(at: SimConn, session: usize, last_id: Option<String>) -> Self {
         let marks = last_id.iter().cloned().map(Mark::Seen).collect();
         Self { at, session, last_id, marks, tasks: VecDeque::new(), rest: Vec::new(), text: String::new() }
     }

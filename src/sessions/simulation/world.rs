@@ -18,9 +18,9 @@ use super::listener::{Listener, Place};
 use super::model::{Reply, Sent, SimulatedSession, Subscription};
 use crate::engine::service::Admits;
 use crate::limits::Limits;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::Sessions;
 use crate::sessions::mail::SessionMail;
 use crate::store::{Recovered, SteppedStore};
@@ -30,7 +30,7 @@ pub(super) const WALL_MS: u64 = 1_800_000_000_000;
 
 /// A POST that has not been answered.
 struct Post {
-    at: At,
+    at: SimConn,
     /// Its events, by their index in `sent`.
     events: Vec<usize>,
 }
@@ -173,7 +173,7 @@ impl World {
         }
     }
 
-    fn connect(&mut self, ask: Ask) -> At {
+    fn connect(&mut self, ask: SimRequest) -> SimConn {
         let core = self.random.index(self.machine.cores.len());
         self.wake(core);
         self.machine.connect(core, ask)

@@ -6,12 +6,12 @@ use super::{Chat, ChatMail, ChatMessage};
 use crate::engine::service::{Admits, ConnId, CoreId};
 use crate::limits::Limits;
 use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::outbox::{FANOUT, INGEST};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::rules::OrderChecker;
 use crate::protocol::simulation::run_seeds;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::wire::websocket::frame::frame_len;
 
 const SEEDS: u64 = 300;
@@ -20,7 +20,7 @@ const STEPS: usize = 250;
 const ARCHIVE_REPLY_BYTES: usize = 900;
 
 struct Peer {
-    at: At,
+    at: SimConn,
     name: usize,
     sent: u64,
     /// The bytes of an incomplete frame.
@@ -61,7 +61,7 @@ impl World {
     }
 
     fn connect(&mut self, core: usize) {
-        let at = self.machine.connect(core, Ask::upgrade("/chat"));
+        let at = self.machine.connect(core, SimRequest::upgrade("/chat"));
         self.peers.push(Peer {
             at,
             name: self.names,

@@ -4,15 +4,15 @@ use std::hash::Hash;
 
 use crate::engine::service::{Ending, Flow, HttpFault, Message, Outbox, Payload, Verdict};
 use crate::protocol::routes::{self, Match, Route};
-use crate::protocol::simulation::machine::{At, Machine};
-use crate::protocol::simulation::socket::{Ask, Exchange, Kind};
+use crate::protocol::simulation::machine::{Machine, SimConn};
+use crate::protocol::simulation::socket::{Exchange, Kind, SimRequest};
 use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
 impl<P: Protocol> Machine<P> {
     /// Delivers a connection's next input. Returns whether there was any to deliver.
-    pub(in crate::protocol::simulation) fn take_input(&mut self, at: At) -> bool {
+    pub(in crate::protocol::simulation) fn take_input(&mut self, at: SimConn) -> bool {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get(&at.conn) else { return false };
         let is_blocked = core.blocks_input_of(at.conn, socket);
@@ -30,7 +30,7 @@ impl<P: Protocol> Machine<P> {
         true
     }
 
-    fn read_message(&mut self, at: At) {
+    fn read_message(&mut self, at: SimConn) {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
         let Some(text) = socket.inbox.pop_front() else { return };
@@ -43,10 +43,10 @@ impl<P: Protocol> Machine<P> {
         }
     }
 
-    fn read_request(&mut self, at: At) {
+    fn read_request(&mut self, at: SimConn) {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get_mut(&at.conn) else { return };
-        let Some(Ask { head, mut body, principal }) = socket.requests.pop_front() else { return };
+        let Some(SimRequest { head, mut body, principal }) = socket.requests.pop_front() else { return };
         socket.exchange = Exchange::Answer;
         (at.conn, &head).hash(&mut core.out.trace);
         let head = RequestHead::decode_whole(head.as_bytes()).expect("a well-formed head");
@@ -85,7 +85,7 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Refuses a body that has grown too large, or delivers it if it is complete.
-    fn read_body(&mut self, at: At) {
+    fn read_body(&mut self, at: SimConn) {
         let core = &mut self.cores[at.core];
         let exchange = core.exchange_of(at.conn);
         let Exchange::Body { tag, bytes_max, bytes, to_come } = exchange else { return };

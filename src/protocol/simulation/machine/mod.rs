@@ -19,11 +19,11 @@ use crate::engine::service::{Admits, ConnId, CoreId, Ending, Work};
 use crate::limits::Limits;
 use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 
 /// A connection and its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct At {
+pub(crate) struct SimConn {
     pub(crate) core: usize,
     pub(crate) conn: ConnId,
 }
@@ -106,7 +106,7 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Opens a connection, and delivers its first request at once.
-    pub(crate) fn connect(&mut self, core: usize, ask: Ask) -> At {
+    pub(crate) fn connect(&mut self, core: usize, ask: SimRequest) -> SimConn {
         let node = &mut self.cores[core];
         let slot = node.free.pop().unwrap_or_else(|| {
             node.generations.push(0);
@@ -117,17 +117,17 @@ impl<P: Protocol> Machine<P> {
         socket.requests.push_back(ask);
         node.out.sockets.insert(conn, socket);
         node.work = Work::Left;
-        let at = At { core, conn };
+        let at = SimConn { core, conn };
         self.take_input(at);
         at
     }
 
-    pub(crate) fn socket(&mut self, at: At) -> Option<&mut Socket> {
+    pub(crate) fn socket(&mut self, at: SimConn) -> Option<&mut Socket> {
         self.cores[at.core].out.sockets.get_mut(&at.conn)
     }
 
     /// Closes a connection, as the peer unless it was already closing. Returns the bytes that the peer had received.
-    pub(crate) fn disconnect(&mut self, at: At) -> Vec<u8> {
+    pub(crate) fn disconnect(&mut self, at: SimConn) -> Vec<u8> {
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return Vec::new() };
         socket.end(Ending::Peer);
@@ -143,7 +143,7 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Starts closing a connection from the peer's side.
-    pub(crate) fn hang_up(&mut self, at: At) {
+    pub(crate) fn hang_up(&mut self, at: SimConn) {
         if let Some(socket) = self.socket(at) {
             socket.end(Ending::Peer);
             self.cores[at.core].work = Work::Left;
@@ -151,7 +151,7 @@ impl<P: Protocol> Machine<P> {
     }
 
     /// Reports that all write queues together exceed their limit, and that this connection's is the largest.
-    pub(crate) fn overflow(&mut self, at: At) {
+    pub(crate) fn overflow(&mut self, at: SimConn) {
         let node = &mut self.cores[at.core];
         node.protocol.on_overflow(&mut node.out, at.conn);
         node.work = Work::Left;
@@ -171,7 +171,7 @@ impl<P: Protocol> Machine<P> {
         self.fire_timers(core, random);
         for conn in self.conns(core) {
             for _ in 0..random.below(6) {
-                if !self.take_input(At { core, conn }) {
+                if !self.take_input(SimConn { core, conn }) {
                     break;
                 }
             }

@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, VecDeque};
 use super::{BODY_BYTES_MAX, Notes};
 use crate::limits::Limits;
 use crate::protocol::simulation::machine::drain::Stage;
-use crate::protocol::simulation::machine::{At, Machine};
+use crate::protocol::simulation::machine::{Machine, SimConn};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::run_seeds;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::wire::http1::chunk::chunk_len;
 
 const SEEDS: u64 = 300;
 const STEPS: usize = 250;
 
 struct Peer {
-    at: At,
+    at: SimConn,
     is_stream: bool,
     /// The expected responses in order: the status, and the body if it is known.
     expected: VecDeque<(u16, Option<&'static str>)>,
@@ -44,22 +44,22 @@ impl World {
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
         let machine = Machine::new(cores, &limits, |_| {}, |_| Notes::default());
         let mut world = Self { machine, random: Random(seed), peers: Vec::new() };
-        world.connect(0, Ask::new("GET /notes", ""), true);
+        world.connect(0, SimRequest::new("GET /notes", ""), true);
         world.machine.socket(world.peers[WITNESS].at).unwrap().unbounded = true;
         world
     }
 
-    fn connect(&mut self, core: usize, ask: Ask, is_stream: bool) {
+    fn connect(&mut self, core: usize, ask: SimRequest, is_stream: bool) {
         let at = self.machine.connect(core, ask);
         let (expected, last) = (VecDeque::new(), BTreeMap::new());
         self.peers.push(Peer { at, is_stream, expected, rest: Vec::new(), last, notes: 0, beats: 0 });
     }
 
     /// Returns a random request and its expected response.
-    fn random_request(&mut self) -> (Ask, (u16, Option<&'static str>)) {
+    fn random_request(&mut self) -> (SimRequest, (u16, Option<&'static str>)) {
         let bytes = match self.random.below(8) {
-            0 => return (Ask::new("GET /notes/later", ""), (200, Some("later"))),
-            1 => return (Ask::new("GET /notes/one%20two", ""), (200, Some("one%20two"))),
+            0 => return (SimRequest::new("GET /notes/later", ""), (200, Some("later"))),
+            1 => return (SimRequest::new("GET /notes/one%20two", ""), (200, Some("one%20two"))),
             2 => BODY_BYTES_MAX + self.random.index(50),
             _ => 1 + self.random.index(BODY_BYTES_MAX),
         };
@@ -72,13 +72,13 @@ impl World {
             body.back_mut().unwrap().push(first);
         }
         let status = if bytes > BODY_BYTES_MAX { 413 } else { 202 };
-        (Ask::with_body("POST /notes", "", body), (status, None))
+        (SimRequest::with_body("POST /notes", "", body), (status, None))
     }
 
     fn step(&mut self) {
         let core = self.random.index(self.machine.cores.len());
         match self.random.below(20) {
-            0 if self.peers.len() < 12 => self.connect(core, Ask::new("GET /notes", ""), true),
+            0 if self.peers.len() < 12 => self.connect(core, SimRequest::new("GET /notes", ""), true),
             1..=3 if self.peers.len() < 12 => {
                 let (ask, answer) = self.random_request();
                 self.connect(core, ask, false);

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use super::{AGENTS, WITNESS, World, disconnect_client};
 use crate::engine::service::Work;
 use crate::protocol::Protocol;
-use crate::protocol::simulation::machine::At;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::machine::SimConn;
 use crate::protocol::simulation::socket::Kind;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::simulation::client::{Client, Item, ModelFilter, Start, Sub};
 use crate::relay::simulation::query;
 
@@ -68,7 +68,7 @@ impl World {
         };
         let (filter, live_is) = (query(&want.json()), u8::from(live));
         let line = format!("GET /stream?filter={filter}&from={from}&live={live_is}");
-        let at = self.machine.connect(core, Ask::new(&line, ""));
+        let at = self.machine.connect(core, SimRequest::new(&line, ""));
         let mut client = Client::new(at, false);
         client.subs.push(Sub { id: String::new(), want, start, live, asked: self.step, answered: None, ended: false });
         self.clients.push(client);
@@ -80,7 +80,7 @@ impl World {
             return;
         }
         let core = self.core();
-        let at = self.machine.connect(core, Ask::upgrade("/socket"));
+        let at = self.machine.connect(core, SimRequest::upgrade("/socket"));
         self.clients.push(Client::new(at, true));
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},"capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
         self.send(self.clients.len() - 1, hello);
@@ -206,12 +206,12 @@ impl World {
         let witness = self.clients[WITNESS].at;
         let node = &self.machine.cores[core];
         let queued = node.out.sockets.iter().filter(|(conn, socket)| {
-            socket.queued > 0 && socket.kind != Kind::Http && At { core, conn: **conn } != witness
+            socket.queued > 0 && socket.kind != Kind::Http && SimConn { core, conn: **conn } != witness
         });
         if let Some((&conn, _)) = queued.max_by_key(|(_, socket)| socket.queued)
             && self.random.chance(1, 3)
         {
-            self.machine.overflow(At { core, conn });
+            self.machine.overflow(SimConn { core, conn });
         }
     }
 

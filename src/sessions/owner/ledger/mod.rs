@@ -148,7 +148,7 @@ impl Ledger {
             return;
         }
         let is_crowded = self.recent.insert(fingerprint, at.now.after(window), capacity);
-        if is_crowded && let Some(count) = shared.dedup_log.happened(at.now) {
+        if is_crowded && let Some(count) = shared.dedup_log.record(at.now) {
             warn!(
                 "AEP_SESSION_DEDUP_BYTES: {count} events were forgotten before the deduplication window ended, so a \
                  producer's retry of one would be delivered again"

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::World;
 use crate::limits::Limits;
 use crate::protocol::Protocol;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::simulation::listener::Listener;
 
 const WORKERS: usize = 3;
@@ -119,7 +119,8 @@ impl World {
         let opened = event("session.opened", "open", json!({}));
         let body: String = std::iter::once(&opened).chain(events).map(|event| format!("{event}\n")).collect();
         let line = format!("POST /aep/events?session_id={session}");
-        let at = self.connect(Ask::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
+        let at =
+            self.connect(SimRequest::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
         self.catch_up();
         let response = self.machine.socket(at).unwrap().answers.pop_front().unwrap();
         let _unseen = self.machine.disconnect(at);
@@ -127,7 +128,7 @@ impl World {
     }
 
     fn open_stream(&mut self, name: &str) -> Listener {
-        let at = self.connect(Ask::new(&format!("GET /aep/events?session_id=fleet&worker_id={name}"), ""));
+        let at = self.connect(SimRequest::new(&format!("GET /aep/events?session_id=fleet&worker_id={name}"), ""));
         self.catch_up();
         Listener::new(at, 0, None)
     }
@@ -164,7 +165,7 @@ impl World {
         assert_eq!(self.send("boss", &[]), 202);
         let posts = [(); 2].map(|()| {
             let body = [task.to_string().into_bytes()];
-            let at = self.connect(Ask::with_body(
+            let at = self.connect(SimRequest::with_body(
                 "POST /aep/events?session_id=boss",
                 "Content-Type: application/json\r\n",
                 body,

@@ -2,7 +2,7 @@
 
 use super::{Post, World};
 use crate::protocol::moment::date_time;
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::simulation::listener::Place;
 use crate::sessions::simulation::model::{PostOutcome, Sent, Subscription, number};
 use crate::store::Edit;
@@ -53,7 +53,8 @@ impl World {
         self.write(&mut body, session, "session.opened", "{}", "");
         write(self, &mut body);
         let line = format!("POST /aep/events?{}", self.sessions[session].query());
-        let at = self.connect(Ask::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
+        let at =
+            self.connect(SimRequest::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
         self.posts.push(Post { at, events: (first..self.sent.len()).collect() });
     }
 
@@ -138,7 +139,7 @@ impl World {
         if !letters.is_empty() {
             let (id, event) = letters[self.random.index(letters.len())].clone();
             let to = self.random.pick(&["", "?to=all"]);
-            let at = self.connect(Ask::new(&format!("POST /aep/api/dlq/{id}/redrive{to}"), ""));
+            let at = self.connect(SimRequest::new(&format!("POST /aep/api/dlq/{id}/redrive{to}"), ""));
             self.redriven.insert(event);
             self.posts.push(Post { at, events: Vec::new() });
         }

@@ -1,7 +1,7 @@
 //! Simulated stream clients that connect, stall, disconnect and resume.
 
 use super::{Logged, World};
-use crate::protocol::simulation::socket::Ask;
+use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::simulation::listener::{Listener, Mark, SseMessage, first};
 
 impl World {
@@ -20,7 +20,7 @@ impl World {
     pub(super) fn listen(&mut self, session: usize, last_id: Option<String>) {
         let line = format!("GET /aep/events?{}", self.sessions[session].query());
         let field = last_id.as_ref().map_or(String::new(), |id| format!("Last-Event-ID: {id}\r\n"));
-        let at = self.connect(Ask::new(&line, &field));
+        let at = self.connect(SimRequest::new(&line, &field));
         self.listeners.push(Listener::new(at, session, last_id));
     }
 

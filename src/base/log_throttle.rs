@@ -10,16 +10,16 @@ use super::time::Now;
 const INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub struct Seldom {
+pub struct LogThrottle {
     /// The occurrences since the last line.
     times: AtomicU64,
     /// The earliest time of the next line, in milliseconds.
     next: AtomicU64,
 }
 
-impl Seldom {
+impl LogThrottle {
     /// Counts an occurrence. If a line is due, returns the occurrences since the last line, at least 1.
-    pub fn happened(&self, now: Now) -> Option<u64> {
+    pub fn record(&self, now: Now) -> Option<u64> {
         self.times.fetch_add(1, Ordering::Relaxed);
         let next = self.next.load(Ordering::Relaxed);
         let is_mine = next <= now.0
@@ -34,10 +34,10 @@ mod tests {
 
     #[test]
     fn logs_at_once_and_then_once_a_minute() {
-        let seldom = Seldom::default();
-        assert_eq!(seldom.happened(Now(5)), Some(1));
-        assert_eq!([6, 30_000, 60_004].map(|at| seldom.happened(Now(at))), [None; 3]);
-        assert_eq!(seldom.happened(Now(60_005)), Some(4));
-        assert_eq!(seldom.happened(Now(60_006)), None);
+        let throttle = LogThrottle::default();
+        assert_eq!(throttle.record(Now(5)), Some(1));
+        assert_eq!([6, 30_000, 60_004].map(|at| throttle.record(Now(at))), [None; 3]);
+        assert_eq!(throttle.record(Now(60_005)), Some(4));
+        assert_eq!(throttle.record(Now(60_006)), None);
     }
 }
