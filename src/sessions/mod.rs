@@ -39,7 +39,7 @@ use crate::protocol::body::BodyKind;
 use crate::protocol::inflow::{Inflow, InflowLimits};
 use crate::protocol::leased::Leasable;
 use crate::protocol::moment::Moment;
-use crate::protocol::principal::Principal;
+use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::SESSIONS;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
@@ -101,6 +101,13 @@ impl Sessions {
         assert!(self.is_quiescent() && self.shared.sessions() == 0 && self.shared.subscribing.get().is_empty());
         assert!(self.streams.is_empty(), "{:?}", self.streams);
         self.owner.check_empty();
+    }
+
+    /// Tells a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
+    fn report_dismissal(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
+        if let Some((owner, session)) = self.streams.session_of(conn) {
+            out.mail_extra(owner, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Dismissed { conn, session }));
+        }
     }
 
     /// Answers every request that awaits a response with 503, and ends all streams. Call it just before dropping this
@@ -396,10 +403,13 @@ impl Protocol for Sessions {
         }
     }
 
+    fn on_token_lapse(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, lapse: TokenLapse) {
+        self.report_dismissal(out, conn);
+        lapse.close(out.outbox(), conn);
+    }
+
     fn dismiss(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
-        if let Some((owner, session)) = self.streams.session_of(conn) {
-            out.mail_extra(owner, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Dismissed { conn, session }));
-        }
+        self.report_dismissal(out, conn);
         out.outbox().end_event_stream(conn, b"");
     }
 

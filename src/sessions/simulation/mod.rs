@@ -32,6 +32,7 @@ use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::protocol::moment::Moment;
 use crate::protocol::owners::Owners;
+use crate::protocol::principal::TokenLapse;
 use crate::protocol::simulation::machine::Machine;
 use crate::store::{Recovered, SteppedStore};
 
@@ -121,5 +122,10 @@ fn post_reports_the_events_of_an_early_commit_that_failed() {
 
 #[test]
 fn dismissed_worker_keeps_its_lease_and_uses_no_attempt() {
-    run_seeds(SEEDS / 16, World::dismiss_a_busy_worker);
+    run_seeds(SEEDS / 16, |world| world.dismiss_a_busy_worker(None));
+}
+
+#[test]
+fn worker_whose_token_expires_keeps_its_lease_and_uses_no_attempt() {
+    run_seeds(SEEDS / 16, |world| world.dismiss_a_busy_worker(Some(TokenLapse::Expired)));
 }

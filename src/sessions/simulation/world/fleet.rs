@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::World;
 use crate::limits::Limits;
 use crate::protocol::Protocol;
+use crate::protocol::principal::TokenLapse;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::simulation::listener::Listener;
 
@@ -88,7 +89,7 @@ impl World {
     }
 
     /// Checks that a worker whose stream the relay closes keeps its task for one ack timeout, and loses no attempt.
-    pub(in crate::sessions::simulation) fn dismiss_a_busy_worker(&mut self) {
+    pub(in crate::sessions::simulation) fn dismiss_a_busy_worker(&mut self, lapse: Option<TokenLapse>) {
         self.limits = Limits::default();
         self.crash();
         let mut fleet =
@@ -101,7 +102,10 @@ impl World {
         assert_eq!(busy.tasks.len(), 1);
 
         let core = &mut self.machine.cores[busy.stream.at.core];
-        core.protocol.dismiss(&mut core.out, busy.stream.at.conn);
+        match lapse {
+            Some(lapse) => core.protocol.on_token_lapse(&mut core.out, busy.stream.at.conn, lapse),
+            None => core.protocol.dismiss(&mut core.out, busy.stream.at.conn),
+        }
         let _unseen = self.machine.disconnect(busy.stream.at);
         self.catch_up();
         self.receive(idle);
