@@ -475,3 +475,11 @@ fn a_directory_that_cannot_be_made_is_named() {
     assert!(error.to_string().starts_with("cannot use "), "{error}");
     fs::remove_file(scratch.path()).unwrap();
 }
+
+#[test]
+fn the_reported_queue_limit_is_the_size_at_which_events_are_refused() {
+    let limits = crate::limits::Limits { sessions: true, ..Default::default() };
+    let metrics = crate::ops::metrics::Metrics::new(1).within(&limits);
+    let reported = metrics.levels().find(|level| level.what == "store-bytes").unwrap();
+    assert_eq!(reported.max, QUEUE_BYTES_MAX as u64);
+}

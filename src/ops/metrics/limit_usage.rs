@@ -30,7 +30,8 @@ pub(super) fn limit_rows(limits: &Limits, cores: usize) -> Vec<LimitRow> {
         row("subscription-bytes", |core| core.remembered_bytes.value(), limits.remembered_bytes_max),
     ];
     if limits.sessions {
-        rows.push(row("store-bytes", |core| core.store_queue_bytes.value(), STORE_BYTES));
+        // The budget is twice the size at which the store refuses new events.
+        rows.push(row("store-bytes", |core| core.store_queue_bytes.value(), STORE_BYTES / 2));
     }
     if limits.devices.on {
         rows.push(row("device-max-questions", |core| core.account_questions.value(), limits.devices.questions_max));

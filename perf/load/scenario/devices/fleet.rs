@@ -459,8 +459,9 @@ impl<'a> Fleet<'a> {
         self.record_problem(format!("the server ended a device's connection: {why}"));
         if self.devices[index].registered_at.take().is_none() {
             self.failure.get_or_insert(Failure::Stuck(format!("a device was not registered: {}", self.problems[0])));
+        } else {
+            self.registered -= 1;
         }
-        self.registered -= 1;
         self.seen.tally.damaged += 1;
     }
 }
