@@ -6,6 +6,7 @@
 //! Invariants: whatever is added to a count is subtracted again, so the counts return to 0 when all connections have
 //! closed. A core may see a slightly stale count; every limit tolerates one extra connection per core.
 
+use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -128,6 +129,9 @@ impl GlobalConnId {
         Self(self.0 | ((1 << Self::CORE_SHIFT) - 1))
     }
 }
+
+// The TLS configuration has trait objects, which hide this auto trait. It is set once and then only read.
+impl RefUnwindSafe for Process {}
 
 impl Process {
     pub(super) fn new(limits: Limits, inboxes: Arc<[Inbox]>, is_port_inherited: bool) -> Self {

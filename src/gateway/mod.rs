@@ -21,6 +21,7 @@ mod routes;
 pub mod watch;
 
 use std::borrow::Cow;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
@@ -84,6 +85,10 @@ pub struct Gateway<A, B, C> {
     auth: Option<Arc<AuthLink>>,
     guard: Option<Box<ClientGuard>>,
 }
+
+// The trait objects in `auth` and `guard` hide these auto traits. They are a wake-up function and immutable grants.
+impl<A: UnwindSafe, B: UnwindSafe, C: UnwindSafe> UnwindSafe for Gateway<A, B, C> {}
+impl<A: RefUnwindSafe, B: RefUnwindSafe, C: RefUnwindSafe> RefUnwindSafe for Gateway<A, B, C> {}
 
 /// A request's handler: the gateway itself, or a protocol.
 #[derive(Debug, Clone, Copy)]

@@ -175,3 +175,14 @@ fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
     service_manager.set_nonblocking(true).unwrap();
     assert!(service_manager.recv(&mut [0; 64]).is_err(), "the service manager was notified");
 }
+
+/// These types had the traits in 0d44905. The compatibility check compares with a later release, which lacked them.
+#[test]
+fn released_types_keep_their_auto_traits() {
+    use aep_relay::gateway::{Absent, Gateway, NoMail};
+    const fn unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    unwind_safe::<aep_relay::engine::Bound<NoMail>>();
+    unwind_safe::<aep_relay::engine::EngineHandle>();
+    unwind_safe::<aep_relay::ops::config::Config>();
+    unwind_safe::<Gateway<Absent, Absent, Absent>>();
+}

@@ -6,6 +6,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
 use super::{Group, Mail};
 
@@ -15,6 +16,10 @@ pub struct ExtraMail {
     weight: usize,
     message: Box<dyn Any + Send + Sync>,
 }
+
+// The trait object hides these auto traits. Nothing can reach the message until `open` consumes it.
+impl UnwindSafe for ExtraMail {}
+impl RefUnwindSafe for ExtraMail {}
 
 impl ExtraMail {
     pub(crate) fn new(message: impl Mail + Sync) -> Self {
