@@ -61,7 +61,8 @@ impl Lines {
     /// Queues a line, which must end in a line feed. Drops it if the queue is full.
     pub fn push(&self, line: &[u8]) {
         let mut state = self.0.lock();
-        if state.gap > 0 || state.waiting.len() + line.len() > LOG_BYTES_MAX {
+        // After a write error there is a gap but nothing queued, and the next line must get through.
+        if (state.gap > 0 && !state.waiting.is_empty()) || state.waiting.len() + line.len() > LOG_BYTES_MAX {
             state.count_dropped(1);
         } else {
             state.waiting.extend_from_slice(line);
@@ -108,11 +109,14 @@ impl SharedLines {
     fn write_all(&self, mut stream: impl Write) {
         let mut taken = Vec::new();
         loop {
-            self.take(&mut taken);
+            let gap = self.take(&mut taken);
             let unwritten = self.write(&taken, &mut stream);
             taken.clear();
             let mut state = self.lock();
-            state.count_dropped(unwritten);
+            // The notice is the batch's last line. If it was lost, a later one includes its count.
+            let lost_notice = gap > 0 && unwritten > 0;
+            state.count_dropped(unwritten - u64::from(lost_notice));
+            state.gap += if lost_notice { gap } else { 0 };
             state.is_writing = false;
             state.stuck_since = None;
             drop(state);
@@ -120,8 +124,8 @@ impl SharedLines {
         }
     }
 
-    /// Waits for lines and moves them to `taken`, followed by a notice if any were dropped.
-    fn take(&self, taken: &mut Vec<u8>) {
+    /// Waits for lines and moves them to `taken`, followed by a notice if any were dropped. Returns how many were.
+    fn take(&self, taken: &mut Vec<u8>) -> u64 {
         let mut state = self.lock();
         while state.waiting.is_empty() {
             state = self.queued.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -136,6 +140,7 @@ impl SharedLines {
             let notice = format!("{lines} left out of the log: standard error was not read fast enough");
             taken.extend_from_slice(line(Level::WARN, &notice).as_bytes());
         }
+        gap
     }
 
     /// Writes all of `rest`, without a timeout. Returns the number of lines lost to a write error.
@@ -225,6 +230,36 @@ mod tests {
             assert!(state.waiting.is_empty() && !state.is_writing);
         }
         assert_eq!(reader.join().unwrap().concat(), b"b\nc\n");
+    }
+
+    #[test]
+    fn the_log_continues_after_write_errors() {
+        /// Fails a number of times, and then works.
+        struct FlakyStream(u32, Stream);
+
+        impl Write for FlakyStream {
+            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+                let Some(failures) = self.0.checked_sub(1) else { return self.1.write(bytes) };
+                self.0 = failures;
+                Err(ErrorKind::StorageFull.into())
+            }
+
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+
+        let (written, receiver) = mpsc::sync_channel(1);
+        let lines = Lines::to(FlakyStream(2, Stream { written }), "lines").unwrap();
+        for lost in 1..=2 {
+            lines.push(b"lost\n");
+            while lines.left_out() < lost {
+                thread::yield_now();
+            }
+        }
+        lines.push(b"next\n");
+        let text = String::from_utf8(receiver.recv_timeout(Duration::from_secs(30)).unwrap()).unwrap();
+        assert!(text.starts_with("next\n") && text.contains("2 lines were left out"), "{text}");
     }
 
     #[test]
