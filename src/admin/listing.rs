@@ -66,6 +66,7 @@ pub(super) struct CoreList {
     number: u64,
     entries: Vec<ReportRow>,
     bytes: usize,
+    disconnected: usize,
     unanswered: Vec<u16>,
 }
 
@@ -73,7 +74,19 @@ impl CoreList {
     fn new(kind: ListKind, which: Selection, limit: usize, cores: usize) -> Self {
         let cores = u16::try_from(cores).unwrap_or(u16::MAX);
         let (core, from, number, bytes) = (0, 0, 0, 0);
-        Self { kind, which, limit, cores, core, from, number, entries: Vec::new(), bytes, unanswered: Vec::new() }
+        Self {
+            kind,
+            which,
+            limit,
+            cores,
+            core,
+            from,
+            number,
+            entries: Vec::new(),
+            bytes,
+            disconnected: 0,
+            unanswered: Vec::new(),
+        }
     }
 
     /// `GET /connections?kind=&q=&sort=&after=&limit=`
@@ -159,7 +172,7 @@ impl CoreList {
             // Rows arrive in slot order, so the highest may come last.
             ListKind::Top => ENTRIES_MAX,
             kind if kind.is_ranked() => self.limit,
-            _ => self.limit.saturating_sub(self.entries.len()),
+            _ => self.limit.saturating_sub(self.count()),
         };
         let about = match self.kind {
             ListKind::Session => About::Session(self.which.text.clone().unwrap_or_default()),
@@ -174,9 +187,13 @@ impl CoreList {
     }
 
     /// Adds a core's reply, and returns the next step. Returns `None` for a reply to an earlier query.
-    pub(super) fn take(&mut self, number: u64, answer: Report) -> Option<ListStep> {
+    pub(super) fn take(&mut self, number: u64, mut answer: Report) -> Option<ListStep> {
         if number != self.number {
             return None;
+        }
+        if matches!(self.kind, ListKind::Disconnect { .. }) {
+            // Only the count is returned, so the page size must not end the operation.
+            self.disconnected += std::mem::take(&mut answer.rows).len();
         }
         self.bytes += answer.rows.iter().map(|entry| entry.json.len() + 1).sum::<usize>();
         self.entries.extend(answer.rows);
@@ -190,7 +207,7 @@ impl CoreList {
             None => self.next_core(),
         }
         self.number += 1;
-        let is_full = !self.kind.is_ranked() && (self.entries.len() >= self.limit || self.bytes >= BYTES_MAX);
+        let is_full = !self.kind.is_ranked() && (self.count() >= self.limit || self.bytes >= BYTES_MAX);
         Some(if is_full { ListStep::Done } else { self.ask() })
     }
 
@@ -202,6 +219,11 @@ impl CoreList {
         self.ask()
     }
 
+    /// Returns how many entries have been listed or disconnected.
+    fn count(&self) -> usize {
+        self.entries.len() + self.disconnected
+    }
+
     fn next_core(&mut self) {
         self.core += 1;
         self.from = 0;
@@ -209,21 +231,21 @@ impl CoreList {
 
     /// Returns the number of connections disconnected, or `None` if this is only a list.
     pub(super) fn disconnected_count(&self) -> Option<usize> {
-        matches!(self.kind, ListKind::Disconnect { .. }).then_some(self.entries.len())
+        matches!(self.kind, ListKind::Disconnect { .. }).then_some(self.disconnected)
     }
 
     pub(super) fn response(mut self) -> Response {
         let mut body = ObjectWriter::with_capacity(64 + self.bytes);
         match self.kind {
             ListKind::One | ListKind::Session | ListKind::Disconnect { is_named: true }
-                if self.entries.is_empty() && self.unanswered.is_empty() =>
+                if self.count() == 0 && self.unanswered.is_empty() =>
             {
                 return unknown(if self.kind == ListKind::Session { "session" } else { "connection" });
             }
             ListKind::One | ListKind::Session if !self.entries.is_empty() => {
                 return json_response(200, Vec::new(), self.entries.remove(0).json);
             }
-            ListKind::Disconnect { .. } => body.number("disconnected", self.entries.len() as u64),
+            ListKind::Disconnect { .. } => body.number("disconnected", self.disconnected as u64),
             _ => {
                 let name = match self.kind {
                     ListKind::Session | ListKind::Sessions => "sessions",
@@ -305,6 +327,15 @@ mod tests {
 
     fn body(listing: CoreList) -> String {
         String::from_utf8(listing.response().body.into_owned()).unwrap()
+    }
+
+    #[test]
+    fn a_disconnect_is_not_limited_by_the_page_size() {
+        let mut all = CoreList::disconnecting(Selection::default(), 5, 2);
+        let large = || Report { rows: vec![entry(0, &"1".repeat(BYTES_MAX)), entry(0, "2")], next: None };
+        assert_eq!(asked(all.take(0, large()).unwrap()), Some((1, 0, 3)));
+        assert_eq!(asked(all.take(1, large()).unwrap()), None);
+        assert_eq!(body(all), r#"{"disconnected":4}"#);
     }
 
     #[test]
