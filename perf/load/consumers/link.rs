@@ -121,7 +121,7 @@ fn connect(address: &ListenAddress, stalls: bool) -> io::Result<TcpStream> {
     // A Unix socket connects at once, or must block until the accept backlog has space.
     socket.set_nonblocking(domain != Domain::UNIX)?;
     match socket.connect(&server) {
-        Err(error) if error.raw_os_error() != Some(EINPROGRESS) => return Err(error),
+        Err(error) if error.raw_os_error() != Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => return Err(error),
         _ => socket.set_nonblocking(true)?,
     }
     if domain != Domain::UNIX {
@@ -139,6 +139,3 @@ fn enable_quickack(stream: &TcpStream) {
     #[cfg(not(target_os = "linux"))]
     let _ = stream;
 }
-
-/// The error number on Linux.
-const EINPROGRESS: i32 = 115;
