@@ -31,8 +31,8 @@ pub struct Bucket<T>(Vec<(T, u32)>);
 #[derive(Debug)]
 pub struct Buckets<K, T>(HashMap<K, Bucket<T>>);
 
-/// Buckets by prefix of a dotted name, including the trailing dot. The map is ordered, so a lookup steps only through
-/// stored prefixes, and a hostile name cannot lengthen it.
+/// Buckets by prefix of a dotted name, including the trailing dot. The map is ordered, so a lookup visits only stored
+/// prefixes, and a hostile name with many dots causes no extra steps.
 #[derive(Debug)]
 pub struct PrefixBuckets<T>(BTreeMap<Arc<str>, Bucket<T>>);
 

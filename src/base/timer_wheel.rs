@@ -73,7 +73,8 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         self.place(TimerEntry { tick: deadline.0.div_ceil(TICK_MS).min(TICK_LAST), key });
     }
 
-    /// Appends the keys that have expired by `now` to `due`, ordered by tick. The wheel's time never goes backwards.
+    /// Appends the keys that have expired by `now` to `due`: first those that were already due when inserted, then the
+    /// others by tick. The wheel's time never goes backwards.
     pub fn advance(&mut self, now: Now, due: &mut Vec<K>) {
         let first = due.len();
         due.append(&mut self.due);

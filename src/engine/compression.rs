@@ -31,16 +31,17 @@ use crate::wire::deflate::{Coding, GzipChecksum, PIECE_BYTES_MAX, PieceEncoder, 
 const WRITE_BYTES: usize = 20 << 10;
 /// One write compresses no further piece once it has added this many input bytes to a shared stream.
 const WRITE_WORK_BYTES: usize = 64 << 10;
-/// The input bytes that one flush compresses without history, for live events and again for replays. Beyond the limit,
-/// live events are sent uncompressed and replays wait for the next flush. About a millisecond.
+/// The input bytes that one flush may compress without history (about a millisecond of work), counted separately for
+/// live events and for replays. Beyond the limit, live events are sent uncompressed and replays wait for the next
+/// flush.
 const FLUSH_WORK_BYTES: usize = 64 << 10;
 /// The fixed cost of compressing a piece, as input bytes.
 const PIECE_WORK_BYTES: usize = 512;
 /// A piece without history that is shorter than this is not compressed. Short WebSocket replies therefore leave a
 /// consumer in step.
 const STANDALONE_BYTES_MIN: usize = 200;
-/// Private bytes wait for the compressor if their queue is in this range, as a page of a replay is. Fewer bytes are
-/// probably live events. More bytes are the queue of a consumer that is behind, and would cause backpressure.
+/// The queue sizes that suggest a page of a replay, whose private bytes may wait for the compressor. A smaller queue
+/// probably holds live events. A larger one belongs to a consumer that is behind, and waiting would cause backpressure.
 const PAGE_BYTES: std::ops::Range<usize> = 2 << 10..256 << 10;
 /// Queued after the last content of a gzip body, where the trailer will be sent.
 pub(super) const END_MARKER: &[u8] = b"\0";
@@ -169,7 +170,8 @@ impl Compressors {
         self.streams.compressors()
     }
 
-    /// Adds a connection to the stream `key`. Creates the stream and sets `key` if there is none.
+    /// Adds a connection to the stream `key`. Creates the stream and sets `key` if there is none. Does nothing for a
+    /// WebSocket without context takeover.
     pub(super) fn join(&mut self, key: &mut Option<StreamKey>, state: &mut CompressionState) {
         if state.coding != (Coding::WebSocket { takeover: false }) && (key.is_none() || state.stream != *key) {
             self.leave(state);

@@ -260,7 +260,8 @@ impl Acceptor {
         }
     }
 
-    /// Stops listening. The kernel resets clients that have not been accepted.
+    /// Stops listening. The kernel resets clients that have not been accepted, unless another process holds the
+    /// listener.
     pub(super) fn close(&mut self, registry: &Registry) {
         for listener in self.listeners.drain(..) {
             let _closing_ends_it_too = registry.deregister(&mut SourceFd(&listener.socket.as_raw_fd()));

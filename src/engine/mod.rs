@@ -1,22 +1,22 @@
 //! The event loop. This is the only module that uses `mio`.
 //!
 //! A *core* is a thread with its own poll instance, listener, connections, timers, message queues and [`Service`].
-//! Cores share a few atomic counters (`process.rs`) and exchange messages (`mailbox/`). Cores take no locks. Protocols
-//! use the engine only through [`service`].
+//! Cores share a few atomic counters (`process.rs`) and exchange messages (`mailbox/`). The event loop itself takes no
+//! locks. Protocols use the engine only through [`service`].
 //!
 //! # One iteration of the event loop
 //!
-//! One iteration of the event loop, called a *turn* in the code, has these steps:
+//! An iteration, called a *turn* in the code, has these steps:
 //!
 //! 1. *Poll.* Read the clock before and after polling, and record each readiness event on its connection.
 //! 2. *Accept* new connections. A core with many more connections than another passes new ones to that core.
-//! 3. *Expire.* Collect the timeouts and timers that have expired.
+//! 3. *Expire.* Fire the expired timers. Postpone those whose connection has pending I/O, so that a client whose data
+//!    has just arrived is not disconnected.
 //! 4. *Read* from readable connections, and pass decoded requests and messages to the service.
 //! 5. *Exchange* messages with other cores. Process all incoming events for consumers, and a limited amount of client
 //!    input that other cores have forwarded.
 //! 6. *Work.* Call [`Service::on_turn`], then send the messages that the service has produced for other cores.
-//! 7. *Flush.* Write responses first, then each consumer's queued data. Timeouts are enforced only after reading and
-//!    writing, so a client whose data has just arrived is not disconnected.
+//! 7. *Flush.* Write responses first, then each consumer's queued data. Then fire the postponed timers.
 //! 8. *Enforce limits* on queued output, update backpressure, and free the shared buffers that no write queue refers
 //!    to.
 //!
@@ -397,6 +397,6 @@ impl Engine {
 }
 
 fn run<S: Service>(core: Core<S>, ring: Option<SendRing>) -> Outcome {
-    // A panic's message is written before the process ends. A log line might not be.
+    // Panic rather than log: a panic's message is written before the process exits, but a log line could be lost.
     core.run(ring).unwrap_or_else(|error| panic!("cannot poll for socket events: {error}"))
 }

@@ -195,7 +195,7 @@ impl Process {
         Some(core)
     }
 
-    /// Reverses [`Self::place`].
+    /// Reverses [`Self::assign_core`].
     pub(super) fn release_connection(&self, core: CoreId) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         if let Some(load) = self.load(core) {

@@ -68,7 +68,8 @@ pub trait Service {
     type Mail: Mail;
 
     /// Returns the CORS headers and metric label for a request's response, even if the engine rejects the request. The
-    /// engine calls this once per request, before any other callback. `head` is `None` if the headers cannot be parsed.
+    /// engine calls this before any other callback for the request. `head` is `None` if the headers are incomplete or
+    /// cannot be parsed.
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms;
 
     /// Handles a request whose headers have arrived.
@@ -82,8 +83,8 @@ pub trait Service {
     /// through [`Outbox::respond`], now or later.
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>);
 
-    /// Builds the error response for a request that the engine rejects. The engine then closes the connection if HTTP
-    /// requires it. `conn` is set if the request has already been passed to [`Service::on_request`].
+    /// Builds the error response for a request that the engine rejects. The engine then closes the connection. `conn`
+    /// is set if the request has already been passed to [`Service::on_request`].
     fn refusal(&self, fault: HttpFault, conn: Option<ConnId>) -> Response;
 
     /// Returns a response to send instead of [`Service::refusal`] to a request that is refused only for now, with
@@ -137,8 +138,8 @@ pub trait Service {
 
     /// Reports that a connection has started to close, because of the peer, an error, the service or a shutdown. The
     /// service receives no more input from the connection, and attempts to queue data return [`Pushed::Gone`]. Data
-    /// that is already queued may still be sent for a few seconds. This is called once per connection, not once per
-    /// request.
+    /// that is already queued may still be sent for a few seconds. This is called once per connection, and may be
+    /// omitted if no request of the connection has reached the service.
     fn on_closing(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId);
 
     /// Reports that a connection is fully closed, and why.
@@ -165,7 +166,8 @@ pub trait Service {
     /// the other cores that it will send no more requests.
     fn is_quiescent(&self) -> bool;
 
-    /// Consumes the service when its core exits. No connections remain, and no callback follows.
+    /// Consumes the service when its core exits. No callback follows. Connections remain only if the shutdown timed
+    /// out.
     fn on_end(self)
     where
         Self: Sized,
@@ -301,7 +303,7 @@ pub struct WebSocketRules {
 pub enum Liveness {
     /// Ping a peer only when it is idle.
     Silence {
-        /// Idle time before a ping, and between further pings.
+        /// Idle time before a ping, and between further pings. The first ping comes up to half of this time early.
         ping_after: Duration,
         /// Idle time after which the peer is disconnected.
         silence_max: Duration,
@@ -436,7 +438,7 @@ pub const LANES: usize = 24;
 /// iteration that wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// The serial number of the shared memory block that holds the range.
+    /// An opaque id of the shared memory block that holds the range.
     pub block: u64,
     /// Offset of the range's first byte in its memory block.
     pub start: u32,
@@ -508,7 +510,7 @@ pub struct ConnectionFacts {
     pub backlog_bytes: usize,
     /// How long the write queue has been continuously non-empty.
     pub lag: Duration,
-    /// Time since the socket last accepted data.
+    /// Time since the socket last accepted data, or since data was added to the empty queue if that is more recent.
     pub quiet: Duration,
 }
 
@@ -531,7 +533,7 @@ pub struct CutConnection {
     pub queued_bytes: usize,
     /// How long the write queue had been continuously non-empty.
     pub lag: Duration,
-    /// Time since the socket had last accepted data.
+    /// The value of [`ConnectionFacts::quiet`] at the disconnect.
     pub quiet: Duration,
 }
 
@@ -578,12 +580,13 @@ pub trait Outbox {
         None
     }
 
-    /// Returns the peer's address, or `None` for a Unix socket or a closed connection.
+    /// Returns the client's address from the PROXY protocol header, or else the peer's address. Returns `None` for a
+    /// Unix socket or a closed connection.
     fn peer(&self, _conn: ConnId) -> Option<SocketAddr> {
         None
     }
 
-    /// Responds to a request that was deferred with [`Verdict::Later`], or whose body has been read.
+    /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);
     /// Responds to a request with an SSE stream. The headers and the first message are sent at once.
     fn open_event_stream(&mut self, conn: ConnId, open: EventStreamOpen);

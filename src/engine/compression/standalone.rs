@@ -7,7 +7,7 @@ use flate2::Compress;
 use crate::base::footprint;
 use crate::wire::deflate::{Coding, PieceEncoder, PieceInput, PieceSummary, compressor};
 
-/// The memory of the cache. When it is full, the cache is emptied.
+/// The cache's memory limit. The cache is emptied when a new piece would exceed it.
 const CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// A compressor that is reset for each piece, and the pieces that it made recently.

@@ -14,12 +14,12 @@ use crate::base::time::Now;
 use crate::engine::write_queue::FrontOrigin;
 use crate::wire::deflate::{PieceEncoder, PieceInput, PieceSummary, compressor};
 
-/// The memory of one log. A consumer that needs an older piece gets pieces without history until it catches up.
+/// The memory limit of one log. A consumer that needs an evicted piece gets pieces without history until it catches up.
 const LOG_BYTES_MAX: usize = 256 << 10;
 /// A consumer that is out of step waits for a reset for at most this many bytes of the stream.
 const RESET_INTERVAL_BYTES: u64 = 64 << 10;
-/// The input bytes that lose as much without history as a reset costs one member. The stream is reset early once the
-/// waiting consumers have lost as much as the reset costs the others.
+/// What a reset costs each member, expressed as input bytes compressed without history. The stream is reset early once
+/// the out-of-step consumers have been sent this many such bytes per other member.
 const RESET_COST_BYTES: u64 = 2 << 10;
 /// A stream's usage is halved after this many milliseconds.
 const USAGE_HALF_LIFE_MS: u64 = 10_000;

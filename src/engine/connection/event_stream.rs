@@ -23,7 +23,8 @@ pub(in crate::engine) struct EventStream {
     heartbeat: &'static [u8],
     heartbeat_interval: Duration,
     sent_at: Now,
-    /// When the last heartbeat was due. It was the last message if this equals `sent_at`.
+    /// The time of the last heartbeat, unless it was far too late. If this equals `sent_at`, no message has followed
+    /// it.
     heartbeat_at: Option<Now>,
     stagger: Stagger,
     discarded_bytes: usize,
@@ -83,7 +84,8 @@ impl EventStream {
             if idle {
                 self.framing.encode(out, self.heartbeat);
             }
-            // A heartbeat that is far too late, as after a pause of the process, is late for all streams together.
+            // After a pause of the process, all streams send their heartbeats together, so they must be staggered
+            // again.
             let is_on_time = !Now(self.deadline().0).after(STANDSTILL_MIN).is_due(now);
             (self.sent_at, self.heartbeat_at) = (now, is_on_time.then_some(now));
         }

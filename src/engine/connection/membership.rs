@@ -1,7 +1,7 @@
 //! Records which of its core's work lists a connection is on.
 //!
-//! A connection must join a list before it is added, which prevents duplicates. A list may still have stale entries
-//! (`connections/lists.rs`).
+//! Callers set a connection's bit before adding it to a list, and use the bit to avoid duplicates. A list may still
+//! have stale entries (`connections/lists.rs`).
 
 /// One of a core's work lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

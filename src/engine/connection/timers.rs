@@ -18,8 +18,8 @@ pub(in crate::engine) struct Timers {
     armed: Deadline,
 }
 
-/// How far a connection brings a periodic job forward, so that connections that opened or were active together do not
-/// stay together.
+/// A fixed per-connection jitter for heartbeats and pings, so that connections that opened or were active together do
+/// not all send at once.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::engine) struct Stagger(u16);
 

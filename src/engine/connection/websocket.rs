@@ -38,7 +38,7 @@ pub(in crate::engine) struct WebSocket {
     /// The time of the last ping, or of the upgrade. With [`Liveness::Ticks`], this is the scheduled time.
     pinged_at: Now,
     stagger: Stagger,
-    /// Whether the last ping kept this connection's place in the schedule. Otherwise the next ping comes early.
+    /// Whether the pings are already staggered. If not, `stagger` shortens the wait for the next one.
     is_staggered: bool,
     /// The bytes of pongs queued since the queue last had none.
     pong_bytes: u32,
@@ -99,7 +99,8 @@ impl WebSocket {
         }
     }
 
-    /// Brings the first ping of each silence forward, so that peers that connected or spoke together are pinged apart.
+    /// Sets the jitter that brings the first ping forward, so that peers that connected or were active together are not
+    /// all pinged at once.
     pub(in crate::engine) const fn set_stagger(&mut self, stagger: Stagger) {
         self.stagger = stagger;
     }
@@ -267,7 +268,7 @@ impl WebSocket {
             encode_ping(out, b"");
             let due = Now(self.ping_at().0);
             (self.pinged_at, self.is_staggered) = match self.rules.liveness {
-                // After a pause of the process, all pings are late together.
+                // After a pause of the process, all pings are sent together, so they must be staggered again.
                 Liveness::Silence { .. } => (now, !due.after(STANDSTILL_MIN).is_due(now)),
                 Liveness::Ticks { every, .. } => (last_tick(due, every, now), true),
             };
@@ -471,7 +472,7 @@ mod tests {
         assert_eq!(at(290), Silence::TooLong);
     }
 
-    /// A socket that opens at −10 s and ticks every 30 s; it is dropped when it was silent for more than 180 s.
+    /// Returns a WebSocket that opens at −10 s, is pinged every 30 s, and has an idle timeout of 180 s.
     fn ticking() -> WebSocket {
         let (every, silence_max) = (Duration::from_secs(30), Duration::from_secs(180));
         websocket_with(100, Liveness::Ticks { every, silence_max })

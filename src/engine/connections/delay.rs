@@ -20,7 +20,7 @@ use crate::engine::connections::resources::CoreResources;
 use crate::engine::service::{ConnId, Pushed, Run};
 use crate::limits::Room;
 
-/// A consumer with more queued bytes is written at once. A longer write would save no more CPU time.
+/// A consumer with more queued bytes is flushed at once. A larger write would save no more CPU time.
 const HELD_BYTES_MAX: usize = 64 << 10;
 
 /// A core's held consumers.

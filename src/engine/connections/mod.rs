@@ -170,7 +170,7 @@ impl ConnectionMut<'_> {
             // New space in a full socket shows that the peer has acknowledged data.
             protocol.on_activity(self.resources.clock.now());
         }
-        // Every readiness event reports a writable socket, which is no reason to end the write delay.
+        // Almost every readiness event also reports the socket as writable. That alone must not end the write delay.
         if !self.conn.queue.is_empty() && (was_full || self.conn.delayed_bytes == 0) {
             self.schedule_flush();
         }

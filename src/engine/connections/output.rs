@@ -62,7 +62,8 @@ impl Output {
         (result, run)
     }
 
-    /// Sends what `encode` writes directly to a new socket. Returns the bytes written, and whether they were all.
+    /// Sends what `encode` writes directly to a new socket. Returns the bytes written, and whether the write was
+    /// complete.
     pub(super) fn write_at_once(&mut self, socket: &mut Socket, encode: impl FnOnce(&mut Vec<u8>)) -> (usize, bool) {
         encode(&mut self.scratch);
         let taken = socket.write(&self.scratch).unwrap_or(0);

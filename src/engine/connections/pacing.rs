@@ -13,9 +13,9 @@
 //!
 //! A consumer is *slow* if it is still reading, and either its socket is full and its queue over a quarter full, or it
 //! has a backlog while the group's backlogs are at half their limit. It is *reading* if its socket is writable or
-//! accepted bytes within [`READING_TIME`], and it was caught up within [`CATCH_UP_TIME`]. Less can be published in that
-//! time than its queue has left. A burst therefore waits for a reading consumer, while a stalled one does not delay a
-//! steady flow. A protocol can exempt its WebSockets (`WebSocketRules::slows`).
+//! accepted bytes within [`READING_TIME`], and it was caught up within [`CATCH_UP_TIME`]. The slowed rate fills half a
+//! queue per [`READING_TIME`], which is less than the queue has left. A burst therefore waits for a reading consumer,
+//! while a stalled one does not delay a steady flow. A protocol can exempt its WebSockets (`WebSocketRules::slows`).
 //!
 //! Nothing polls. A core that lowers a count below its limit wakes the waiting cores (`mailbox/wakeup.rs`). If only
 //! time can change the result, the core schedules a wakeup ([`NextWakeup`]). The cost per iteration is one check for

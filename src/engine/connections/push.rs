@@ -9,7 +9,7 @@ use crate::engine::service::{ConnId, Pushed, Run};
 use crate::limits::{Limits, Room};
 
 impl Connections {
-    /// Queues a run. Without `room`, the queue's limit does not apply.
+    /// Queues a run. If `room` is `None`, the queue's limit does not apply.
     // A real call adds 3 % to a delivery's instructions, and the compiler does not inline it reliably.
     #[inline(always)]
     pub(super) fn push(
@@ -44,7 +44,8 @@ impl Connections {
         Pushed::Queued
     }
 
-    /// Queues at most `bytes` from `write` for this connection alone. Without `room`, the queue's limit does not apply.
+    /// Queues what `write` appends, at most `bytes` bytes, for this connection only. If `room` is `None`, the queue's
+    /// limit does not apply.
     pub(super) fn push_private(
         &mut self,
         resources: &mut CoreResources,

@@ -23,7 +23,8 @@ use crate::wire::http1::response::{
 };
 use crate::wire::http1::{StreamFraming, Version};
 
-/// Only a completed publish request gets this status.
+/// The status of a successful publish request. `publish_seconds` times the requests that have a body and get this
+/// status.
 const ACCEPTED: u16 = 202;
 /// A protocol adds this header to a response that the engine may compress.
 const VARY: Field = ("vary", Cow::Borrowed("accept-encoding"));
@@ -151,7 +152,7 @@ impl ConnectionMut<'_> {
         self.conn.compression = Some(CompressionState::new(Coding::Gzip { input, output }, checksum));
     }
 
-    /// Switches the connection's protocol, and moves its gauge and backlog counts along.
+    /// Switches the connection's protocol, and transfers its counts in the connection gauge and the backlog totals.
     fn switch_protocol(&mut self, protocol: ProtocolState) {
         let (process, metrics) = (&self.resources.process, &self.resources.metrics);
         metrics.connections.lower(self.conn.kind());

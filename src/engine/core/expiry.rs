@@ -18,8 +18,8 @@ use crate::engine::service::{ConnId, Service};
 /// How often a timeout may be postponed for pending I/O. This allows 16 MiB of input, which is more than the kernel
 /// buffers and more than any head or first message.
 const TURNS_MAX: usize = 64;
-/// Expired timers that one iteration handles. Each may cause a write, so this is about half a millisecond. The others
-/// wait for the next iteration, which lets events pass a burst of heartbeats.
+/// The expired timers handled per iteration. Each may cause a write, so this is about half a millisecond. The others
+/// wait for the next iteration, so that a burst of heartbeats does not delay events.
 const TIMERS_PER_TURN: usize = 64;
 
 #[derive(Debug, Default)]

@@ -134,7 +134,7 @@ fn read_once<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8
     Some(bytes)
 }
 
-/// Reads the socket once and handles its end or failure. Returns how many bytes; `None` when no more will come.
+/// Reads the socket once, and handles EOF and errors. Returns the number of bytes, or `None` if no more will come.
 fn receive<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
     let mut conn = host.find(id)?;
     match conn.socket.read(buffer) {

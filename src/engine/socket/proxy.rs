@@ -12,7 +12,7 @@ use crate::base::log_throttle::LogThrottle;
 use crate::base::time::Now;
 use crate::ops::proxies::TrustedProxies;
 
-/// A connection whose header is longer is closed.
+/// The maximum length of a header. A longer one closes the connection.
 pub(in crate::engine) const HEADER_BYTES_MAX: usize = 16 << 10;
 const V1_PREFIX: &[u8] = b"PROXY ";
 const V1_BYTES_MAX: usize = 107;
@@ -61,10 +61,10 @@ pub(super) enum ProxyState {
     Client(SocketAddr),
 }
 
-/// What the first bytes of a connection are.
+/// The result of parsing the first bytes of a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::engine) enum ProxyHeader {
-    /// Its length is 0 if there is no header. A health check's header names no client.
+    /// `bytes` is 0 if there is no header. `client` is `None` then, and for a health check's header.
     Complete {
         bytes: usize,
         client: Option<SocketAddr>,
@@ -87,7 +87,7 @@ impl ProxyHeader {
     }
 
     fn parse_v1(input: &[u8]) -> Self {
-        // The parser calls some unfinished lines invalid, so it gets only a whole one.
+        // The parser rejects some incomplete lines as invalid, so it is given only a complete line.
         let Some(end) = input.iter().take(V1_BYTES_MAX).position(|byte| *byte == b'\n') else {
             return if input.len() < V1_BYTES_MAX { Self::Partial } else { Self::Invalid };
         };

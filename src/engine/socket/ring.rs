@@ -4,8 +4,8 @@
 //!
 //! The kernel reads a send's buffer at some time between its submission and its completion, which the compiler cannot
 //! see. [`SendRing::send_all`] borrows every buffer and does not return, or unwind, before it has collected one
-//! completion per send. If the kernel refuses to go on, the process aborts. The ring is private and is empty between
-//! calls, so no pointer outlives the borrow. The kernel never writes to the buffers.
+//! completion per send. If submitting or waiting fails permanently, the process aborts. The ring is private and is
+//! empty between calls, so no pointer outlives the borrow. The kernel never writes to the buffers.
 //!
 //! `MSG_DONTWAIT` makes a send to a full socket complete with `EAGAIN`, so collecting never waits for a peer.
 
@@ -18,7 +18,7 @@ use std::os::fd::RawFd;
 use io_uring::types::Fd;
 use io_uring::{IoUring, opcode};
 
-/// Sends in one submission.
+/// The maximum number of sends per submission.
 const SENDS_MAX: usize = 256;
 /// `MSG_DONTWAIT | MSG_NOSIGNAL`, which have these values on every Linux architecture.
 const SEND_FLAGS: i32 = 0x40 | 0x4000;

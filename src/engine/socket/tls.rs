@@ -125,8 +125,8 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Encrypts `plaintext` into `out`, which must be [`OVERHEAD_BYTES_MAX`] longer, and returns the length. What the
-    /// socket does not take of it must be passed to [`Self::keep`].
+    /// Encrypts `plaintext` into `out`, which must be [`OVERHEAD_BYTES_MAX`] longer, and returns the ciphertext's
+    /// length. Ciphertext that the socket does not accept must be passed to [`Self::keep`].
     pub(in crate::engine) fn encrypt(&mut self, plaintext: &[u8], out: &mut [u8]) -> io::Result<usize> {
         debug_assert!(self.unsent.is_empty(), "records are written in order");
         self.writer()?.encrypt(plaintext, out).map_err(invalid)

@@ -47,7 +47,7 @@ impl Backlog {
         self.encrypted = bytes;
     }
 
-    /// Returns whether there is neither a piece nor ciphertext.
+    /// Returns whether there are no pieces, and no encrypted or compressed bytes.
     pub(super) const fn is_empty(&self) -> bool {
         self.bytes == 0 && self.encrypted == 0
     }

@@ -1,7 +1,7 @@
 //! Writes many consumers' queues with one io_uring submission.
 //!
 //! A batch is staged, submitted and settled within one flush, and nothing else touches its connections in between. It
-//! takes only queues that fit into one small send; for larger ones the system call is not what costs.
+//! takes only queues that fit into one small send. For larger ones, the overhead of the system call is negligible.
 
 use std::io;
 use std::ops::Range;
