@@ -21,7 +21,8 @@ const FORMAT: u8 = b'c';
 const TIMELINE_DIGITS: usize = 8;
 const BASE_DIGITS: usize = 11;
 const HEAD_DIGITS: usize = 3 + TIMELINE_DIGITS + BASE_DIGITS;
-/// An entry that is more than 2^42 above the lowest is lowered to fit, which repeats events but never loses one.
+/// Maximum digits per entry. An entry that is 2^42 or more above the lowest is lowered to fit, which repeats events but
+/// never loses one.
 const WIDTH_MAX: usize = 7;
 /// How many earlier processes a snapshot remembers. A cursor from an older one gets a gap notice.
 const PREDECESSORS_MAX: usize = 64;

@@ -32,7 +32,8 @@ impl Relay {
             match &mail {
                 _ if to == self.core => self.receive(out, to, mail),
                 RelayMail::Owner(OwnerInput::Events(_)) => out.mail_ingest(to, mail),
-                // No capacity check for replies, withdrawals and requests limited to one per connection.
+                // These need no capacity check: they are replies, withdrawals, or requests of which a connection has
+                // only one in flight.
                 RelayMail::Owner(_) => out.mail_ingest_reserved(to, mail),
                 answer if answer.is_answer() => out.mail_fanout_reserved(to, mail),
                 _ => out.mail_fanout(to, mail),

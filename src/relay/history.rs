@@ -45,7 +45,7 @@ pub(super) struct HistoryRequest {
 
 #[derive(Debug)]
 enum HistorySubject {
-    /// The sessions below a rank, which is valid in the timeline with the given id.
+    /// The list of sessions. A later page has the timeline id and the rank of the previous page's last session.
     Sessions(Option<(u64, u64)>),
     /// A session's events before a key.
     Events(Arc<str>, Option<Key>),
@@ -143,7 +143,7 @@ struct RunningRequest {
 #[derive(Debug, Default)]
 pub(super) struct HistoryRequests {
     waiting: VecDeque<(ConnId, HistoryRequest)>,
-    /// By the number in the queries' [`SubRef`].
+    /// The running requests, by the number in their queries' [`SubRef`].
     running: BTreeMap<u32, RunningRequest>,
     next_number: u32,
 }

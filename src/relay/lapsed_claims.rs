@@ -1,9 +1,10 @@
 //! Remembers the claims of disconnected clients, so that a client that reconnects gets them back (§6.2).
 //!
 //! An agent that waits for an answer has nothing to publish, so it would never claim its session again. One table
-//! serves all cores, because the client may return on any of them. It is locked only when a client that names its
-//! `agent` and `instance` connects or disconnects. Times are wall-clock milliseconds, since entries pass between
-//! processes through the snapshot and the cluster's stream.
+//! serves all cores, because the client may reconnect on any of them. A core locks it only when a client that names its
+//! `agent` and `instance` connects or disconnects. The cluster thread also locks it for each claim of such a client.
+//! Times are wall-clock milliseconds, since entries pass between processes through the snapshot and the cluster's
+//! stream.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,7 +39,7 @@ impl ClientTag {
     /// The memory of a connected client's tag, with its entry in [`LapsedClaims`].
     pub(crate) const CONNECTED_BYTES: usize = 192;
 
-    /// `principal` is `None` for a client with full access.
+    /// Creates the tag of a connection opened at `since_ms`. `principal` is `None` for a client with full access.
     pub(crate) fn new(principal: Option<&str>, agent: &str, instance: &str, since_ms: u64) -> Self {
         let mut digest = Sha256::new();
         for part in [principal.unwrap_or_default(), agent, instance] {

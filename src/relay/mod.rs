@@ -288,7 +288,7 @@ impl Relay {
         self.send_outgoing(out);
     }
 
-    /// Renews the work budget, reports the backlog, and resumes the WebSockets that this backlog lets publish.
+    /// Renews the work budget, reports the backlog, and resumes the parked WebSockets that may publish again.
     fn prepare_next_turn(&mut self, out: &mut dyn Post<RelayMail>) {
         // The budget is renewed here because `on_mail` already spends from it before the next `on_turn`.
         self.inflow.begin_turn();

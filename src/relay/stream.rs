@@ -81,8 +81,8 @@ pub(crate) fn has_cursor(target: Target<'_>) -> bool {
     target.first_lossy("cursor").is_some_and(|cursor| !cursor.is_empty())
 }
 
-/// Returns the response to a cursor stream that is refused only for now. It has status 200, because `EventSource`
-/// never reconnects after any other.
+/// Returns the response to a cursor stream that is refused temporarily. It has status 200, because `EventSource` never
+/// reconnects after any other.
 pub(crate) fn retry_later(is_draining: bool) -> Response {
     let body = cursor::closing(if is_draining { REASON_SHUTDOWN } else { "busy" }, Some(retry_ms(RETRY_SPREAD_MS)));
     let fields =
@@ -173,9 +173,9 @@ pub fn positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<Subscri
     Ok(SubscriptionStart::Positions(asked))
 }
 
-/// The range over which refused cursor streams are told to retry.
+/// The range of the random reconnect delay for refused cursor streams, in milliseconds.
 const RETRY_SPREAD_MS: u64 = 2000;
-/// The error for a subscription that has both starting points.
+/// The error detail for a subscription that has both `cursor` and `from`.
 pub const CURSOR_WITH_FROM: &str = "cursor: cannot be combined with from";
 const LAST_EVENT_ID_RULE: &str = "Last-Event-ID: must be an id from an earlier stream with the cursor parameter";
 

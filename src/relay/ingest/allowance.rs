@@ -1,8 +1,8 @@
 //! Lets low-volume publishers continue during backpressure (protocol §9).
 //!
-//! Each connection has an *allowance*: a token bucket with a rate and a burst of [`ALLOWANCE_BYTES`]. The bucket is
-//! charged only during backpressure. Under [`Admits::Little`], input that the allowance covers continues, and other
-//! input waits.
+//! Each connection has an *allowance*: a token bucket whose rate per second and burst are both [`ALLOWANCE_BYTES`], or
+//! `Limits::stage_bytes` if that is lower. The bucket is charged only during backpressure. Under [`Admits::Little`],
+//! input that the allowance covers continues, and other input waits.
 //!
 //! A connection that is not in the table has a full bucket, so full buckets are removed whenever the table has doubled.
 //! One item is charged at most one full allowance.

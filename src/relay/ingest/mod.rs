@@ -98,7 +98,7 @@ pub struct Ingest {
     jobs: VecDeque<ParsingPost>,
     ready: VecDeque<ValidatedPost>,
     next_job: u64,
-    /// By job number.
+    /// The unacknowledged POSTs, by job number.
     waiting: HashMap<u64, WaitingPost>,
     /// WebSocket events that have not been sent yet.
     websocket_events: Batches,

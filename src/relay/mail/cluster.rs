@@ -19,7 +19,7 @@ use crate::relay::mail::{Command, OwnedBatch, Receipt, SubRef};
 pub(crate) struct ClusterLink {
     /// Sends a core's request to the thread. It never blocks.
     pub send: Box<dyn Fn(CoreId, ClusterRequest) + Send + Sync>,
-    /// Events that have not come back from the stream yet.
+    /// The bytes of published events that have not come back from the stream yet.
     pub queued: ByteCount,
     pub queued_bytes_max: usize,
     /// The largest event that fits in a NATS message.
@@ -141,16 +141,17 @@ pub(crate) enum ClusterRequest {
     Leave,
 }
 
-/// Holds a subscription back until every core has caught up with the stream.
+/// Holds a subscription or a `/history` request back until every core has caught up with the stream.
 #[derive(Debug)]
 pub struct ReadFence {
-    /// The subscriber's core.
+    /// The client's core.
     pub core: CoreId,
-    /// The subscriber.
+    /// The client's connection.
     pub conn: ConnId,
     /// Distinguishes requests on one connection.
     pub number: u64,
-    /// Set by a core that is shutting down and has skipped events.
+    /// Whether the request must be refused, because the cluster was unavailable or a draining core may have skipped
+    /// events.
     pub is_broken: AtomicBool,
 }
 

@@ -53,7 +53,7 @@ pub enum HistoryTarget {
 /// The progress of a list of sessions. A session's *rank* orders it by its latest activity.
 #[derive(Debug, Default)]
 pub struct SessionListing {
-    /// Sessions with this rank or a higher one are done.
+    /// Sessions with this rank or a higher one have already been examined.
     pub before: u64,
     /// The next sessions to read and their ranks, the next one last.
     pub queue: Vec<(u64, Arc<str>)>,

@@ -128,7 +128,7 @@ pub enum ResumeRound {
 /// A session that a page ended in.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionProgress {
-    /// Differs if the session was evicted and has begun again.
+    /// The session's generation, which differs if the session has since been evicted and recreated.
     pub generation: u64,
     /// The last event examined.
     pub last: Key,
@@ -256,7 +256,7 @@ impl Page {
         self.bytes.get(start as usize..start as usize + len as usize).unwrap_or_default()
     }
 
-    /// Empties the buffers for reuse, and releases any capacity above twice `bytes_max`.
+    /// Empties the buffers for reuse, and shrinks the byte buffer to at most twice `bytes_max`.
     #[must_use]
     pub fn into_memory(self, bytes_max: usize) -> PageMemory {
         let Self { mut items, mut bytes, .. } = self;

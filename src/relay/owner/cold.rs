@@ -1,4 +1,5 @@
-//! Resumes in a cluster, where the stream may hold history that has left memory.
+//! Serves resumed subscriptions and `/history` in a cluster, where the stream may hold events that were evicted from
+//! memory.
 //!
 //! The owner serves the requested sessions that it holds in full. For any other session it passes the page request to
 //! the cluster thread, which loads the session into a separate [`Directory`] and pages through it with the same code.

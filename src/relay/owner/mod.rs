@@ -283,8 +283,9 @@ impl Owner {
         sent.push_back((from, RelayMail::Registered { sub, arrival }));
     }
 
-    /// Skips ahead to the process's event count, or the place in the NATS stream, before a cursor is made. This keeps a
-    /// cursor's entries close together, so that the lowest is a useful bound for all sessions after a restart.
+    /// Raises the arrival number to the process's event count, or to the position in the NATS stream, before a cursor
+    /// is made. This keeps a cursor's entries close together, so that the lowest is a useful bound for all sessions
+    /// after a restart.
     fn level_arrival(&mut self) {
         let level = if self.cluster.is_some() { self.progress } else { self.shared.take_ticks(0) };
         self.arrival = self.arrival.max(level);
@@ -435,7 +436,7 @@ impl Owner {
         self.publish_state();
         if written.created {
             *owed += usize::from(self.shared.session_created());
-            // A command's agent is its sender.
+            // A command's `agent` names its sender, not the session's agent.
             if let Some(session) = written.session.filter(|_| event.scope() != Scope::Command) {
                 self.directory.set_agent(session, event.agent());
             }

@@ -8,7 +8,7 @@ use crate::relay::owner::directory::Directory;
 
 /// Events whose buckets are loaded together.
 const WINDOW_EVENTS: usize = 64;
-/// Fewer events do not repay the extra session lookup.
+/// Below this number of events, prefetching saves less than its extra session lookup costs.
 const WINDOW_EVENTS_MIN: usize = 4;
 
 /// Prefetches for the next window of events, if one begins at `index`.

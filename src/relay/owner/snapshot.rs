@@ -158,7 +158,7 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner], has_timeline: b
         next_line(source, &mut line)?;
         saved = SavedTimeline::parse(&mut line).ok_or_else(|| invalid_data("the snapshot's timeline is invalid"))?;
     }
-    // Events that version 1 restores must follow its evictions, which have the number 1.
+    // Evictions in a version 1 snapshot have the arrival number 1, so its events must get higher numbers.
     saved.arrival = saved.arrival.max(1);
     // If reading fails halfway, new events still get higher numbers, and old cursors get a gap notice.
     let restored = read_sessions(source, owners, &mut saved.arrival);

@@ -160,7 +160,7 @@ impl Listing {
     /// Begins a connection's entries. Returns `None` if even the text without claims does not fit.
     fn begin(&mut self, conn: ConnId, template: EntryTemplate) -> Option<ListedConnection> {
         let start = self.written.len();
-        // A head needs a comma before it.
+        // A non-empty head also counts the comma before it.
         let bytes = template.head.len() + template.tail.len() + usize::from(!template.head.is_empty());
         if self.sizes.is_none() {
             if !self.fits(start, bytes) {

@@ -97,8 +97,8 @@ impl Consumer {
         self.uses_cursors = true;
     }
 
-    /// Queues a cursor message. A cursor must not overtake a `dropped` notice and is no reason to disconnect, so a slow
-    /// consumer goes without it until its queue has drained.
+    /// Queues a cursor message. A cursor must not overtake a `dropped` notice and must not cause a disconnection, so a
+    /// slow consumer gets one only after its queue has drained.
     pub(crate) fn push_cursor(&mut self, out: &mut dyn Outbox, frame: &[u8]) {
         if !self.ended && (self.dropped > 0 || self.push_frame(out, frame) == ConsumerPush::NoRoom) {
             self.miss_cursor(out);

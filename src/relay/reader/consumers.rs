@@ -60,8 +60,8 @@ pub struct SubscriptionSpec {
     pub ignores_last_event_id: bool,
 }
 
-/// Returns how many milliseconds a client must wait before it reconnects. The times are random, so that clients do not
-/// all come back at once.
+/// Returns a reconnect delay in milliseconds: `RETRY_MS_MIN` plus a random part below `spread_ms`, so that clients do
+/// not all reconnect at once.
 pub(crate) fn retry_ms(spread_ms: u64) -> u64 {
     RETRY_MS_MIN + RandomState::new().hash_one(spread_ms) % spread_ms.max(1)
 }
@@ -122,8 +122,8 @@ impl Consumers {
         &self.subscriptions
     }
 
-    /// Returns the subscriptions for changing. Class membership changes only in [`Consumers::update_membership`] or
-    /// when a member falls behind.
+    /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_membership`], when a
+    /// member falls behind, or when a subscription is removed.
     pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
@@ -246,7 +246,7 @@ impl Consumers {
         self.unlist_at(out, sub, u64::MAX);
     }
 
-    /// Removes a subscription from its class's lists. A member takes over its positions from the class's log, up to the
+    /// Removes a subscription from its class's lists. A member copies its positions from the class's log, up to the
     /// stream offset `before`.
     fn unlist_at(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };

@@ -50,7 +50,7 @@ struct FilterGroup {
     everything: bool,
     /// The subscriptions that replayed from positions.
     resumed: Vec<SubRef>,
-    /// The cursors that others replayed from, and the owner whose sessions are being read.
+    /// The cursors that the group's subscriptions replayed from, each with the owner whose sessions are being read.
     cursors: Vec<(Arc<ResumePoint>, CoreId)>,
     /// A cache: a session's number, and the lowest position that `resumed` requested in it.
     lowest: (u64, Option<Option<Position>>),

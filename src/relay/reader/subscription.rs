@@ -288,7 +288,8 @@ impl Subscription {
         self.class
     }
 
-    /// Returns the JSON text of a WebSocket subscription's `id`, which is empty if the client sent none.
+    /// Returns the JSON text of a WebSocket subscription's `id`, which is empty if the client sent none. Returns `None`
+    /// on SSE.
     #[must_use]
     pub fn id(&self) -> Option<&Arc<str>> {
         self.id.as_ref()

@@ -104,8 +104,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Creates an empty directory with one core's share of the tombstone limits. A session keeps at most `events_max` ≥
-    /// 1 events.
+    /// Creates an empty directory with one core's share of the tombstone limits. A session keeps at most `events_max`
+    /// events, which must be at least 1.
     #[must_use]
     pub fn new(pool: SegmentPool, events_max: usize, cores: usize) -> Self {
         let cores = cores.max(1);
@@ -179,7 +179,8 @@ impl Directory {
         Written { session: None, created: false, admission }
     }
 
-    /// Records which agent began a session, so that its token can be told of the session's gaps.
+    /// Records which agent began a session, so that a token whose grants name that agent can be notified of the
+    /// session's gaps.
     pub(crate) fn set_agent(&mut self, id: SessionId, agent: &str) {
         if let Some(session) = occupied(&mut self.slots, id) {
             session.buffer.set_agent(agent);
@@ -324,7 +325,8 @@ impl Directory {
         (names.len() <= count_max && self.tombstones.evicted_arrival() <= after).then_some(names)
     }
 
-    /// Returns the sessions, most recently written first, each with its last arrival number or else its tick.
+    /// Returns the sessions, most recently written first, each with its rank: its last arrival number if `by_arrival`
+    /// is set, otherwise its tick.
     pub(crate) fn ranked(&self, by_arrival: bool) -> impl Iterator<Item = (u64, &Arc<str>)> {
         let list = if by_arrival { &self.changes } else { &self.recency };
         list.descending().filter_map(|(rank, slot)| Some((rank, &self.slots[slot as usize].as_ref()?.name)))
@@ -361,7 +363,7 @@ impl Directory {
         Some(end)
     }
 
-    /// Visits a session's events until `visit` returns false. Returns whether it never did.
+    /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
     pub(crate) fn scan(&self, id: SessionId, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
         self.buffer(id).is_none_or(|buffer| buffer.scan(&self.pool, order, visit))
     }
