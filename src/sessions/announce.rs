@@ -19,7 +19,7 @@ use crate::protocol::moment::{date_time, milliseconds};
 
 /// The `source` of the relay's own events.
 pub const SOURCE: &str = "harness:aep-relay";
-/// How far back a durable log can be replayed.
+/// How far back the log of a `replayable` subscription can be replayed.
 pub const REPLAY_WINDOW: Duration = Duration::from_secs(86_400);
 /// The most events that a replayable log retains.
 pub const RETENTION_EVENTS_MAX: u64 = 1_000_000;
@@ -242,8 +242,7 @@ pub fn replayed(from: &str, to: &str, events: u64) -> Vec<u8> {
     replayed_with_gap(from, to, events, None)
 }
 
-/// Returns the payload of `event.replayed`. If events were missing, the replay was complete after the cursor
-/// `earliest`.
+/// Returns the payload of `event.replayed`. If `earliest` is given, the payload reports a gap that ends at that cursor.
 pub(crate) fn replayed_with_gap(from: &str, to: &str, events: u64, earliest: Option<&str>) -> Vec<u8> {
     let mut payload = ObjectWriter::with_capacity(160);
     payload.string("from_cursor", from);

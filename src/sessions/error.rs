@@ -13,7 +13,7 @@ use crate::wire::json::ObjectWriter;
 /// The `code` of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
-    /// The envelope breaks a rule of §1.
+    /// The envelope breaks a rule of protocol §1.
     InvalidEnvelope,
     /// No such event type.
     InvalidEventType,
@@ -21,7 +21,8 @@ pub enum ErrorCode {
     UnsupportedVersion,
     /// The request or an event's payload is malformed.
     ProtocolError,
-    /// The session does not exist, belongs to another tenant, or has lost its consumer.
+    /// The session or another resource does not exist, belongs to another tenant or is in a conflicting state. Dead
+    /// letters also use this code, for example when the event expired or the consumer disconnected.
     SessionError,
     /// An ack timeout or the session's idle timeout expired.
     SessionTimeout,

@@ -369,11 +369,12 @@ impl BodyParser {
 }
 
 impl PendingPost {
-    /// Takes the next part, of at most `room` bytes. Returns `None` if the first event does not fit.
+    /// Takes the next part, of at most `room` bytes. Under backpressure, returns `None` if the first event does not
+    /// fit.
     fn part(&mut self, post: u64, room: usize) -> Option<PostPart> {
         let bytes = |event: &(u32, Arc<SessionEvent>)| event.1.weight();
         let first = self.events.front().map_or(0, bytes);
-        // Without backpressure, one event of any size may be sent.
+        // Without backpressure, a single event may exceed `room`.
         if room < PART_BYTES && first > room.saturating_sub(1) {
             return None;
         }
@@ -401,7 +402,7 @@ impl PendingPost {
         })
     }
 
-    /// Rejects an event that only full subscriptions matched. If another subscription took it, adds it to `overflows`.
+    /// Rejects an event if every tracked subscription that matched it was full. Otherwise adds it to `overflows`.
     fn note_full(
         &mut self,
         index: u32,

@@ -147,12 +147,12 @@ pub enum SessionMail {
     },
 }
 
-/// Core → owner: more about a stream, sent on the same lane just before the message that it concerns.
+/// Core → owner: extra information about a stream, sent on the same lane just before the message that it belongs to.
 #[derive(Debug)]
 pub(super) enum StreamNotice {
-    /// Its `worker_id`, before [`SessionMail::Attach`].
+    /// The stream's `worker_id`. Precedes [`SessionMail::Attach`].
     Named { conn: ConnId, name: Arc<str> },
-    /// The relay itself is closing it, before [`SessionMail::Detach`].
+    /// The relay itself is closing the stream. Precedes [`SessionMail::Detach`].
     Dismissed { conn: ConnId, session: SessionRef },
 }
 
@@ -172,11 +172,11 @@ impl Mail for StreamNotice {
 /// An instruction for one stream.
 #[derive(Debug)]
 pub enum StreamOrder {
-    /// Send these messages, a shared delivery, after everything that the stream has been given.
+    /// Send these SSE messages of a shared delivery, after all text that is already queued for the stream.
     Send(Vec<u8>),
     /// End the stream, because its session timed out or its worker opened another stream.
     End,
-    /// Whether the socket may stay full for a long time, because its client is working through a backlog.
+    /// Turn the socket's stall timeout off (`true`) while the client works through a backlog, or back on (`false`).
     TolerateStalls(bool),
 }
 

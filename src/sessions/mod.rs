@@ -261,7 +261,7 @@ impl Sessions {
         out.tell_undone(SESSIONS.group, undone);
     }
 
-    /// Handles a request. With a `tenant`, it sees and changes nothing of other tenants.
+    /// Handles a request. If `tenant` is given, the request cannot read or change the data of other tenants.
     fn serve(
         &mut self,
         out: &mut dyn Post<SessionMail>,

@@ -46,7 +46,7 @@ pub struct ListAsk {
 /// One core's contribution to a page.
 #[derive(Debug, Default)]
 pub struct ListPart {
-    /// The core's total number of records.
+    /// The core's total number of matching records. Subscriptions are not counted.
     total: u64,
     /// The first requested records with their keys, in order.
     records: Vec<(String, Vec<u8>)>,
@@ -59,7 +59,7 @@ pub struct ListPart {
 pub struct ListedPage {
     /// The JSON member that holds the total or, for `subscriptions`, the records.
     pub name: &'static str,
-    /// The number of records in the whole list.
+    /// The number of records in the whole list. Always 0 for subscriptions, whose response has no total.
     pub total: u64,
     /// The records, as JSON.
     pub records: Vec<Vec<u8>>,

@@ -44,7 +44,8 @@ pub enum Gathered {
         /// Whether some core could not store it.
         is_refused: bool,
     },
-    /// A subscription being deleted, its required tenant, and the result so far (see [`AdminPart::Unsubscribed`]).
+    /// The deletion of a subscription: its id, the tenant that it must belong to, and the result so far (see
+    /// [`AdminPart::Unsubscribed`]).
     Unsubscribe(Arc<str>, Option<Arc<str>>, Option<bool>),
     /// A tenant's statistics: the query for its pending deliveries, the replies, and its number of dead letters.
     Stats(Arc<ListAsk>, Vec<ListPart>, u64),
@@ -85,18 +86,18 @@ impl Gathering for Gathered {
 
 #[derive(Debug)]
 enum LetterQueryPurpose {
-    /// List them. A given total replaces the total of all tenants.
+    /// Respond with the page that was read. A given total replaces the count of all dead letters.
     List(Option<u64>),
-    /// Count a tenant's, then respond with this page or else with the tenant's statistics.
+    /// Count a tenant's dead letters, then respond with this page or else with the tenant's statistics.
     Count(Option<ListAsk>),
-    /// Count a session's, then respond with this page.
+    /// Count a session's dead letters, then respond with this page.
     SessionCount(SessionLetters),
     Redrive {
         claim: LetterClaim,
         to_all: bool,
     },
     Drop(LetterClaim),
-    /// Check its tenant before it is claimed for a redrive (with the `to_all` flag) or for deletion.
+    /// Check the dead letter's tenant before claiming it. Holds `to_all` for a redrive, or `None` for a deletion.
     Ownership(Option<bool>),
 }
 

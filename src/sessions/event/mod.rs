@@ -95,7 +95,7 @@ pub struct SessionEvent {
     members: [TextRange; MEMBERS],
     payload: TextRange,
     splice: Splice,
-    /// In Unix milliseconds.
+    /// The `expires_at` member, in Unix milliseconds.
     expires_at: Option<i64>,
     /// Boxed because it is rare.
     retry: Option<Box<RetryPolicy>>,
@@ -186,7 +186,8 @@ impl SessionEvent {
         self.kind().ends_with(".progress")
     }
 
-    /// Returns whether its deliveries may be tracked. The only protocol event that may is `event.dead_lettered`.
+    /// Returns whether the event's deliveries may be tracked. Control events (`capabilities.*`, `event.*`, `session.*`
+    /// and `subscription.*`) are never tracked, except for `event.dead_lettered`.
     #[must_use]
     pub fn is_trackable(&self) -> bool {
         let family = self.kind().split('.').next();

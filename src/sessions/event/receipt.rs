@@ -1,7 +1,7 @@
-//! What the tracked subscriptions did with one posted event (protocol §2).
+//! Records how the tracked subscriptions handled one posted event (protocol §2).
 //!
-//! Every core that routes the event writes here, and the core that serves the POST reads the result after all of them
-//! have answered. Those answers order the accesses, so the flags need no ordering of their own.
+//! Every core that routes the event writes to the receipt. The core that serves the POST reads it after all of them
+//! have replied. Those replies order the accesses, so relaxed atomics suffice.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -34,7 +34,8 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
         } else {
             let (session, tenant) = (name.to_string(), tenant.as_deref().map(str::to_owned));
             let edit = Edit::AcknowledgeDeadLetters { session, tenant, event_id };
-            // Only a kept edit is sure to follow the dead letter, but kept edits pile up while the store fails.
+            // Only `keep` guarantees that the edit is written after the dead letter, but its edits pile up while the
+            // store fails.
             if desk.ledger.admits() { desk.ledger.keep(edit) } else { desk.ledger.post(edit, None) }
         }
     }
@@ -59,7 +60,7 @@ pub(super) fn renew(desk: &mut Desk, at: Moment, of: SessionRef, progress: &Sess
     }
 }
 
-/// Keeps the streams of a client that works on its backlog open, however long their sockets stay full.
+/// Turns the stall timeout of a session's streams off while its client works through a backlog, and back on afterwards.
 fn note_alive(desk: &mut Desk, at: Moment, of: SessionRef) {
     let Some(session) = desk.book.get_mut(of) else { return };
     let has_backlog = !session.deliveries.is_empty();

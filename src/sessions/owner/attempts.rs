@@ -34,7 +34,7 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
         && let Some(session) = desk.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
         && let Some(key) = session.deliveries.due(at.now)
     {
-        // The idle time starts when the last task ends.
+        // A connected worker was not idle while it held this delivery, so the idle timeout starts now.
         if !session.viewers.is_empty() {
             session.last_traffic = at.now;
         }

@@ -135,7 +135,7 @@ pub struct SessionEnding {
     last: Option<Arc<SessionEvent>>,
     /// The POST and the event that requested the end. The response waits until all changes are stored.
     asked: Option<(PostRef, u32, Arc<SessionEvent>)>,
-    /// The core of the administrator's request that waits for it.
+    /// The core of the admin request that waits for this ending.
     admin: Option<CoreId>,
 }
 
@@ -178,12 +178,12 @@ impl SessionEnding {
         Self { fault: fault.to_json(), ..self }
     }
 
-    /// Makes an administrator's request on `core` wait for this.
+    /// Makes an admin request on `core` wait for this ending.
     pub(super) fn reported_to(self, core: CoreId) -> Self {
         Self { admin: Some(core), ..self }
     }
 
-    /// Makes the POST that contained `event` wait for this.
+    /// Makes the POST that contained `event` wait for this ending.
     pub fn answer_to(&mut self, post: PostRef, index: u32, event: Arc<SessionEvent>) {
         self.asked = Some((post, index, event));
     }

@@ -157,7 +157,7 @@ impl SessionOwner {
         self.worker_names.insert((core, conn), name);
     }
 
-    /// Records that the relay itself is closing a stream, so that this is not taken for a failure of its worker.
+    /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
     pub(super) fn note_dismissed(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
         if let Some(viewer) = self.desk.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
             viewer.is_dismissed = true;

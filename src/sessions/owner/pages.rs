@@ -29,7 +29,7 @@ use crate::sessions::pending::PendingKey;
 /// Events examined for one page. Skipped events add no bytes, so the page size alone does not limit the work.
 const EVENTS_PER_PAGE: usize = 1024;
 
-/// Builds one stream's next page.
+/// The state for building one stream's next page.
 #[derive(Debug)]
 pub struct LogReader {
     session: SessionRef,
@@ -151,7 +151,8 @@ impl LogReader {
         write_message(&mut self.text, &ready, false, &BESIDE_THE_LOG);
     }
 
-    /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains it.
+    /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
+    /// needs no search.
     fn find(&self, desk: &mut Desk, at: Moment, id: &str) -> IdLookup {
         if let Some(open) = desk.book.get_mut(self.session)
             && let Some(sequence) = announce::cursor_in(id).and_then(|cursor| open.sequence_of(cursor))
@@ -187,7 +188,7 @@ impl LogReader {
         progress
     }
 
-    /// Returns whether the stream receives an event of the log for which it gets no attempt.
+    /// Returns whether the stream must receive a logged event for which no attempt was begun or repeated.
     fn shows(&self, desk: &mut Desk, sequence: u64, logged: &LoggedEvent) -> bool {
         let Some(open) = desk.book.get_mut(self.session).filter(|_| !logged.is_expired) else { return false };
         let event = &logged.event;

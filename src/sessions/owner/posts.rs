@@ -1,7 +1,7 @@
 //! Handles posted events on their session's owner, and routed events on the other owners (protocol §2, §3).
 //!
-//! Invariant: an event is either handled with all its effects, or rejected without any. If its commit fails later,
-//! streams may already have received it.
+//! Invariant: an event that the session's owner rejects is neither delivered nor acted on. An event may also fail
+//! later, because it cannot be stored or its tracked subscriptions are full. Streams may then already have received it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

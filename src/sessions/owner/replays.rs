@@ -1,10 +1,11 @@
 //! Replays a session's log to a subscription that sets `from_cursor` (protocol §4).
 //!
 //! A replay is sent to the live streams outside the log's order, one page at a time. It waits until all of them have
-//! written the previous page, while no stream is live, and while half of the allowed deliveries are pending. A restart
-//! ends it without `event.replayed`, and the client must then ask again from its last cursor.
+//! written the previous page. It also waits while no stream is live, and while at least half of the allowed deliveries
+//! are pending. A restart ends it without `event.replayed`, and the client must then ask again from its last cursor.
 //!
-//! Invariant: a replay ends where the subscription began to match, so no event is repeated or skipped.
+//! Invariant: a replay ends at the log position where it was requested. A new subscription begins to match there, so it
+//! receives each event once.
 
 use std::sync::Arc;
 

@@ -1,11 +1,13 @@
 //! Routes an event to the logs and live streams of this core's sessions (protocol §3, §5).
 //!
-//! An event is appended to its own session's log, and to that of every subscribing session of its tenant. A log gets
-//! one entry however many subscriptions match, but each tracked subscription gets its own pending delivery.
+//! An event is appended to the log of every subscribing session of its tenant. It is also appended to its own session's
+//! log, unless it is a control event such as an ack. A log gets one entry however many subscriptions match, but each
+//! tracked subscription gets its own pending delivery.
 //!
 //! The relay's own events take the same path. They are queued until the current event has been handled.
 //!
-//! Invariant: if a posted event must be stored and the store rejects writes, no session on this core receives it.
+//! Invariant: while the store rejects writes, no session on this core receives a posted event that matches a tracked
+//! subscription here, or that would enter its own session's replayable log here.
 
 pub(super) mod admission;
 pub(super) mod fanout;
@@ -193,7 +195,8 @@ fn track(
     event.note_subscriber();
     let key = PendingKey { sequence, subscription: number };
     let mut pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at, previous);
-    // Posted events were checked before. This concerns redrives and the relay's own events, which have no producer.
+    // `admission::admit` has already checked posted events. Only redrives and the relay's own events can find the
+    // subscription full here, and they have no producer that could retry.
     if is_full {
         let error = String::from_utf8(admission::too_many_pending().to_json()).unwrap_or_default().into();
         pending = pending.given_up(Nack { error, retryable: false }, at.now);

@@ -28,7 +28,8 @@ use crate::wire::json::{Value, value_at};
 
 /// The maximum size of a request's payload, which is kept verbatim and shown by the admin API.
 const FILTER_BYTES_MAX: usize = 64 << 10;
-/// The default `max_in_flight` of a shared subscription. Without one, the first worker would take the whole backlog.
+/// The default `max_in_flight` of a shared subscription without `prefetch`. It keeps the first worker from taking the
+/// whole backlog.
 const SHARED_IN_FLIGHT: usize = 1000;
 /// The range of `max_in_flight` and `prefetch`.
 const IN_FLIGHT_RANGE: RangeInclusive<usize> = 1..=1_000_000;
@@ -122,7 +123,7 @@ pub fn revoke(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &
             rows::settled(session, key).for_each(|edit| desk.ledger.keep(edit));
         }
         session.deliveries.queues_mut().remove(number);
-        // A change of its options would write the subscription after all.
+        // A request that changed its options meanwhile may have stored the subscription in another commit.
         desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: number });
     }
     refuse(desk, at, of, cause, &not_stored());

@@ -1,7 +1,8 @@
 //! Session timeouts and subscription expiry (protocol §2, §4).
 //!
-//! A session that times out ends, unless it has tracked subscriptions. Then it becomes dormant: its streams and
-//! best-effort subscriptions end, but it keeps collecting events until a client reopens it or it expires.
+//! A session that times out becomes dormant if it has tracked subscriptions and `AEP_SUBSCRIPTION_EXPIRY` is not 0.
+//! Otherwise it ends. A dormant session loses its streams and best-effort subscriptions, but keeps collecting events
+//! until a client reopens it or it expires.
 
 use std::sync::Arc;
 
@@ -65,7 +66,8 @@ impl SessionOwner {
         }
     }
 
-    /// Ends a session for good and logs each of its subscriptions. Its pending deliveries become dead letters.
+    /// Ends a session permanently, with a warning and a `subscription.expired` for each subscription. Its pending
+    /// deliveries become dead letters.
     pub(crate) fn expire(&mut self, at: Moment, of: SessionRef, why: &str) {
         let desk = &mut self.desk;
         let Some(session) = desk.book.get(of) else { return };

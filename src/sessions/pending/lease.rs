@@ -173,7 +173,8 @@ impl Deliveries {
     /// Fails the attempts that a nack is about, unless a later attempt has begun. Returns their previous states.
     pub(crate) fn refuse(&mut self, target: AnswerTarget<'_>, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
         let mut keys = self.addressed(target);
-        // A client may give up on an event that still waits to be sent. Unlike an ack, that loses nothing.
+        // A client may reject an event that has not been sent yet. That is safe, because the event becomes a dead
+        // letter, whereas an ack would lose it.
         if keys.is_empty() && !nack.retryable && target.sequence.is_none() && target.attempt.is_none() {
             keys.extend(self.keys_of(target.event_id));
             let oldest = keys.iter().map(|key| key.sequence).min();
@@ -185,8 +186,8 @@ impl Deliveries {
         self.reject_keys(keys, nack, now)
     }
 
-    /// Returns the deliveries of the one event that an answer is about. Without a sequence, that is the event with
-    /// this id that has awaited an answer longest, together with its identical copies. Unsent events never qualify.
+    /// Returns the deliveries of the event that an ack or nack names. Without a sequence, only sent events qualify, and
+    /// the one that has awaited a response longest is chosen, together with its identical copies.
     fn addressed(&self, target: AnswerTarget<'_>) -> Vec<PendingKey> {
         let mut keys: Vec<_> = self.keys_of(target.event_id).collect();
         if let Some(sequence) = target.sequence {

@@ -2,7 +2,7 @@
 //!
 //! Attempts are numbered in the order in which they are sent. An ack or nack only pushes that number and the time onto
 //! a stack, which is amortised O(1). A delivery consults the stack when its timer fires. The order covers the whole
-//! session, because all its subscriptions share one stream.
+//! session, because all its subscriptions share the same streams.
 //!
 //! Invariant: both numbers and times ascend in the stack.
 
@@ -33,7 +33,7 @@ impl AckProgress {
         self.horizon_ms = self.horizon_ms.max(policy.ack_timeout_ms + policy.max_backoff_ms);
     }
 
-    /// Returns the later deadline that `entry` has earned, if any.
+    /// Returns the new ack deadline of `entry`, if an ack or nack of an earlier attempt has extended it.
     fn extended(&self, entry: &Pending) -> Option<Deadline> {
         if entry.fails_at == NEVER || entry.nack().is_some() || entry.lease == QueueLease::Ended {
             return None;

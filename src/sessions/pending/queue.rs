@@ -1,10 +1,11 @@
-//! Work queues: the state of subscriptions that set `max_in_flight`, `prefetch` or `distribution` (protocol §5).
+//! Work queues: the state of subscriptions that set `max_in_flight`, `prefetch` or `distribution: shared` (protocol
+//! §5).
 //!
-//! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity.
-//! A delivery is in flight while its lease is held, which excludes its backoff.
+//! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity. A
+//! delivery is in flight while its lease is held, which excludes its backoff.
 //!
-//! A delivery is a *suspect* if a worker failed while holding it. A stream that holds a suspect is sent nothing more,
-//! so that the next failure shows which delivery causes it.
+//! A delivery is a *suspect* if a worker failed while holding it. A stream that holds a suspect gets no further shared
+//! deliveries, so that the next failure shows which delivery causes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -18,7 +19,8 @@ const CRASHES_BEFORE_ISOLATION: u8 = 2;
 const WORKER_FAILED: &str =
     r#"{"code":"session_error","message":"the worker disconnected without an answer","retryable":true}"#;
 
-/// Identifies one stream within its session.
+/// Identifies a worker within its session. Each stream gets a new id, unless it takes over from a worker of the same
+/// name.
 pub(crate) type WorkerId = NonZeroU32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -261,8 +263,8 @@ impl Deliveries {
 
     /// Makes the deliveries of a departed stream available to the others at once, and returns them.
     ///
-    /// A failure uses an attempt of the oldest delivery, which the worker was most likely running, and of any earlier
-    /// suspect. It uses a delivery's last attempt only if the stream held nothing else.
+    /// A failure costs an attempt for the oldest delivery, which the worker was most likely running, and for each
+    /// delivery that was already a suspect. It uses a delivery's last attempt only if the stream held nothing else.
     pub(crate) fn release(&mut self, worker: WorkerId, why: Departure, now: Now) -> Vec<PendingKey> {
         let mut held: Vec<_> = self.held_by(worker).into_iter().map(|(_, key)| key).collect();
         held.retain(|&key| {

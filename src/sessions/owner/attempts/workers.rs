@@ -1,4 +1,4 @@
-//! What happens to a worker's leases when its stream attaches, drains or ends (protocol §5).
+//! Keeps or releases a worker's leases when its stream attaches, drains or ends (protocol §5).
 
 use std::sync::Arc;
 

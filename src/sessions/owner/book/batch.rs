@@ -13,7 +13,7 @@ use crate::sessions::mail::SessionRef;
 use crate::sessions::mode::DeliveryMode;
 use crate::wire::json::write_number;
 
-/// What a message has between its sequence and its cursor.
+/// The text between the sequence and the cursor in a formatted message.
 const BEFORE_CURSOR: &str = ",\"cursor\":\"";
 
 /// An event that is hashed and formatted once for all sessions. Only its sequence and cursor differ between them.

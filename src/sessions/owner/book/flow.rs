@@ -12,7 +12,8 @@ use crate::limits::HEAVY_BYTES;
 use crate::sessions::mail::{LogPlace, SessionMail, SessionRef, StreamOrder};
 
 impl SessionBook {
-    /// Pauses a session's live streams if `bytes` more would exceed the window. Returns whether it did.
+    /// Pauses a session's live streams if `bytes` more would exceed the window, unless nothing is outstanding. Returns
+    /// whether it paused them.
     pub(crate) fn pause_if_behind(&mut self, of: SessionRef, bytes: usize) -> bool {
         // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
         let window = self.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2;
@@ -34,7 +35,7 @@ impl SessionBook {
         true
     }
 
-    /// Queues an instruction for one stream, after everything that the session's streams have been given.
+    /// Queues an instruction for one stream, after all text that is already queued for the session's streams.
     pub(crate) fn order_stream(&mut self, of: SessionRef, (core, conn): StreamAddress, order: StreamOrder) {
         self.seal(of);
         self.outgoing.push_back((core, SessionMail::Stream { conn, order }));

@@ -43,7 +43,7 @@ const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 /// How a session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEnd {
-    /// A client closed it. Later requests get 410.
+    /// A client closed it. Requests get 410 for as long as the end is remembered. The default session reopens instead.
     Closed,
     /// It timed out. A client may reopen it.
     Left,
@@ -192,7 +192,7 @@ impl SessionBook {
         self.review(session);
     }
 
-    /// Remembers how a session ended, so that requests for it get 410.
+    /// Remembers how a session ended, until `until`. If the list is full, the oldest entry is forgotten.
     pub(crate) fn remember_end(&mut self, name: Arc<str>, tenant: Option<Arc<str>>, end: SessionEnd, until: Deadline) {
         self.ended.remove(&name);
         if self.ended.len() >= self.shared.limits.open_sessions_max.div_ceil(self.shared.owners.cores()) {
@@ -298,7 +298,7 @@ impl SessionBook {
         self.show_attempt(to, event, has_id, stamp, None)
     }
 
-    /// Does what [`Self::show`] does, and adds the attempt that the message belongs to.
+    /// Queues an event like [`Self::show`], with the number and ack timeout of its `attempt`.
     pub(crate) fn show_attempt(
         &mut self,
         to: SessionRef,

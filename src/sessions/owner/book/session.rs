@@ -50,7 +50,7 @@ pub struct OpenSession {
     pub tenant: Option<Arc<str>>,
     /// A random number that distinguishes it from other sessions of the same name.
     pub incarnation: u64,
-    /// In Unix milliseconds.
+    /// The creation time, in Unix milliseconds.
     pub created_at_ms: u64,
     /// Its lifecycle state.
     pub stage: SessionStage,
@@ -98,7 +98,7 @@ pub struct OpenSession {
     pub counted_pending: usize,
     /// Set while the session has timed out and is kept for its tracked subscriptions.
     pub(crate) dormancy: Option<Dormancy>,
-    /// Its dormant subscriptions and its bytes while dormant, as they were counted.
+    /// The subscriptions and bytes that it last added to the totals for dormant sessions.
     pub(crate) counted_dormant: (usize, usize),
     /// Its replayable history from before the last restart, oldest first.
     pub(crate) restored: VecDeque<HistorySpan>,
@@ -136,7 +136,7 @@ pub struct SessionSubscription {
     pub posted: Box<str>,
     /// Its delivery mode.
     pub mode: DeliveryMode,
-    /// In Unix milliseconds.
+    /// The creation time, in Unix milliseconds.
     pub created_at_ms: u64,
     /// The highest sequence delivered to it.
     pub last_sequence: u64,

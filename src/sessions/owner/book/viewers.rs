@@ -11,7 +11,7 @@ use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::owners::CoreMask;
 use crate::sessions::pending::queue::WorkerId;
 
-/// The least time between two announcements that the streams have a backlog.
+/// The minimum interval between two `TolerateStalls(true)` instructions to a session's streams.
 const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) type StreamAddress = (CoreId, ConnId);
@@ -48,7 +48,7 @@ pub struct Viewers {
     /// The last size of `fresh`, which is reserved next time to avoid reallocation.
     expected_bytes: usize,
     is_paced: bool,
-    /// Counts the streams that have attached.
+    /// The counter from which worker ids are made.
     attached: u32,
     /// The stream that received the last shared delivery.
     last_worker: Option<WorkerId>,
@@ -132,7 +132,7 @@ impl Viewers {
         self.streams.get_mut(&stream)
     }
 
-    /// Returns all streams, in the order in which they attached.
+    /// Returns all streams, sorted by worker id.
     pub(crate) fn all(&self) -> Vec<(StreamAddress, WorkerId)> {
         let mut all: Vec<_> = self.streams.iter().map(|(stream, viewer)| (*stream, viewer.worker)).collect();
         all.sort_unstable_by_key(|(_, worker)| *worker);

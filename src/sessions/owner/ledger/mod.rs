@@ -52,9 +52,9 @@ pub enum LedgerEntry {
         /// The indices of the events that have already failed.
         failed: Vec<u32>,
     },
-    /// This event repeated the request for an existing subscription, which may not be stored yet.
+    /// A repeated request for an existing subscription, which may not be stored yet.
     Resubscribed(SessionRef, u32, Arc<SessionEvent>),
-    /// An administrator's request on this core waits for the end of a subscription.
+    /// An admin request that waits for a subscription's deletion, with the core that serves the request.
     Unsubscribed(CoreId),
 }
 

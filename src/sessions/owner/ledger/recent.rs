@@ -21,7 +21,7 @@ impl Fingerprint {
         Self([hash.h1, hash.h2])
     }
 
-    /// Returns the fingerprint of this event's delivery to one subscription. A session has only one tenant.
+    /// Returns the fingerprint of this event's delivery to one subscription. The session implies the tenant.
     pub(crate) fn within(self, session: u64, subscription: u32) -> Self {
         Self([self.0[0] ^ session, self.0[1] ^ u64::from(subscription)])
     }

@@ -1,8 +1,8 @@
 //! Decides which tracked subscriptions take a posted event (protocol §2): not those that already have it, and not those
 //! that are full.
 //!
-//! Whether a full subscription gets a dead letter depends on the other cores. If no subscription anywhere took the
-//! event, the producer is told to retry and nothing is stored. Otherwise the core that serves the POST sends the event
+//! Whether a full subscription gets a dead letter depends on the other cores. If no tracked subscription on any core
+//! took the event, the response asks the producer to retry. Otherwise the core that serves the POST sends the event
 //! here again, for [`overflow`].
 
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::sessions::owner::ledger::recent::Fingerprint;
 use crate::sessions::owner::matching::{Matched, SubscriptionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 
-/// Removes the subscriptions that do not take `event` from `matched`, and notes why in its receipt. Returns whether it
-/// removed one of the session `own`, whose log must then not show the event as untracked.
+/// Removes the subscriptions that do not take `event` from `matched`, and records why in the event's receipt. Returns
+/// whether a removed subscription belongs to the session `own`, whose log must then not get an untracked copy.
 pub(super) fn admit(
     desk: &mut Desk,
     at: Moment,

@@ -22,7 +22,7 @@ use crate::store::Edit;
 
 /// Bytes delivered per event-loop iteration: few enough to be in the CPU cache when they are sent.
 const BYTES_PER_TURN: usize = 128 << 10;
-/// A batch takes no event that needs matching once this many matches have been computed.
+/// Once this many matches have been computed, a batch ends at the next event that would need matching.
 const MATCHES_MAX: usize = 8192;
 
 /// A subset of a batch's events, one bit each.
@@ -34,7 +34,8 @@ pub(crate) struct BatchFanout {
     events: Vec<PreparedEvent>,
     /// The same events, for the logs of sessions that receive all of them.
     packed: PackedRecords<LogNote>,
-    /// Each session, the number of its subscription (none for the publishing session) and its events, by session.
+    /// The recipients, sorted by session: the session, its subscription (`None` for the publisher's own log) and the
+    /// events.
     targets: Vec<(SessionRef, Option<u32>, EventBits)>,
     /// How many targets have been served.
     done: usize,

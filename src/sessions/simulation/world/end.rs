@@ -118,7 +118,7 @@ impl World {
         }
         let held = self.store.texts("SELECT id FROM dead_letter");
         assert!(held.iter().all(|id| letters.contains_key(id)), "a deleted dead letter is still there");
-        // The commit of an overflow may fail. `check_accounted_for` covers those whose producer was told otherwise.
+        // The commit of an overflow's dead letter may fail. `check_accounted_for` covers the events that were accepted.
         letters.retain(|id, row| {
             !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow(row)
         });

@@ -46,7 +46,8 @@ fn event(kind: &str, id: &str, payload: Value) -> Value {
 }
 
 impl World {
-    /// Checks that every task runs exactly once. With `has_poison`, one task must instead die alone after three runs.
+    /// Checks that every task runs exactly once. With `has_poison`, one task must instead run three times and become
+    /// the only dead letter.
     pub(in crate::sessions::simulation) fn run_fleet(&mut self, has_poison: bool) {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };

@@ -12,13 +12,13 @@ const PUBLISHER: usize = 1;
 const TASKS_PER_BATCH: usize = 20;
 
 impl World {
-    /// All clients disconnect for up to an hour.
+    /// Disconnects all clients, and advances the clock by 1 to 61 minutes.
     pub(super) fn stay_away(&mut self) {
         (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_listener(listener));
         self.clock += 60_000 + self.random.below(3_600_000);
     }
 
-    /// With the default timeouts, workers that need up to 20 s per task finish every task once.
+    /// Checks that workers that need up to 20 s per task finish every task once, with the default timeouts.
     pub(in crate::sessions::simulation) fn work_through_a_backlog(&mut self) {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
