@@ -1,4 +1,4 @@
-//! Reads the keys that verify JWTs. A key decides its type of algorithm, so a token cannot choose that.
+//! Reads the keys that verify JWTs. Each key determines its algorithm family, so a token cannot choose another.
 
 use std::collections::BTreeMap;
 
@@ -155,7 +155,7 @@ pub(super) fn from_jwks(text: &[u8]) -> Result<Vec<JwtKey>, &'static str> {
     if keys.len() <= KEYS_MAX { Ok(keys) } else { Err("the key set has more than 1000 signing keys") }
 }
 
-/// Reads a `jwks-file`. An empty list withdraws all keys, but entries of which none can be used are a mistake.
+/// Reads a `jwks-file`. An empty list withdraws all keys, but a file with only unusable entries is an error.
 pub(super) fn from_jwks_file(text: &str) -> Result<Vec<JwtKey>, String> {
     let root = json::scan(text.as_bytes()).map_err(|fault| format!("the key set is not JSON: {fault}"))?.root;
     let (keys, list) = (from_jwks(text.as_bytes())?, root.member("keys").unwrap_or(root));

@@ -29,7 +29,7 @@ use jwt::TokenFault;
 use policy::{AccessPolicy, ScopedToken};
 use usage::ClientUsage;
 
-/// Tokens that may wait for each background thread.
+/// Maximum tokens queued for each background thread. Further ones get [`QUEUE_FULL`].
 const QUEUE_MAX: usize = 2048;
 const QUEUE_FULL: TokenFault = TokenFault::Unavailable("too many JWTs await verification; retry later", 1);
 
@@ -92,7 +92,7 @@ impl Authority {
             let keyless = policy.issuers().iter().filter(|issuer| issuer.keys.is_empty()).count();
             self.report(|report| {
                 report.extra_metrics.jwt_issuers_without_keys.set(keyless as u64);
-                // One provider's outage must not take the relay away from the users of the others.
+                // One provider's outage must not make the relay unavailable to the users of the other providers.
                 report.vitals.set_lacks_keys(keyless > 0 && keyless == policy.issuers().len());
             });
         }

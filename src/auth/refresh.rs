@@ -1,8 +1,8 @@
 //! The thread that keeps one fetched key set current.
 //!
 //! It fetches at regular intervals, on an operator's reload, and for a token that none of the keys verifies (a
-//! *lookup*). Anyone can send such a token, so lookups are rate-limited. While they are, a token that could have been
-//! signed with a newer key gets "retry later" rather than a final refusal.
+//! *lookup*). Anyone can send such a token, so lookups are rate-limited. While the rate limit prevents a lookup, a
+//! token that could have been signed with a newer key gets "retry later" rather than a final refusal.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,13 +21,13 @@ use crate::base::time::whole_ms;
 use crate::engine::spawn;
 use crate::ops::scoped::RemoteKeys;
 
-/// The least time between lookups.
+/// The minimum time between lookups.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between regular fetches, which notice withdrawn keys.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// The delay after a fetch that failed or found no key.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The first such delay while there are no keys. It doubles up to [`RETRY_INTERVAL`].
+/// The first delay after a failed fetch while there are no keys. It doubles up to [`RETRY_INTERVAL`].
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How many ids of withdrawn keys are remembered.
 const WITHDRAWN_MAX: usize = 100;
@@ -84,7 +84,7 @@ impl RefreshHandle {
 struct KeyRefresher {
     authority: Arc<Authority>,
     remote: Arc<RemoteKeys>,
-    /// For the log.
+    /// The issuer's name, for log messages.
     issuer: String,
     is_requested: Arc<AtomicBool>,
     refresh_at: Instant,

@@ -28,7 +28,7 @@ use crate::relay::owner::commands::{NO_CLAIMANT, NOT_ACCEPTED, SEVERAL_CLAIMANTS
 
 /// How long an offer stays valid.
 const OFFER_MS: u64 = 4000;
-/// How long a take may need to come back.
+/// If a take needs longer than this to come back, the command is not delivered.
 const TAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a sender waits for routing, and then for the result. It exceeds `OFFER_MS` plus `TAKE_TIMEOUT`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -81,7 +81,6 @@ impl CommandRouter {
         self.stream_ms = self.stream_ms.max(time_ms);
     }
 
-    /// Returns the latest timestamp in the stream.
     pub(super) const fn stream_ms(&self) -> u64 {
         self.stream_ms
     }

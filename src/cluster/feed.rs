@@ -16,7 +16,8 @@ use super::nats::{RETRY_DELAY, StoredRecord};
 
 /// Limits the time that a refill takes when records are small.
 const REFILL_RECORDS_MAX: u64 = 1_000_000;
-/// How often in a row the stream must end before the last record read. A deposed leader can report an old end.
+/// A gap is reported once the stream has ended before the last record read this many times in a row. A single
+/// occurrence proves nothing, because a deposed leader can report an old end.
 const REGRESSIONS_MAX: u32 = 3;
 /// Reading pauses while the event loop has this many bytes of records left to apply.
 const READ_AHEAD_BYTES: usize = 4 << 20;
@@ -99,7 +100,7 @@ impl StreamFollower {
         let mut reader = self.context.stream.read(start, String::new()).await?;
         loop {
             let record = reader.next().await?;
-            // The first line identifies a record.
+            // The first 64 bytes identify a record, because they hold its writer and number.
             let this = (record.sequence, crc32fast::hash(&record.payload[..record.payload.len().min(64)]));
             match self.last {
                 // A replica that is still catching up starts earlier than requested.

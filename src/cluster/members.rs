@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::base::excerpt::excerpt;
 use crate::ops::vitals::MemberStatus;
 
-/// A relay is gone after this many heartbeats without a record from it.
+/// A relay is declared gone after more than this many heartbeats without a record from it.
 const SILENT_BEATS_MAX: u32 = 6;
 
 #[derive(Default)]

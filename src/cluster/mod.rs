@@ -87,7 +87,7 @@ pub(crate) struct ClusterThread {
 impl ClusterThread {
     /// Connects to NATS, creates or checks the stream, attaches `relays` and starts the thread.
     ///
-    /// With `AEP_CLUSTER_WAIT`, or once `stop_requested` is set, this returns even though NATS is not there. The relay
+    /// With `AEP_CLUSTER_WAIT`, or once `stop_requested` is set, this succeeds even if NATS is unreachable. The relay
     /// then refuses requests until the thread has opened the stream.
     pub(crate) fn start(
         settings: ClusterSettings,

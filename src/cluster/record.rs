@@ -63,13 +63,13 @@ impl ConnKey {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ClusterNote {
-    /// The writer has started, and asks every relay to repeat its claims.
+    /// The writer has started, or has restarted after a gap, and asks every relay to repeat its claims.
     Join { id: String },
     /// The writer is alive.
     Beat { id: String, lag_ms: u64 },
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced { after: u64 },
-    /// This relay has stopped or fallen silent. Its claims end.
+    /// The relay `instance` has stopped or fallen silent. Its claims end.
     Gone { instance: u64 },
     /// The attachment is a JSON object with the connection's members of a roster entry.
     Claim {
@@ -201,7 +201,7 @@ pub(super) enum RecordTopic {
     Members,
     /// Events without a session.
     Agents,
-    /// A hash of the name, which may hold characters that subjects cannot.
+    /// A hash of the session's name. The name itself may contain characters that subjects cannot.
     Session([u8; 16]),
 }
 

@@ -23,7 +23,7 @@ use super::nats::RETRY_DELAY;
 use super::record::{self, ClusterNote, RecordTopic};
 use crate::relay::event::{Batch, Event};
 
-/// A record's lines exceed this size only if there is just one.
+/// Maximum total size of a record's lines. A single larger line gets a record to itself.
 const RECORD_BYTES: usize = 256 << 10;
 const IN_FLIGHT_RECORDS_MAX: usize = 512;
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
@@ -54,7 +54,7 @@ enum LineContent {
 
 /// Lines that go into the same record.
 struct QueuedLines {
-    /// Counts the entries of all topics.
+    /// The entry's position among the entries of all topics.
     ordinal: u64,
     /// False for a piece of an entry that was packed again.
     completes: bool,

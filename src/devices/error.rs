@@ -157,7 +157,7 @@ pub enum DeviceClose {
     Hidden,
     /// The device has registered on another connection.
     Replaced,
-    /// A desktop sent two different snapshots as one revision.
+    /// The phone's desktop sent two different snapshots with the same revision.
     Conflict,
     /// The device was deleted.
     Forgotten,

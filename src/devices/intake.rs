@@ -14,7 +14,7 @@ use super::frame::{Content, FrameRejection, InvalidField, ParsedFrame, Sender, T
 use super::mail::{Address, DeviceMail, Registration};
 use super::message;
 
-/// Maximum slices of large frames per event loop iteration.
+/// Maximum slices of large frames parsed per event loop iteration.
 const LARGE_SLICES_PER_TURN: usize = 4;
 
 impl Devices {

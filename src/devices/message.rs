@@ -23,7 +23,7 @@ pub struct Registered<'a> {
     pub expires_at_ms: u64,
     /// The relay process's id.
     pub instance: Uuid,
-    /// How often the device has registered with this process.
+    /// How many times the device has registered with this process.
     pub generation: u64,
 }
 
@@ -135,7 +135,7 @@ pub struct InterestState<'a> {
     pub expires_at_ms: u64,
     /// The id that updates must include.
     pub authorization: &'a str,
-    /// Increases with each state.
+    /// Increases with each lease state of the account.
     pub revision: u64,
     /// The relay process's id.
     pub instance: Uuid,

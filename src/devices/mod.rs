@@ -291,7 +291,7 @@ impl Devices {
     fn push(&self, user: UserId, content: PushContent, answer: AccountAnswer) {
         match (answer, &self.shared.push) {
             (AccountAnswer::PushTokens(to), Some(push)) if !to.is_empty() => push.send_for(user, &Push { to, content }),
-            // The number of phones is unknown, so it counts as one push.
+            // The number of phones is unknown, so the failed lookup counts as one dropped push.
             (AccountAnswer::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),
             _ => {}
         }
@@ -357,7 +357,7 @@ impl Devices {
     }
 }
 
-/// Sends a message to another core through the matching lane.
+/// Sends a message to another core through the ingest or the fan-out lane, depending on its kind.
 fn post(out: &mut dyn Post<DeviceMail>, to: CoreId, mail: DeviceMail) {
     match mail {
         DeviceMail::Frame { .. } => out.mail_ingest(to, mail),

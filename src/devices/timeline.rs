@@ -57,7 +57,7 @@ impl TimelineUpdate {
         self
     }
 
-    /// The frame's text.
+    /// Returns the frame's text.
     #[must_use]
     pub fn text(&self) -> &[u8] {
         &self.text

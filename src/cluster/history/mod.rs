@@ -73,7 +73,7 @@ impl HistoryJob {
             ReplayPhase::CatchingUp { until, .. } => until,
             _ => self.request.page.cursor.snapshot,
         });
-        // Later records are of other sessions, so a copy that ends here can still be shared.
+        // Later records belong to other sessions, so a cached copy that ends here can still be shared.
         self.newest.iter().map(|link| link.sequence).max().map_or(until, |newest| newest.min(until))
     }
 
@@ -225,7 +225,7 @@ fn read_history(loaded: &SessionHistory, parser: &mut Parser, shared: &Shared, r
         && query.found.is_finished
         && !query.found.has_more
     {
-        // The stream has discarded records, and the session does not begin as a new one does.
+        // The stream has discarded records, and the session's lowest `seq` is above 1.
         listing.evicted |= loaded.complete_from > 1 && listing.lowest.is_some_and(|lowest| lowest.seq > 1);
     }
     page

@@ -41,7 +41,7 @@ pub(super) struct PayloadLimits {
     connections: AtomicUsize,
     /// The value of `connections` for which `login` was measured.
     probed: AtomicUsize,
-    /// Whether NATS has closed a connection for an oversized message since then.
+    /// Whether NATS has closed a connection for an oversized message since the last probe.
     was_exceeded: AtomicBool,
     /// Notified when a limit may have changed.
     pub(super) stale: Notify,

@@ -11,7 +11,7 @@ use crate::ops::config::ClusterSettings;
 const STREAM_BYTES_DEFAULT: i64 = 4 << 30;
 const AGE_DEFAULT: Duration = Duration::from_secs(86_400);
 
-/// Returns the configuration for a new stream, without the settings.
+/// Returns the default configuration for a new stream.
 pub(super) fn defaults(name: &str, num_replicas: usize) -> Config {
     Config {
         name: format!("AEP_{name}"),
@@ -73,7 +73,7 @@ pub(super) struct AccountInfo {
     tiers: HashMap<String, AccountInfo>,
 }
 
-/// A negative value means no limit.
+/// An account's JetStream limits. The relay treats zero or a negative value as no limit.
 #[derive(Deserialize)]
 struct AccountLimits {
     max_memory: i64,
@@ -103,7 +103,7 @@ impl AccountInfo {
         }
         let limit = if stream.storage == StorageType::Memory { limits.max_memory } else { limits.max_storage };
         let copies = if tier.is_some() && has_limit_per_replica { 1 } else { stream.num_replicas.max(1) };
-        // The second record covers the stream's own bytes for each message.
+        // The second record's size leaves space for the stream's overhead per message.
         let fitting = limit / copies as i64 - 2 * record_bytes as i64;
         if limit <= 0 || (1..=fitting).contains(&stream.max_bytes) {
             return Ok(());

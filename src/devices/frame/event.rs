@@ -10,11 +10,11 @@ use crate::wire::json::{Kind, Value};
 use super::object::{FlatObject, characters};
 use super::{Content, FrameError, FrameFault, FrameRejection, InvalidField, Sender, TextEdit};
 
-/// Maximum length of a session name.
+/// Maximum length of a session name, in bytes.
 const SESSION_BYTES_MAX: usize = 1024;
 /// A session name with this suffix shares the leases of the base session.
 const ALIAS_SUFFIX: &str = ":skills-agent";
-/// An alert's title and body are truncated to these lengths.
+/// An alert's title and body are truncated to these lengths, in bytes.
 const ALERT_BYTES_MAX: [usize; 2] = [256, 2 << 10];
 /// The requirement that [`characters`] checks.
 const STRING_RULE: &str = "must be a string of at most 256 KiB";
@@ -139,7 +139,7 @@ fn update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit),
         _ => Some(Some(characters(value)?.into())),
     })?;
     let snapshot = field(payload, "snapshot", "is required", |value| Some(value.range()))?;
-    // The member is removed, because the phones have no use for it.
+    // `authorizationGeneration` is removed, because the phones have no use for it.
     let (authorization, removed) = field(payload, "authorizationGeneration", STRING_RULE, |value| {
         Some((characters(value)?.into(), payload.range_of("authorizationGeneration")?))
     })?;

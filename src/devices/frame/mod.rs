@@ -18,7 +18,7 @@ use event::EventType;
 use large::LARGE_BYTES;
 use object::{FlatObject, characters};
 
-/// Maximum length of a string call id.
+/// Maximum length of a string call id, in bytes.
 const ID_BYTES_MAX: usize = 128;
 
 /// A call id, as JSON text. String escapes are normalized, because phone and desktop may escape differently.

@@ -40,7 +40,7 @@ pub struct Account {
 pub struct KnownDevice {
     /// Desktop or phone.
     pub kind: DeviceKind,
-    /// How often it has registered.
+    /// How many times it has registered.
     pub generation: u64,
     /// When it last registered.
     pub registered_at: Now,
@@ -109,7 +109,7 @@ impl RouteCores {
         self.0.keys().copied()
     }
 
-    /// Whether there is no connection.
+    /// Returns whether there are no connections.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

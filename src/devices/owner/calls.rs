@@ -3,7 +3,8 @@
 //! - A desktop has at most one open call per id. Both maps hold the same calls.
 //! - Above `calls_max` calls, a phone loses its oldest. If the account has more than [`ACCOUNT_CALLS_FACTOR`] times
 //!   that many, each new call evicts its phone's oldest other call.
-//! - A call that has timed out counts as absent until a sweep removes it.
+//! - A call that has timed out matches no reply and its id can be reused, but it counts against the limits until it is
+//!   removed.
 
 use std::collections::BTreeMap;
 

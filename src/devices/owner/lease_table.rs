@@ -1,7 +1,7 @@
 //! Stores an account's leases: the phones' temporary subscriptions to sessions (`docs/protocol-devices.md` §5).
 //!
 //! A phone holds at most one lease, which its route records. A session keeps its authorization while it has an
-//! unexpired lease, and then gets a new one. Leases expire without a notification.
+//! unexpired lease. After that, its next lease gets a new authorization. Leases expire without a notification.
 
 use std::collections::BTreeMap;
 
@@ -116,7 +116,7 @@ impl LeaseTable {
         current.into_iter().flat_map(move |leases| leases.alive(now)).map(|(phone, _)| phone)
     }
 
-    /// Whether there are no leases, not even ended ones.
+    /// Returns whether there are no leases, not even expired ones.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

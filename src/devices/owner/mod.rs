@@ -34,7 +34,7 @@ use notes::NoteTicket;
 
 /// The delay before failed saves are retried.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum values retried per account at a time. The database queue holds only a few hundred changes in all.
+/// Maximum failed saves retried per account at a time. By default the database queue holds only 500 changes in all.
 const SAVE_RETRIES_MAX: usize = 100;
 /// Maximum timers fired per event loop iteration.
 const TIMERS_PER_TURN: usize = 256;

@@ -124,7 +124,7 @@ impl Notes {
         self.will_retry
     }
 
-    /// Whether everything is saved.
+    /// Returns whether all notes are saved.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.kept.is_empty()

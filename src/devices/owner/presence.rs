@@ -50,7 +50,7 @@ pub fn save(
     store(context, account, ticket, note);
 }
 
-/// Sends a note to the database. A registration also records which credential the device uses.
+/// Sends a note to the database. A `Connected` note also records which credential the device uses.
 fn store(context: &mut OwnerContext<'_>, account: &Account, ticket: NoteTicket, note: DeviceNote) {
     let route = account.route(ticket.device).filter(|_| matches!(note, DeviceNote::Presence(Presence::Connected, _)));
     let mut question = AccountQuestion::Note { user: account.user, device: ticket.device, note };

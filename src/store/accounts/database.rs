@@ -88,7 +88,8 @@ impl AccountsDatabase {
                 accounts.sql.run_all(step)?;
             }
             if done == 2 {
-                // Under schema 2 these pushes had ended, and their users may have logged out since.
+                // Under schema 2, pushes ended when the JWT expired. They must not resume, because the user may have
+                // logged out since.
                 accounts.sql.run(statements::SUSPEND_PUSH_TOKENS_OF_EXPIRED_JWTS, values![now_ms()])?;
             }
             Ok(())
@@ -193,7 +194,8 @@ impl AccountsDatabase {
         if matches!(answer, AccountAnswer::Saved(..) | AccountAnswer::Found(true)) {
             self.sql.run(statements::ADD_USE, values![device.0, credential.0])?;
         }
-        // Any device may rename a phone, so only a connection or a new push token shows which token the phone holds.
+        // Any device may rename a phone, so only a connection or a new push token shows which credential the phone
+        // holds.
         if answer == AccountAnswer::Found(true) {
             self.sql.run(statements::BIND_PUSH_TOKEN, values![credential.0, device.0])?;
         }
@@ -210,7 +212,7 @@ impl AccountsDatabase {
         }
     }
 
-    /// Lists an account's devices by id, except deleted ones.
+    /// Lists an account's devices, except deleted ones, ordered by id.
     ///
     /// # Errors
     /// The query failed.

@@ -1,4 +1,4 @@
-//! Submits work to the accounts thread, within a limit that accounts share fairly. Never waits for the database.
+//! Submits work to the accounts thread, within a limit that accounts share fairly. Only `close` waits for the database.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -10,5 +10,5 @@ pub(crate) struct JwtDetails {
 }
 
 /// Takes an account's name and a JWT's `jti`, and returns whether the current settings let that JWT use the account,
-/// apart from its expiry. A phone that signed in with the JWT receives pushes only while they do.
+/// ignoring its expiry. A phone that signed in with the JWT receives pushes only while this returns true.
 pub(crate) type JwtCheck = Box<dyn Fn(&str, Option<&str>) -> bool + Send>;

@@ -1,6 +1,6 @@
 //! The account database: users, their tokens and keys, and their devices, in SQLite or PostgreSQL.
 //!
-//! - Cores send a `question.rs`, and other threads a `management.rs` operation, through `handle.rs`.
+//! - Cores submit queries (`question.rs`), and other threads submit operations (`management.rs`), through `handle.rs`.
 //! - A dedicated thread (`worker.rs`) serves accounts in turn (`fairness.rs`).
 //! - `database.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.

@@ -21,7 +21,7 @@ pub enum AccountQuestion {
         /// The device to look up in any account, if the id was valid.
         device: Option<DeviceId>,
     },
-    /// Lists an account's devices by id, except deleted ones: [`AccountAnswer::Devices`].
+    /// Lists an account's devices, except deleted ones, ordered by id: [`AccountAnswer::Devices`].
     Devices(UserId),
     /// Adds, renames or restores a device: [`AccountAnswer::Saved`] or [`AccountAnswer::Conflict`].
     SaveDevice {

@@ -251,8 +251,8 @@ statements! {
         AND NOT EXISTS (SELECT 1 FROM credential WHERE id = $1 AND signed_in = 0)";
     SUSPEND_UNBOUND_PUSH_TOKENS = "UPDATE push_token SET credential = ''
         WHERE credential IS NULL AND device IN (SELECT id FROM device WHERE account = $1)";
-    // For the JWT `$1`: the phones that may have obtained it by refreshing the JWT that they get pushes with. If the
-    // relay has seen a device use `$1`, no other device is a candidate.
+    // Suspends pushes to the phones that may have obtained the JWT `$1` by refreshing the JWT that their pushes depend
+    // on. If the relay has seen devices use `$1`, only those are affected.
     SUSPEND_PUSH_TOKENS_OF_EARLIER_JWTS = "UPDATE push_token SET credential = ''
         WHERE credential IN (SELECT earlier.id FROM credential c JOIN credential earlier ON earlier.account = c.account
             WHERE c.id = $1 AND c.hash = '' AND earlier.hash = '' AND earlier.issued_at_ms <= c.issued_at_ms)

@@ -26,7 +26,7 @@ mod recheck;
 #[cfg(test)]
 pub(crate) mod stepped;
 
-/// Maximum changes per transaction. Even a distant database must make them within the validation time.
+/// Maximum changes per transaction. Even a remote database must commit them within the validation time.
 const CHANGES_MAX: usize = 100;
 
 /// The state of the accounts thread.
@@ -41,7 +41,7 @@ pub(super) struct AccountsWorker<T> {
     tell: T,
     lookups: FairQueue<QueuedTask>,
     changes: FairQueue<QueuedTask>,
-    /// The size of the next batch. It is halved after a slow transaction.
+    /// The maximum size of the next batch. After a slow or failed transaction, it is half of that transaction's size.
     changes_max: usize,
     /// The newest revocation at each of the last two polls. `None` until the database has been reached.
     revocations: Option<[i64; 2]>,
@@ -155,7 +155,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
                 Ok(()) => batch.push(queued),
                 Err(error) => self.refuse(queued, &error),
             }
-            // A device list may have megabytes and take as long as a whole batch, so it ends the batch.
+            // A device list can be megabytes long and take as long as a whole batch, so it ends the batch.
             if batch.len() >= self.changes_max || is_long {
                 break;
             }

@@ -170,7 +170,7 @@ fn refused(batch: &PushBatch, reason: String) -> PushFault {
     PushFault::Failed(PhoneFailures { refused: batch.to.len(), reasons: vec![reason], ..PhoneFailures::default() })
 }
 
-/// Finds the failures in a response with status 200.
+/// Finds the failures in a response with a 2xx status.
 fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
     let foreign = |_| refused(batch, "the response is not from a Gorush push server; check --push-url".to_owned());
     let response: GorushResponse = simd_json::from_slice(body).map_err(foreign)?;
@@ -187,7 +187,8 @@ fn interpret(batch: &PushBatch, body: &mut [u8]) -> Result<(), PushFault> {
     if entries.is_empty() { Ok(()) } else { Err(PushFault::Failed(classify(&entries, &batch.to))) }
 }
 
-/// Sorts the phones by what their log entries mean. Gorush lists a token once for each of its own attempts.
+/// Groups the phones by the kind of failure in their log entries. Gorush lists a token once for each of its own
+/// attempts.
 fn classify(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> PhoneFailures {
     let (mut failures, mut kinds, mut explained) = (PhoneFailures::default(), vec![None; tokens.len()], Vec::new());
     for entry in entries {

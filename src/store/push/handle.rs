@@ -78,7 +78,7 @@ impl PushQueue {
         &self.woken
     }
 
-    /// Takes all that has arrived. Returns `None` once all handles are dropped.
+    /// Takes all queued pushes. Returns `None` once all handles are dropped.
     pub(super) fn take(&self) -> Option<PushInbox> {
         let is_open = self.woken.try_recv() != Err(TryRecvError::Disconnected);
         is_open.then(|| std::mem::take(&mut *self.inbox.lock().unwrap_or_else(PoisonError::into_inner)))

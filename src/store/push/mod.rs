@@ -39,7 +39,7 @@ pub enum PushContent {
     DesktopOnline {
         /// The relay process's id.
         relay_instance_id: Uuid,
-        /// How often the desktop has registered with that process.
+        /// How many times the desktop has registered with that process.
         generation: u64,
     },
     /// A visible alert from an agent.
@@ -125,7 +125,7 @@ impl Default for PushLimits {
     }
 }
 
-/// A handle to wait for the push thread's end.
+/// A handle for waiting until the push thread has ended.
 #[derive(Debug)]
 pub struct PushEnd {
     ended: Receiver<()>,
@@ -149,7 +149,8 @@ pub fn start(server: &str, limits: PushLimits, metrics: Arc<CoreMetrics>) -> Res
     start_with(server, None, None, limits, metrics)
 }
 
-/// Starts the push thread with an APNs topic, and with the accounts in which it checks and removes push tokens.
+/// Starts the push thread like [`start`]. `topic` is the APNs topic. `accounts` is used to recheck recipients and to
+/// remove dead push tokens.
 pub(crate) fn start_with(
     server: &str,
     topic: Option<String>,

@@ -5,10 +5,10 @@ use serde::Serialize;
 use super::{PushBatch, PushContent};
 use crate::store::accounts::rows::Platform;
 
-/// Escaped bytes for an alert's session id, title and body together. APNs and FCM allow a payload of 4,096 bytes,
-/// and the rest is for its fixed parts.
+/// Maximum escaped bytes of an alert's session id, title and body together. APNs and FCM allow a payload of 4,096
+/// bytes, of which 256 are reserved for the fixed parts.
 const TEXT_BYTES_MAX: usize = 4096 - 256;
-/// The parts of that which the session id and the title may take.
+/// The parts of [`TEXT_BYTES_MAX`] that the session id and the title may use.
 const SESSION_BYTES_MAX: usize = 2048;
 const TITLE_BYTES_MAX: usize = 768;
 

@@ -68,7 +68,8 @@ impl<S: Send + 'static> SenderPool<S> {
         &self.results.1
     }
 
-    /// Queues an attempt, which makes `in_flight` in all. If no thread can be added, it waits for an existing one.
+    /// Queues an attempt. `in_flight` counts all attempts, including this one. If no thread can be added, the attempt
+    /// waits for an existing one.
     pub(super) fn submit(&mut self, attempt: PushAttempt<S>, in_flight: usize) -> io::Result<()> {
         let _pool_holds_the_receiver = self.attempts.0.send(attempt);
         if in_flight > self.threads { self.add_thread() } else { Ok(()) }

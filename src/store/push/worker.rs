@@ -20,12 +20,12 @@ use crate::ops::metrics::{CoreMetrics, PushOutcome};
 use crate::store::accounts::fairness::{FairQueue, is_within_share};
 use crate::store::accounts::ids::UserId;
 
-/// A reason for failure is logged once in this period, and at most [`LOGGED_MAX`] reasons are.
+/// In each period of this length, at most [`LOGGED_MAX`] failure reasons are logged, each of them once.
 const LOG_PAUSE: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 10;
 /// The recipients of a push that has waited longer than this are looked up again.
 const FRESH_TIME: Duration = Duration::from_millis(250);
-/// Silent pushes may use one in this many senders.
+/// Silent pushes may use at most `1 / SILENT_SHARE` of the senders.
 const SILENT_SHARE: usize = 4;
 /// After a quota error, the next pause is at least this many times the shortest one. FCM asks for a minute.
 const QUOTA_PAUSE_FACTOR: u32 = 60;

@@ -69,7 +69,8 @@ impl AccountsDatabase {
             return Ok(bearer(UserId(known.next(SqlValue::uuid)?)));
         }
         let (now, expiry) = (now_ms(), expires_ms.min(EXPIRY_MS_MAX) as i64);
-        // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as the later.
+        // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as issued
+        // after it.
         let issued_before = jwt.issued_ms.map_or(i64::MAX, |issued| issued.min(EXPIRY_MS_MAX) as i64 + 1000);
         if self.row(statements::JWT_CUTOFF, values![&*name_hash(name), issued_before])?.is_some() {
             return Ok(None);
@@ -105,8 +106,8 @@ impl AccountsDatabase {
 
     /// Revokes the caller's own token. Returns whether it existed.
     ///
-    /// An app refreshes its JWT without telling the relay, so it may log out with a newer JWT than its pushes depend
-    /// on.
+    /// An app refreshes its JWT without notifying the relay, so its pushes may depend on an older JWT than the one it
+    /// logs out with. Those pushes are suspended too.
     pub(super) fn log_out(&mut self, credential: CredentialId) -> SqlResult<bool> {
         self.sql.run(statements::SUSPEND_PUSH_TOKENS_OF_EARLIER_JWTS, values![credential.0])?;
         self.revoke(credential)
@@ -164,7 +165,7 @@ impl AccountsDatabase {
         rows.into_iter().map(entry).collect()
     }
 
-    /// Revokes a credential if it is of the given kind. Returns whether it was.
+    /// Revokes a credential if it is of the given kind. Returns whether it was revoked.
     pub(super) fn revoke_kind(&mut self, credential: CredentialId, is_token: bool) -> SqlResult<bool> {
         Ok(self.row(statements::CREDENTIAL, values![credential.0, is_token])?.is_some() && self.revoke(credential)?)
     }
@@ -175,7 +176,7 @@ impl AccountsDatabase {
         let (user, is_token) = (ended.next(SqlValue::uuid)?, ended.next(SqlValue::boolean)?);
         if is_token {
             self.sql.run(statements::DROP_TOKEN_USES, values![credential.0])?;
-            // Any phone whose token is not known may have held this one.
+            // A phone whose credential is not known may have used this token.
             self.sql.run(statements::SUSPEND_UNBOUND_PUSH_TOKENS, values![user])?;
         }
         let number = self.advance_revocation_log(1)?;

@@ -65,8 +65,8 @@ impl AccountsDatabase {
         Ok(AccountAnswer::Saved(device_row(&mut saved)?, known.is_none()))
     }
 
-    /// Deletes a device and revokes the user tokens that no other device has used. The caller's own token stays valid:
-    /// it is evidently not lost with the device. Returns whether the device existed.
+    /// Deletes a device and revokes the user tokens that only this device has used. The caller's own token stays valid,
+    /// because the caller still holds it. Returns whether the device existed.
     pub(super) fn delete_device(
         &mut self,
         user: UserId,

@@ -58,7 +58,6 @@ impl FaultProxy {
         }
     }
 
-    /// Closes all open connections.
     fn close_connections(&self) {
         for socket in self.shared.sockets.lock().unwrap().drain(..) {
             let _gone = socket.shutdown(Shutdown::Both);

@@ -44,7 +44,6 @@ impl SteppedAccounts {
         self.handle.clone()
     }
 
-    /// Returns whether the queue is empty.
     pub(crate) fn is_idle(&self) -> bool {
         self.worker.queue.is_empty()
     }
