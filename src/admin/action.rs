@@ -17,7 +17,7 @@ use super::endpoints::ActionKind;
 use super::listing::{CoreList, kind_of, refused};
 use super::watched::WatchedRelay;
 
-/// The default duration of a temporary log filter.
+/// The default duration of a temporary log filter, in seconds.
 const LOG_SECONDS: u64 = 600;
 const LOG_SECONDS_MAX: u64 = 3600;
 

@@ -16,7 +16,7 @@ use crate::wire::url::{Target, form_decode};
 /// The default page size.
 const DEFAULT_ENTRIES: usize = 100;
 const ENTRIES_MAX: usize = 1000;
-/// A page ends once its entries reach this size.
+/// An unsorted list ends after the reply that takes its entries to this many bytes.
 const BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]

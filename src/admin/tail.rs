@@ -1,10 +1,11 @@
 //! `GET /tail`: a thread subscribes to the relay as an ordinary client, and forwards events to an admin client
 //! (viewer).
 //!
-//! The thread always reads, so a viewer is never a slow consumer. Events that the viewer is too slow for are dropped
-//! here, whatever their severity, and it is told how many. The relay needs no separate tap, and sees one more consumer.
+//! The thread always reads, so a slow viewer never causes backpressure in the relay. Events that the viewer cannot keep
+//! up with are dropped here, whatever their severity, and an SSE comment reports how many.
 //!
-//! Invariant: the thread holds one message, and forwards none while more than [`WAITING_BYTES_MAX`] await the listener.
+//! Invariant: the thread forwards nothing while more than [`WAITING_BYTES_MAX`] bytes are queued for the admin
+//! listener.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -23,8 +24,8 @@ use crate::wire::http1::StreamFraming;
 use super::AdminMail;
 use super::watched::WatchedRelay;
 
-/// The limit for one message, for the bytes between the two threads, and for the viewer's write queue. Events above it
-/// are dropped.
+/// The byte limit for one message, for the queue between the two threads, and for the viewer's write queue. Events
+/// above it are dropped.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 /// The connect and read timeout, and so the longest time until the thread notices that its viewer has left.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);

@@ -117,7 +117,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         host.is_none_or(|host| hosts.include(host))
     }
 
-    /// Verifies the request's scoped token, which replaces `AEP_TOKEN`.
+    /// Verifies the request's scoped token, which a client may present instead of `AEP_TOKEN`.
     ///
     /// Returns `None` if the request has no scoped token or needs none. An open route ignores an invalid token. A route
     /// that authenticates clients itself takes only the JWTs that sign in to an account.

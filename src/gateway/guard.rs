@@ -1,4 +1,5 @@
-//! Tracks which scoped token each connection uses, applies the per-client limits, and finds lapsed tokens.
+//! Tracks which scoped token each connection uses, applies the per-client limits, and finds tokens that have lapsed
+//! (expired, been revoked or lost grants).
 //!
 //! A gateway has a [`ClientGuard`] only once scoped tokens or an address limit are configured.
 
@@ -49,7 +50,7 @@ impl Denial {
         Self(AccessRefusal::OverLimit(detail), Some(("retry-after", wait_ms.div_ceil(1000).max(1).to_string())))
     }
 
-    /// Builds the response. `format` writes a refusal in the form of the request's protocol.
+    /// Builds the response. `format` builds a refusal in the error format of the request's protocol.
     pub(super) fn response(self, format: impl FnOnce(AccessRefusal) -> Response) -> Response {
         let mut response = format(self.0);
         if let Some((name, value)) = self.1 {
@@ -66,7 +67,7 @@ struct GuardedRequest {
     token: Option<Arc<ScopedToken>>,
     /// Whether the request opens a stream or a WebSocket.
     is_long_lived: bool,
-    /// Whether its body, if any, consists of events.
+    /// Whether the request's body, if any, consists of events.
     has_events: bool,
     _permits: Vec<ConnectionPermit>,
 }
@@ -77,9 +78,9 @@ pub(super) struct ClientGuard {
     usage: Arc<ClientUsage>,
     requests: ByConn<GuardedRequest>,
     check_at: Deadline,
-    /// No lasting request expires before this time, in milliseconds since 1970.
+    /// No token of a stream or WebSocket expires before this time, in milliseconds since 1970.
     earliest_expiry: u64,
-    /// The policy version at the start of the last scan.
+    /// The policy version at the start of the last scan for lapsed tokens.
     scanned_version: u64,
     /// The next slot of the scan in progress.
     scan: Option<u32>,
@@ -103,7 +104,7 @@ impl ClientGuard {
         })
     }
 
-    /// Returns whether a token on a path of the device relay is to be verified as a JWT.
+    /// Returns whether `token` looks like a JWT and some issuer may sign clients in to device relay accounts.
     pub(super) fn is_sign_in_jwt(&mut self, token: &[u8]) -> bool {
         is_jwt(token) && self.tokens.policy().0.issuers().iter().any(|issuer| issuer.settings.account_prefix.is_some())
     }

@@ -1,4 +1,4 @@
-//! The settings that a reload replaces. Each core copies them when it is told of a reload, so requests take no lock.
+//! The settings that a reload replaces. Each core copies them when notified of a reload, so requests take no lock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

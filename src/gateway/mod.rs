@@ -81,7 +81,7 @@ pub struct Gateway<A, B, C> {
     protocols: Protocols<A, B, C>,
     /// Queries from the admin listener, if it is enabled.
     questions: Option<Receiver<Inquiry>>,
-    /// `None` on the admin listener, which accepts no scoped tokens.
+    /// The state for verifying scoped tokens. `None` on the admin listener, which accepts none.
     auth: Option<Arc<AuthLink>>,
     guard: Option<Box<ClientGuard>>,
 }
@@ -187,7 +187,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
     }
 
-    /// Builds `/healthz` for a valid token. The web pages detect a valid token by the presence of `uptime_s`.
+    /// Builds `/healthz` for an authorized client. The web pages detect a valid token by the presence of `uptime_s`.
     fn health(&self, out: &dyn Outbox, with_counts: bool) -> Response {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");

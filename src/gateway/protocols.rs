@@ -57,7 +57,7 @@ pub(super) type MailOf<A, B, C> = OneOf<<A as Protocol>::Mail, <B as Protocol>::
 pub(super) type EndpointOf<A, B, C> = OneOf<EndpointIn<A>, EndpointIn<B>, EndpointIn<C>>;
 type EndpointIn<P> = AnyEndpoint<<P as Protocol>::Endpoint>;
 
-/// An endpoint from either of a protocol's two route tables.
+/// An endpoint from [`Protocol::paths`] (`Released`) or [`Protocol::extra_paths`] (`Extra`).
 #[derive(Debug, Clone, Copy)]
 pub(super) enum AnyEndpoint<E> {
     Released(E),
@@ -135,7 +135,7 @@ macro_rules! call {
 }
 
 impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
-    /// Combines three protocols.
+    /// Combines three protocols. Pass [`Absent`](super::Absent) for an unused slot.
     #[must_use]
     pub fn new(first: A, second: B, third: C) -> Self {
         Self { first, second, third, slot_of: ByConn::default() }
@@ -180,7 +180,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         }
     }
 
-    /// Writes a refusal in the format of the protocol that owns the path or, without a path, the connection.
+    /// Builds an access error in the format of the protocol that serves `path` or, without a path, the connection.
     pub(super) fn refuse_access(&self, conn: ConnId, path: Option<&str>, refused: AccessRefusal) -> Response {
         match path.map_or_else(|| self.slot_of.get(conn).copied(), |path| self.serving(path)) {
             Some(ProtocolSlot::First) => self.first.access_refusal(refused),

@@ -1,4 +1,4 @@
-//! The gateway's own routes (`docs/protocol-activity.md` §4). Those in the table are served even at the
+//! The gateway's own routes (`docs/protocol-activity.md` §4). `/healthz` and `/metrics` are served even at the
 //! connection limit.
 
 use crate::ops::metrics;
@@ -10,7 +10,8 @@ pub(super) enum OwnEndpoint {
     Health,
     /// `GET /metrics`
     Metrics,
-    /// The watch page or its client script. It has no table row, because `/` exists only for browsers.
+    /// The watch page or its client script. It is not in the route table, because `/` is served only to requests that
+    /// accept HTML.
     Page,
 }
 

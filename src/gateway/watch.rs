@@ -3,8 +3,8 @@
 //! The admin thread sends an [`Inquiry`] through the core's channel and wakes the core. The core answers one query per
 //! event loop iteration, by calling the query's `reply`.
 //!
-//! Invariants: the core keeps no state between queries. A query takes no longer than a page of a replay
-//! ([`QUERY_BUDGET`]), and the caller continues with another query.
+//! Invariants: the core keeps no state between queries. [`QUERY_BUDGET`] limits the work of a query for connections or
+//! sessions. Only a connection list can be continued with another query.
 
 use std::fmt;
 
@@ -17,7 +17,8 @@ use crate::protocol::moment::{date_time, milliseconds};
 use crate::protocol::principal::TokenLapse;
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
-/// The work budget of one query. Each slot costs 1, and each entry that is built costs [`ENTRY_COST`] more.
+/// The work budget of one query. Each connection slot costs 1, and each connection entry that is built costs
+/// [`ENTRY_COST`] more. A session list examines at most this many sessions.
 const QUERY_BUDGET: usize = 4096;
 const ENTRY_COST: usize = 8;
 

@@ -1,4 +1,5 @@
-//! Endpoints that are not variants of a protocol's released endpoint type, which cannot gain variants.
+//! Endpoints that cannot be added to a protocol's public endpoint enum, because a new variant would be a breaking
+//! change.
 
 /// An endpoint in a protocol's [`extra_paths`](super::Protocol::extra_paths).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

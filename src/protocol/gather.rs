@@ -47,7 +47,7 @@ struct ActiveGathering<G> {
     missing: usize,
 }
 
-/// One core's gatherings. Each pauses its connection, so there is at most one per connection.
+/// One core's gatherings. A connection is paused while it awaits its response, so it has at most one gathering.
 #[derive(Debug)]
 pub struct Gatherings<G> {
     open: Option<ActiveGathering<G>>,

@@ -21,7 +21,7 @@ use crate::engine::service::{CoreId, Mail};
 pub struct InflowLimits {
     /// The budget, in units such as items processed and subscriptions checked.
     pub work_per_iteration: usize,
-    /// The size from which an item needs a separate iteration for each stage.
+    /// An item of at least this many bytes needs a separate iteration for each stage.
     pub large_bytes: usize,
 }
 

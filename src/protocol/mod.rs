@@ -380,7 +380,8 @@ pub trait Protocol {
         request: &Request<'_>,
     ) -> Verdict;
 
-    /// Handles a request that carries a scoped token. A protocol that does not enforce grants refuses it.
+    /// Handles a request that carries a scoped token. The default implementation refuses it with 403, so override it
+    /// only to enforce the token's grants.
     fn on_scoped_request(
         &mut self,
         _out: &mut dyn Post<Self::Mail>,
@@ -394,8 +395,7 @@ pub trait Protocol {
         )))
     }
 
-    /// Returns the paths that [`Protocol::Endpoint`] has no variant for. The gateway searches [`Protocol::paths`]
-    /// first.
+    /// Returns the routes whose endpoints are [`ExtraEndpoint`] values. The gateway searches [`Protocol::paths`] first.
     fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
         &[]
     }
@@ -413,7 +413,7 @@ pub trait Protocol {
         Verdict::Respond(self.refusal(Refused::Method))
     }
 
-    /// Writes the response for an [`AccessRefusal`] in the protocol's error format.
+    /// Builds the response for an [`AccessRefusal`] in the protocol's error format.
     fn access_refusal(&self, refused: AccessRefusal) -> Response {
         refusal::access_response(refused)
     }

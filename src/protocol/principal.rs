@@ -1,4 +1,4 @@
-//! The holder of a scoped token, as the protocols see it.
+//! The identity, grants and event rate limit of a client that presents a scoped token.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -94,7 +94,8 @@ impl TokenLapse {
 #[derive(Debug)]
 pub(crate) struct EventRate {
     nanos_per_event: u64,
-    /// When the events charged so far will have been paid for, in nanoseconds on the scale of [`Now`].
+    /// The time at which the events charged so far will have been absorbed at the configured rate, in nanoseconds on
+    /// the clock of [`Now`].
     paid_at: AtomicU64,
 }
 
@@ -110,14 +111,15 @@ impl EventRate {
         charged.map(drop).map_err(|paid_at| self.opens_at(paid_at))
     }
 
-    /// Charges one event unconditionally. Returns the time until which it has to wait, if it does.
+    /// Charges one event unconditionally. Returns the time until which the event must wait, or `None` if it may proceed
+    /// now.
     pub(crate) fn charge(&self, now: Now) -> Option<Deadline> {
         let charge = |paid_at| Some(self.after(paid_at, 1, now));
         let (Ok(before) | Err(before)) = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
         Some(self.opens_at(before)).filter(|at| !at.is_due(now))
     }
 
-    /// Returns whether the state equals that of a new limiter.
+    /// Returns whether the whole burst is available again, as in a new limiter.
     pub(crate) fn is_rested(&self, now: Now) -> bool {
         self.paid_at.load(Ordering::Relaxed) <= now.0 * NANOS_PER_MS
     }

@@ -13,7 +13,7 @@ use crate::wire::http1::StreamFraming;
 use crate::wire::http1::chunk::{CHUNK_END, chunk_len};
 use crate::wire::websocket::frame::{self, frame_len};
 
-/// The input bytes of one piece. A piece may exceed this by a chunk's line ending.
+/// The maximum input bytes of one piece. A piece may exceed this by a chunk's line ending.
 pub(crate) const PIECE_BYTES_MAX: usize = 32 << 10;
 /// A WebSocket frame that is shorter than this is sent uncompressed.
 const FRAME_BYTES_MIN: usize = 48;
@@ -35,7 +35,7 @@ pub(crate) enum Coding {
     WebSocket { takeover: bool },
 }
 
-/// What encoding a piece did to the client's decoder.
+/// The effect of an encoded piece on the client's decoder.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PieceSummary {
     /// The input bytes that remain of a message that the piece did not finish.
@@ -120,7 +120,7 @@ impl Coding {
     }
 }
 
-/// The part of one message that lies in a piece.
+/// The part of one message that a piece contains.
 struct MessagePart<'a> {
     framed: &'a [u8],
     content: &'a [u8],
@@ -149,7 +149,7 @@ impl<'a> PieceInput<'a> {
     }
 }
 
-/// Encodes pieces, and keeps the buffers for that.
+/// A piece encoder with reusable buffers.
 #[derive(Debug, Default)]
 pub(crate) struct PieceEncoder {
     content: Vec<u8>,

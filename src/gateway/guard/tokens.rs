@@ -17,14 +17,15 @@ use crate::ops::auth::{TokenHash, hash};
 use crate::ops::metrics::TokenRefusal;
 use crate::protocol::moment::milliseconds;
 
-/// The total length of the JWTs and grants that a core caches. A full cache is emptied.
+/// The maximum total bytes of the JWTs and grants that a core caches. The cache is emptied when an entry would exceed
+/// it.
 const CACHE_BYTES_MAX: usize = 1 << 20;
 const UNKNOWN: TokenFault = TokenFault::Invalid(TokenRefusal::Unknown, "the token is unknown");
 
-/// What the gateways of all cores share to authenticate clients.
+/// The authentication state that the gateways of all cores share.
 pub(crate) struct AuthLink {
     pub(crate) authority: Arc<Authority>,
-    /// Set before the first policy that accepts JWTs.
+    /// The JWT verifier's queue. It is set before any policy that accepts JWTs takes effect.
     pub(crate) verifier: OnceLock<VerifyQueue>,
     pub(crate) wake: Box<dyn Fn(CoreId) + Send + Sync>,
 }
@@ -52,7 +53,7 @@ pub(super) struct TokenResolver {
     cache: HashMap<TokenHash, Arc<ScopedToken>>,
     cached_bytes: usize,
     deferred: HashMap<ConnId, DeferredToken>,
-    /// Holds at most one result per deferred request.
+    /// The verifier's results, at most one per deferred request.
     results: Receiver<(ConnId, Verification)>,
     reply_to: Sender<(ConnId, Verification)>,
 }

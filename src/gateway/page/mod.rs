@@ -86,7 +86,8 @@ fn hash(text: &str) -> String {
     STANDARD.encode(Sha256::digest(text))
 }
 
-/// Returns whether a request is for the client or the page. The page exists only for requests that accept `text/html`.
+/// Returns whether a request is for `/client.js` or the page. The page is served only to requests that accept
+/// `text/html`.
 pub(super) fn is_requested(head: &RequestHead<'_>, path: &str) -> bool {
     matches!(head.method, "GET" | "HEAD")
         && (path == CLIENT_PATH || (path == "/" && head.fields_named("accept").any(names_html)))

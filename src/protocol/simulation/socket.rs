@@ -23,7 +23,7 @@ impl SimRequest {
         Self { head: format!("{line} HTTP/1.1\r\nHost: x\r\n{fields}\r\n"), body: VecDeque::new(), principal: None }
     }
 
-    /// Makes the request with a scoped token.
+    /// Attaches a scoped token's principal to the request.
     pub(crate) fn by(self, principal: &Arc<Principal>) -> Self {
         Self { principal: Some(Arc::clone(principal)), ..self }
     }
@@ -86,7 +86,8 @@ pub(crate) struct Socket {
     pieces: VecDeque<Piece>,
     sent: usize,
     pub(crate) queued: usize,
-    /// Why the connection is closing. Once this is set, pushes fail, and it closes when its queue is empty.
+    /// Why the connection is closing. Once this is set, pushes fail. The test driver completes the close with
+    /// `Machine::disconnect`.
     pub(crate) ending: Option<Ending>,
     /// Whether `on_closing` has been called.
     pub(crate) closing_reported: bool,

@@ -68,7 +68,8 @@ fn accepts_gzip(head: &RequestHead<'_>) -> bool {
     named.unwrap_or(wildcard)
 }
 
-/// Returns `None` for another extension, an invalid offer, or one that asks for a smaller window.
+/// Parses one element of `Sec-WebSocket-Extensions`. Returns `None` for another extension, an invalid offer, or one
+/// that asks for a smaller server window.
 fn deflate_offer(element: String) -> Option<DeflateOffer> {
     let (name, parameters) = parameters(&element);
     let (mut offer, mut seen) = (DeflateOffer { takeover: true, names_window: false }, Vec::new());

@@ -64,7 +64,7 @@ impl FieldFacts {
         Ok(())
     }
 
-    /// Only HTTP/1.0 may leave `Host` out (RFC 9112 §3.2).
+    /// Checks that `Host` is present. Only HTTP/1.0 may omit it (RFC 9112 §3.2).
     pub(super) fn require_host(&self, version: Version) -> Result<(), HeadFault> {
         if self.host || version == Version::Http10 { Ok(()) } else { Err(HeadFault::Malformed("missing Host header")) }
     }

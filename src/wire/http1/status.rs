@@ -34,7 +34,7 @@ pub fn reason(status: u16) -> &'static str {
     }
 }
 
-/// Returns whether a status allows neither a body nor `Content-Length` (RFC 9110 §6.4.1, §8.6).
+/// Returns whether a status allows no body (RFC 9110 §6.4.1). The encoder then also omits `Content-Length`.
 #[must_use]
 pub fn is_without_content(status: u16) -> bool {
     matches!(status, 100..=199 | 204 | 304)

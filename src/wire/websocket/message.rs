@@ -206,7 +206,7 @@ impl MessageDecoder {
         self.accepts_compressed = true;
     }
 
-    /// Makes the decoder pause at the start of each compressed message, so that the caller can wait for memory.
+    /// Sets whether the decoder pauses at the start of each compressed message, so that the caller can wait for memory.
     pub(crate) const fn set_memory_scarce(&mut self, is_scarce: bool) {
         self.is_memory_scarce = is_scarce;
     }
@@ -273,7 +273,7 @@ impl MessageDecoder {
         self.partial.is_some()
     }
 
-    /// Returns the payload bytes received of the incomplete message, excluding framing and control frames.
+    /// Returns the size so far of the incomplete message, after inflating, and excluding framing and control frames.
     #[must_use]
     pub fn message_bytes(&self) -> usize {
         self.open_message().map_or(0, Assembly::len)
@@ -503,8 +503,8 @@ impl Rules {
             (Opcode::Binary, None) => return Err(Fault::not_text().into()),
             (_, None) => (0, is_compressed),
         };
-        // The exact limit of a compressed message is checked while inflating. Deflate may enlarge its input a little.
-        // Both summands are below 2^63.
+        // Deflate may enlarge its input slightly, so this is only a lower bound for a compressed message. Its exact
+        // size is checked while inflating. The sum cannot overflow, because both terms are below 2^63.
         let bytes = if is_compressed { (payload_bytes / 8 * 7).saturating_sub(16) } else { before + payload_bytes };
         if bytes > self.message_bytes_max.into() {
             return Err(Fault::too_big("message too big").into());

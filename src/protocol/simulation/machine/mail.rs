@@ -27,7 +27,7 @@ impl<P: Protocol> Machine<P> {
         self.post_any(to, lane, AnyMail::Released(mail));
     }
 
-    /// Like [`Machine::post`], for released and extra messages.
+    /// Sends either a protocol's own message or an `ExtraMail` from a background thread, like [`Machine::post`].
     pub(crate) fn post_any(&mut self, to: usize, lane: usize, mail: AnyMail<P::Mail>) {
         let outside = self.cores.len();
         let mail = Weighed::new(mail);
