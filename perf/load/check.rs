@@ -55,9 +55,9 @@ pub(crate) struct Tally {
     pub(crate) damaged: u64,
     /// Events that the server reported as dropped.
     pub(crate) shed: u64,
-    /// Events that came again after a resume by cursor, where the protocol allows that.
+    /// Events received again after a resume by cursor, where the protocol allows that.
     pub(crate) repeated: u64,
-    /// Events that were outstanding when a gap notice came, and so need not arrive.
+    /// Events that were outstanding when a gap notice arrived, and so do not count as lost.
     pub(crate) covered_by_gaps: u64,
     /// Missing events beyond [`shed`](Self::shed). Final only after [`Check::close`].
     pub(crate) lost: u64,
@@ -101,9 +101,9 @@ struct Sequence {
     /// The last number that was published before the consumer joined or got a gap notice. Events up to this one may
     /// or may not arrive.
     owed_after: u64,
-    /// The first number that came after a cursor, and the value of `Check::cursors` at that time.
+    /// The first sequence number received after a cursor, and the value of `Check::cursors` at that time.
     after_cursor: (u64, u64),
-    /// Numbers that may come once more, in order, because the consumer resumed from a cursor before them.
+    /// Sequence numbers that may arrive once more, in order, because the consumer resumed from a cursor before them.
     repeatable: Range<u64>,
     /// The highest number seen, plus one.
     next: u64,
@@ -117,7 +117,7 @@ pub(crate) struct Check {
     follows: Follows,
     sequences: Vec<Sequence>,
     tally: Tally,
-    /// The latest cursor, and how many different ones have come.
+    /// The latest cursor, and the number of times that it has changed.
     cursor: Vec<u8>,
     cursors: u64,
 }
@@ -141,14 +141,15 @@ impl Check {
         skipped
     }
 
-    /// Notes a gap notice, which excuses the events that are `published` and have not come. Returns their number.
+    /// Records a gap notice. Published events after the last one received in each session no longer count as lost.
+    /// Returns their number.
     pub(crate) fn on_gap(&mut self, published: &[u64]) -> u64 {
         let covered = self.skip_to(|session| published.get(session as usize).copied().unwrap_or(0));
         self.tally.covered_by_gaps += covered;
         covered
     }
 
-    /// Notes a cursor. A resumed stream starts by repeating the old cursor, which covers no further events.
+    /// Records a cursor. A resumed stream starts by repeating the old cursor, which covers no further events.
     pub(crate) fn on_cursor(&mut self, cursor: &[u8]) {
         if self.cursor != cursor {
             cursor.clone_into(&mut self.cursor);
@@ -156,8 +157,8 @@ impl Check {
         }
     }
 
-    /// Returns the cursor to resume from, if one has come. The events after it may then come again. If the consumer
-    /// `moves` to another relay, so may earlier ones.
+    /// Returns the cursor to resume from, if one was received, and allows the events after it to arrive again. If the
+    /// consumer `moves` to another relay, earlier events may be repeated too.
     pub(crate) fn resume_by_cursor(&mut self, moves: bool) -> Option<String> {
         for sequence in &mut self.sequences {
             let (first, cursors) = sequence.after_cursor;

@@ -18,7 +18,7 @@ use super::failure::Failure;
 const PROBLEMS_MAX: usize = 5;
 /// The value of `wanted` while no publisher waits.
 const NO_WAITER: u64 = u64::MAX;
-/// The unit of the follower count in a session's counter. The count of events is below it.
+/// The increment for one consumer in a session's counter. The lower 40 bits count the session's events.
 const FOLLOWER: u64 = 1 << 40;
 
 #[derive(Debug)]
@@ -30,19 +30,19 @@ pub(crate) struct Shared {
     /// Set if the run replays a trace.
     pub(crate) replay: Option<Arc<Replay>>,
     /// Per session: events sent, plus [`FOLLOWER`] for each consumer that reads them. Both are in one word, so that a
-    /// consumer that joins during the run learns exactly which events it is owed.
+    /// consumer that joins during the run learns exactly which events it must receive.
     sessions: Vec<AtomicU64>,
     /// Bytes that consumers have read from their sockets.
     pub(crate) wire_bytes: AtomicU64,
     /// Bytes of the events that were delivered, before framing and compression.
     pub(crate) event_bytes: AtomicU64,
-    /// Deliveries that were counted in `delivered` because a notice excused them.
+    /// The part of `delivered` that a `dropped` or `gap` notice accounted for, rather than a received event.
     pub(crate) excused: AtomicU64,
     /// Incremented while publishers wait for their schedule, so that a long pause does not count as a stall.
     pub(crate) scheduled_waits: AtomicU64,
     /// Deliveries expected for the events sent.
     pub(crate) due: AtomicU64,
-    /// First-time deliveries, plus those excused by a notice.
+    /// First-time deliveries, plus the events that a `dropped` or `gap` notice accounted for.
     pub(crate) delivered: AtomicU64,
     /// Tracked deliveries that are neither acknowledged nor dead-lettered.
     pub(crate) unsettled: AtomicU64,
@@ -112,7 +112,7 @@ impl Shared {
     }
 
     /// Adds a consumer to a session, from the next event on or from the session's beginning. Returns the number of
-    /// earlier events that the consumer is not owed.
+    /// earlier events that the consumer need not receive.
     pub(crate) fn on_follower(&self, session: u32, from_beginning: bool) -> u64 {
         let Some(counter) = self.sessions.get(session as usize) else { return 0 };
         let published = counter.fetch_add(FOLLOWER, Ordering::SeqCst) % FOLLOWER;
@@ -146,7 +146,7 @@ impl Shared {
         }
     }
 
-    /// Uncounts deliveries that were reported as dropped but will be replayed.
+    /// Subtracts deliveries that were reported as dropped but will be replayed.
     pub(crate) fn on_undelivered(&self, count: u64) {
         self.delivered.fetch_sub(count, Ordering::SeqCst);
     }

@@ -73,7 +73,7 @@ pub(crate) struct Span {
     pub(crate) wire_bytes: u64,
     /// Bytes of the delivered events, before framing and compression.
     pub(crate) event_bytes: u64,
-    /// The part of `delivered` that a `dropped` or `gap` notice stood in for.
+    /// The part of `delivered` that a `dropped` or `gap` notice accounted for, rather than a received event.
     pub(crate) excused: u64,
     /// The server's CPU time, if `--pid` was given.
     pub(crate) server_cpu: Option<Duration>,

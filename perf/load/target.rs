@@ -25,7 +25,7 @@ use super::transport::{TlsClient, Transport};
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Any 16 bytes will do, since the key only ties the response to the request.
 const WEBSOCKET_KEY: &str = "YWVwLWxvYWQtd2Vic29jaw==";
-/// The offer that browsers make.
+/// The permessage-deflate offer that browsers send.
 const DEFLATE_OFFER: &str = "Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits\r\n";
 /// The reference relay rejects a publish request without this header.
 const VERSION_HEADER: &str = "AEP-Version: 0.1\r\n";

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-/// What is needed to open TLS connections to one server.
+/// The TLS configuration and server name for connections to one server.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsClient {
     config: Arc<ClientConfig>,
@@ -18,7 +18,7 @@ pub(crate) struct TlsClient {
 }
 
 impl TlsClient {
-    /// Trusts the CAs in the file that `AEP_TLS_CA` names, or else the system's.
+    /// Creates a client that trusts the CAs in the file that `AEP_TLS_CA` names, or else the system's.
     pub(crate) fn new(host: &str) -> Result<Self, String> {
         let certificates = match std::env::var_os("AEP_TLS_CA").filter(|path| !path.is_empty()) {
             Some(path) => CertificateDer::pem_file_iter(path)
@@ -44,8 +44,8 @@ impl TlsClient {
     }
 }
 
-/// Behaves like its socket: a short read means that nothing more has arrived. Reading also advances the handshake and
-/// writes pending records, so call it after every readiness event.
+/// A socket with optional TLS. As on a plain socket, a short read means that nothing more has arrived. Reading also
+/// advances the handshake and writes pending records, so read after every readiness event.
 #[derive(Debug)]
 pub(crate) struct Transport<S = TcpStream> {
     socket: S,
@@ -90,7 +90,7 @@ impl<S: Read + Write> Read for Transport<S> {
                         Err(error) => return Err(error),
                     }
                 }
-                // The end, with or without `close_notify`. The delivery check notices missing events.
+                // The stream has ended, with or without `close_notify`. The delivery check notices missing events.
                 Ok(_) | Err(_) => break,
             }
         }

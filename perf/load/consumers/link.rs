@@ -76,8 +76,8 @@ impl Link {
                         return Ok(LinkStatus::Broken(fault.0));
                     }
                     self.flush()?;
-                    // A short read has emptied the socket, and new data triggers a new edge. Only a pending EOF does
-                    // not.
+                    // A short read has emptied the socket, and new data will trigger a new readiness event. An EOF that
+                    // is already pending will not, so keep reading if `closed` is set.
                     if count < buffer.len() && !closed {
                         return Ok(LinkStatus::Open);
                     }

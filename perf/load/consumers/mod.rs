@@ -38,7 +38,7 @@ pub(crate) struct Plan {
     /// Subscribes and resumes with a cursor.
     pub(crate) uses_cursor: bool,
     pub(crate) follows: Follows,
-    /// Its `attr-match` filters.
+    /// The consumer's `attr-match` filters.
     pub(crate) filters: Arc<[String]>,
     /// Stops reading once subscribed.
     pub(crate) stalls: bool,

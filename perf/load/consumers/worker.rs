@@ -26,7 +26,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum polls for extra data after the run has ended.
 const FINAL_POLLS_MAX: u32 = 20;
-/// Consecutive empty reads, [`POLL_TIMEOUT`] apart, after which stalled consumers count as drained.
+/// Consecutive rounds of empty reads, [`POLL_TIMEOUT`] apart, after which stalled consumers count as drained.
 const QUIET_READS: u32 = 6;
 /// Maximum bytes that a thread's stalled consumers read at the end.
 const STALLED_BYTES_MAX: usize = 1 << 30;

@@ -9,7 +9,7 @@ mod inflate;
 pub(crate) mod nats;
 pub(crate) mod websocket;
 
-/// A larger message is a protocol error.
+/// Maximum size of a message. A larger one is a protocol error.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// A decoded message from the server.

@@ -30,7 +30,7 @@ const BEFORE_SUM: &[u8] = b"\",\"sum\":\"";
 /// Width of the checksum, in hexadecimal digits.
 const SUM_BYTES: usize = 8;
 const END: &[u8] = b"\"}}";
-/// The size of a reader's cache of verified events, and the largest event it stores.
+/// The number of slots in an [`EventVerifier`]'s cache, and the size in bytes of the largest event that it stores.
 const CACHED_EVENTS: usize = 1024;
 const CACHED_BYTES_MAX: usize = 32 << 10;
 pub(crate) const EVENT_BYTES_MAX: usize = 0xff_ffff;

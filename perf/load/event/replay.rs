@@ -133,7 +133,7 @@ impl Replay {
         sent.times.get((sent.times.len() as u64 - 1).saturating_sub(later_events) as usize).copied()
     }
 
-    /// Returns the recorded event for `seq`, and how often the session has wrapped around before it.
+    /// Returns the recorded event for `seq`, and how many times the recorded session has wrapped around before it.
     ///
     /// The copies of a recorded session start at different events, which keeps similar events far apart.
     fn template(&self, session: u32, seq: u64) -> (&Template, u64) {

@@ -59,7 +59,7 @@ pub(super) enum Edit {
     Epoch,
     /// The end of an `id` that is too short to scramble. A repetition adds a suffix, or it would be a duplicate.
     IdSuffix,
-    /// The date and time up to the seconds, which were this long after the Unix epoch, ignoring the time zone.
+    /// The date and time without the fraction of a second. Holds the time since the Unix epoch, ignoring the time zone.
     DateTime(Duration),
     /// Text that only this session contains. A repetition of the session gets other characters here.
     Scramble,
@@ -111,7 +111,7 @@ impl Trace {
     }
 }
 
-/// Returns the event's session and a template without edits, or `None` if the event has no place in a session.
+/// Returns the event's session and a template without edits, or `None` if the event lacks `session` or `seq`.
 fn parse_event(line: &[u8]) -> Result<Option<(String, Template)>, String> {
     let event: Value = serde_json::from_slice(line).map_err(|error| {
         format!("invalid JSON at column {}; a trace has one event per line, in UTF-8", error.column())

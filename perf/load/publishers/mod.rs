@@ -148,7 +148,7 @@ pub(crate) struct Publishers {
     publishers: Vec<Publisher>,
     /// The current batch, kept to reuse its buffers.
     written: Vec<Written>,
-    /// Nanoseconds from when a batch could be sent until it was.
+    /// Nanoseconds from when a batch could be sent until it was sent.
     pub(crate) send_delay: Histogram<u64>,
     /// Response times in nanoseconds.
     pub(crate) response_times: Histogram<u64>,

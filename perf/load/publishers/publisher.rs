@@ -21,13 +21,13 @@ const BUFFER_BYTES: usize = 16 << 10;
 #[derive(Debug)]
 pub(crate) struct Publisher {
     stream: Transport,
-    /// Index of its server among the targets.
+    /// The index of this publisher's server among the targets.
     pub(crate) server: usize,
     responses: ResponseDecoder,
     /// Queued output, of which `sent` bytes have been written.
     out: Vec<u8>,
     sent: usize,
-    /// Its sessions, used in rotation.
+    /// The sessions that this publisher writes, in rotation.
     sessions: Vec<u32>,
     rotation: usize,
     /// Replaces the rotation and the fixed rate while a trace is replayed with its recorded timing.
@@ -38,7 +38,7 @@ pub(crate) struct Publisher {
     /// When the next batch is due, in nanoseconds of the run. `due_exact` avoids accumulating rounding errors.
     pub(crate) due: u64,
     due_exact: f64,
-    /// Events that it may still send in this phase.
+    /// Events that this publisher may still send in the current phase.
     pub(crate) share: u64,
     /// When the last response arrived.
     pub(crate) ready_since: u64,
@@ -146,7 +146,6 @@ impl Publisher {
         (session, next_seq(session))
     }
 
-    /// Returns the output buffer.
     pub(crate) fn out(&mut self) -> &mut Vec<u8> {
         &mut self.out
     }

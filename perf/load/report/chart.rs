@@ -18,9 +18,9 @@ const TAIL_SAMPLES_MIN: f64 = 5.0;
 const NINES_MAX: f64 = 5.0;
 /// Percentiles that are marked on every curve.
 const MARKED: [f64; 3] = [50.0, 99.0, 99.9];
-/// Small, so that the text is not scaled down on a phone.
+/// The chart's size in pixels. It is small, so that the text is not scaled down on a phone.
 const SIZE: (u32, u32) = (480, 300);
-/// `plotters` draws text a fifth smaller.
+/// The font and its size. `plotters` draws text a fifth smaller.
 const FONT: (&str, u32) = ("sans-serif", 16);
 
 type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;

@@ -26,7 +26,7 @@ use figure::{Figure, time};
 pub(crate) use page::Page;
 pub(crate) use verdict::Verdict;
 
-/// The CPU utilization from which the generator may have been the bottleneck.
+/// The CPU utilization at or above which the report warns that the generator may have been the bottleneck.
 const BUSY: f64 = 0.9;
 /// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
 const LAG_PART: f64 = 0.2;

@@ -15,7 +15,8 @@ pub(super) fn run(
     ramp: Option<u32>,
     hold: Duration,
 ) -> Result<Report, Failure> {
-    // With `--filter all` no session is named, and a distinct filter should not list one for every consumer.
+    // With `--filter all`, use a single session. Otherwise `--distinct-filters` would list one session per consumer in
+    // every filter.
     let rig = Rig::new(common, if consumers.filter == Filter::All { 1 } else { consumers.consumers })?;
     let mut report = Report::new("connect");
     let memory = rig.server_memory();

@@ -48,7 +48,7 @@ impl Key {
     }
 }
 
-/// Returns the hash under which marks remember an agent's name. It is the same in every process, and never 0.
+/// Returns the hash that [`Marks`] store in place of an agent's name. It is the same in every process, and never 0.
 pub(crate) fn agent_hash(agent: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(agent.as_bytes());

@@ -153,7 +153,7 @@ impl SessionBuffer {
         cursor.is_overtaken(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
     }
 
-    /// Visits events until `visit` returns false. Returns whether it never did.
+    /// Visits events in `order` until `visit` returns false. Returns true if the scan reached the end.
     pub(crate) fn scan(&self, pool: &SegmentPool, order: ScanOrder, visit: &mut dyn FnMut(Stored<'_>) -> bool) -> bool {
         let mut scratch = Vec::new();
         let visit = |entry: &Entry| {

@@ -99,7 +99,8 @@ impl FromStr for Capture {
     }
 }
 
-/// How an event is addressed; decided by its type alone.
+/// How an event is addressed. Its type decides, except that lenient validation gives an `attention.routed` event with a
+/// `seq` the scope [`Scope::Session`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Scope {
     /// `agent.*`: no session, live only.

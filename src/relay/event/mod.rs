@@ -36,7 +36,7 @@ struct Span {
 }
 
 impl Span {
-    /// The span of an absent attribute. An empty string differs from it, because no value starts at offset 0.
+    /// The span of an absent attribute. An empty string has a different span, because it never starts at offset 0.
     const ABSENT: Self = Self { start: 0, len: 0, unescaped: false };
 
     #[inline(always)]

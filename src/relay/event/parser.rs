@@ -212,8 +212,9 @@ enum CoreAttribute {
 impl CoreAttribute {
     #[inline(always)]
     fn named(name: &str) -> Option<Self> {
-        // Every member of every event gets here, and a second lookup slows admission by 2 %. Byte patterns compile to
-        // inline comparisons, whereas each string pattern can become a `memcmp` call.
+        // This runs for every member of every event. The string attributes are listed here because a second lookup,
+        // through `Attribute::named`, slows admission by 2 %. Byte patterns compile to inline comparisons, whereas each
+        // string pattern can become a `memcmp` call.
         Some(match name.as_bytes() {
             b"id" => Self::Text(Attribute::Id),
             b"type" => Self::Text(Attribute::Type),

@@ -48,7 +48,8 @@ impl ActivityGrants {
     /// the token may read or command.
     pub(crate) fn roster(&self) -> GrantList {
         let commanded = self.command.0.iter().map(|entry| {
-            // A rule on the command's type or levels does not limit its target. A session rule alone decides it.
+            // Rules on a command's type or levels do not limit which sessions it can target. If the entry has a session
+            // rule, all its other rules are ignored too.
             let mut filter = Filter::everything();
             if entry.sessions.is_none() {
                 (filter.texts, filter.extensions) = (entry.filter.texts.clone(), entry.filter.extensions.clone());

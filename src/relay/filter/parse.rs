@@ -65,7 +65,7 @@ impl Literal<'_> {
         }
     }
 
-    /// Returns the text that matches an attribute which lenient validation lets hold any scalar.
+    /// Returns the text to match against an attribute that may hold any scalar under lenient validation.
     fn match_text(self) -> Arc<str> {
         match self {
             Self::Text(text) | Self::Exact(text) | Self::Prefix(text) => text.into(),
@@ -109,7 +109,7 @@ pub(super) fn filter(value: Value<'_>, scalars_max: usize) -> Result<Filter, Fil
     read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: false }).map(FilterBuilder::finish)
 }
 
-/// Reads a grant's filter. Returns its rule for `session`, which may have prefixes, apart from the other rules.
+/// Reads a grant's filter. Returns its rule for `session`, which may have prefixes, separately from the other rules.
 pub(super) fn grant(value: Value<'_>, scalars_max: usize) -> Result<(Option<Kinds>, Filter), FilterFault> {
     let builder = read(value, ScalarBudget { left: scalars_max, max: scalars_max, is_grant: true })?;
     Ok((builder.sessions.clone(), builder.finish()))

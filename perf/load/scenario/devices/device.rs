@@ -10,7 +10,7 @@ use crate::load::check::Tally;
 use crate::load::consumers::Link;
 use crate::load::span::nanoseconds;
 
-/// Send times remembered per desktop.
+/// The number of latest updates whose send times each desktop remembers.
 const UPDATES_REMEMBERED: usize = 64;
 
 #[derive(Debug)]
@@ -112,7 +112,7 @@ pub(super) struct DeviceStats {
     pub(super) sent: u64,
     /// Replies, updates and events received.
     pub(super) tally: Tally,
-    /// Calls refused because the desktop was away or the rate limit was exceeded.
+    /// Calls refused because the desktop was disconnected or the rate limit was exceeded.
     pub(super) refused: u64,
     pub(super) drops: u64,
     /// From a call's or event's scheduled time to the reply or the event's receipt.

@@ -178,7 +178,8 @@ impl Fleet<'_> {
         Some(())
     }
 
-    /// Handles a call's error reply, which is valid only if the desktop was away or the rate limit was exceeded.
+    /// Handles a call's error reply, which is valid only if the desktop was disconnected or the rate limit was
+    /// exceeded.
     fn on_refusal(&mut self, index: usize, frame: &Value) -> Option<()> {
         let phone = &self.devices[index];
         let code =

@@ -1,8 +1,8 @@
-//! Finds the targets that are entered under a prefix of a session name.
+//! Finds the targets that are indexed under a prefix of a session name.
 //!
 //! Unlike a type prefix, a session prefix can end with any character. The table therefore keeps the distinct pairs of
-//! length and last byte among its prefixes, and looks up a part of a name only if it has such a pair. Prefixes such as
-//! `USER/` have few pairs, so a name usually costs one hash lookup, however many prefixes there are.
+//! length and last byte among its prefixes, and looks up a prefix of a name only if it has such a pair. Prefixes such
+//! as `USER/` have few pairs, so a name usually costs one hash lookup, however many prefixes there are.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl<T: Copy + Ord> SessionPrefixes<T> {
     }
 
     pub(super) fn change(&mut self, prefix: &Arc<str>, target: T, change: Change) {
-        // Removing an absent entry must not take away the shape of another prefix.
+        // Removing an absent entry must not decrement the count of a shape that another prefix has.
         if change == Change::Remove {
             let mut is_entered = false;
             self.targets.each(prefix, &mut |entered| is_entered |= entered == target);
