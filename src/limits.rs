@@ -32,19 +32,20 @@ pub struct Limits {
     /// Maximum bytes queued for one connection; beyond it, the client is a slow consumer. An empty queue accepts any
     /// one message.
     pub write_queue_bytes_max: usize,
-    /// Maximum total bytes in private backlogs. Above it, the connection with the largest is closed.
+    /// Maximum total bytes in slow consumers' backlogs. Above it, the connection with the largest backlog is closed.
     pub backlog_bytes_max: usize,
     /// Maximum bytes of delivery blocks per core. Above it, the oldest block's unsent bytes move to backlogs.
     pub delivery_bytes_max: usize,
     /// Maximum total bytes of partly received requests and messages. Above it, only one connection is read. The others
-    /// wait up to `body_time`, then get 503 or close code 1013. The first [`RECEIVE_BYTES_FREE`] of each never wait.
+    /// wait up to `body_time`, then get 503 or close code 1013. Each connection may always buffer
+    /// [`RECEIVE_BYTES_FREE`] bytes.
     pub receiving_bytes_max: usize,
     /// Maximum total bytes of hellos, subscriptions with their positions, and claims. Above it, subscriptions and
     /// hellos larger than [`CONNECTION_BYTES`] are refused, and a connection that adds a claim keeps only its newest.
     pub remembered_bytes_max: usize,
-    /// Maximum bytes of a request line and headers: 431, or 414 if the line alone is longer.
+    /// Maximum bytes of a request line and headers. A larger request gets 431, or 414 if the line alone is too long.
     pub head_bytes_max: usize,
-    /// Timeout from a request's first byte to the end of its headers: 408.
+    /// Timeout from a request's first byte to the end of its headers. A slower request gets 408.
     pub head_time: Duration,
     /// Time for receiving a body or a WebSocket message. After it, the sender must sustain
     /// [`BODY_BYTES_PER_SECOND_MIN`], or it gets 408 or close code 1008.
@@ -62,9 +63,9 @@ pub struct Limits {
     pub retry_spread: Duration,
 
     // ── activity relay ──
-    /// Maximum bytes of a POST body or WebSocket message: 413, or close code 1009.
+    /// Maximum bytes of a POST body or WebSocket message. A larger one gets 413 or close code 1009.
     pub body_bytes_max: usize,
-    /// Maximum events per NDJSON batch: 413 `too-many-events`.
+    /// Maximum events per NDJSON batch. A larger batch gets 413 `too-many-events`.
     pub batch_events_max: usize,
     /// Whether events must match the full schema. Otherwise the looser rules of the reference relay apply.
     pub strict_validation: bool,
@@ -84,28 +85,29 @@ pub struct Limits {
     pub sessions_max: usize,
     /// Maximum total bytes of replay buffers. The least recently written sessions are evicted.
     pub replay_bytes_max: usize,
-    /// Maximum resume positions per subscription: 400 or `limit-exceeded`.
+    /// Maximum resume positions per subscription. A request with more gets 400 or `limit-exceeded`.
     pub from_positions_max: usize,
-    /// Maximum subscriptions per WebSocket: `limit-exceeded`.
+    /// Maximum subscriptions per WebSocket. Further ones get `limit-exceeded`.
     pub subscriptions_per_connection_max: usize,
-    /// Maximum claims per connection. Above it, the oldest lapses.
+    /// Maximum claims per connection. Above it, the oldest claim is released.
     pub claims_per_connection_max: usize,
-    /// Maximum values per filter: `limit-exceeded`.
+    /// Maximum values per filter. A larger filter gets `limit-exceeded`.
     pub filter_scalars_max: usize,
-    /// Timeout from the upgrade to the hello: `hello-required`, close code 1008.
+    /// Timeout from the upgrade to the hello, after which the client gets `hello-required` and close code 1008.
     pub hello_time: Duration,
-    /// Maximum bytes of a hello: `invalid-hello`, close code 1008, as soon as the excess is known.
+    /// Maximum bytes of a hello. A larger one gets `invalid-hello` and close code 1008 as soon as the excess is known.
     pub hello_bytes_max: usize,
 
     // ── session transport ──
     /// Whether the session transport is enabled and counts toward the memory budget.
     pub sessions: bool,
-    /// Maximum open sessions: 503 with `Retry-After`. As many ended sessions are remembered.
+    /// Maximum open sessions. Opening another gets 503 with `Retry-After`. The same number of ended sessions is
+    /// remembered.
     pub open_sessions_max: usize,
     /// Maximum total bytes of session logs, pending deliveries and subscriptions. Above it, the largest log is trimmed.
     /// If none can be, subscriptions are rejected and tracked events become dead letters at once.
     pub session_bytes_max: usize,
-    /// Maximum subscriptions per session: `subscription.rejected`.
+    /// Maximum subscriptions per session. Further ones get `subscription.rejected`.
     pub session_subscriptions_max: usize,
     /// Pending deliveries per subscription. A full subscription takes no more events.
     pub session_pending_max: usize,
@@ -139,7 +141,7 @@ pub const READING_TIME: Duration = Duration::from_secs(2);
 /// How long a lagging consumer that keeps reading can cause backpressure, so that a trickle cannot slow publishers
 /// forever.
 pub const CATCH_UP_TIME: Duration = Duration::from_secs(15);
-/// The minimum rate of a body or message after `body_time`: 408, or close code 1008.
+/// The minimum rate of a body or message after `body_time`. A slower sender gets 408 or close code 1008.
 pub const BODY_BYTES_PER_SECOND_MIN: usize = 1024;
 /// The window over which [`BODY_BYTES_PER_SECOND_MIN`] is measured. Earlier bytes earn no credit.
 pub const BODY_RATE_TIME: Duration = Duration::from_secs(10);
@@ -153,9 +155,9 @@ pub const FAVOUR_TIME: Duration = Duration::from_secs(1);
 /// Connections that may hold memory beyond `receiving_bytes_max`: the favoured one and one predecessor. To admit
 /// another, a predecessor gets 503 or close code 1013.
 pub const BORROWERS_MAX: usize = 2;
-/// Maximum headers per request: 431.
+/// Maximum headers per request. A request with more gets 431.
 pub const HEADER_FIELDS_MAX: usize = 100;
-/// Maximum fragments per WebSocket message: close code 1009.
+/// Maximum fragments per WebSocket message. A message with more gets close code 1009.
 pub const FRAGMENTS_MAX: u32 = 65_536;
 /// Idle time after which a WebSocket peer is pinged.
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -178,8 +180,8 @@ pub const JSON_DEPTH_MAX: usize = 128;
 pub const TOMBSTONES_MAX: usize = 4096;
 /// Tombstones, names included, use at most `replay_bytes_max` divided by this. The oldest are forgotten first.
 pub const TOMBSTONES_SHARE: usize = 16;
-/// Memory per connection for subscriptions (`limit-exceeded`), and as much for claims (the oldest lapses); see
-/// [`Limits::connection_remembered_bytes_max`].
+/// Memory per connection for subscriptions, and the same amount for claims. Above it, a subscription gets
+/// `limit-exceeded`, or the oldest claim is released. See [`Limits::connection_remembered_bytes_max`].
 pub const REMEMBERED_BYTES_MAX: usize = 16 << 20;
 /// `closing` frames omit sessions with longer names, to bound the memory of each consumer's positions.
 pub const CLOSING_NAME_BYTES_MAX: usize = 4 << 10;
@@ -195,7 +197,7 @@ pub const LOG_EXIT_TIME: Duration = Duration::from_millis(500);
 /// Maximum cores, so that a set of cores fits in a `u64`.
 pub const CORES_MAX: usize = 64;
 /// Maximum bytes of a roster or a `GET /connections` response, so that it fits in a write queue beside other output and
-/// is copied in one iteration. Above it, the clients with the most entries lose some.
+/// is copied in one iteration. Above it, entries are omitted from the clients that have the most.
 pub const LISTING_BYTES_MAX: usize = 8 << 20;
 /// Rosters and `GET /connections` omit sessions with longer names, and are then marked as truncated.
 pub const LISTED_NAME_BYTES_MAX: usize = 64 << 10;
@@ -338,8 +340,8 @@ impl Limits {
         FANOUT_STAGES * self.stage_bytes()
     }
 
-    /// Returns the total backlog at which a pace group's publishers stop while a consumer with a backlog is reading.
-    /// That keeps such a consumer from being disconnected for lack of memory.
+    /// Returns the total backlog at which all publishers of a backpressure group must wait while a consumer with a
+    /// backlog is still reading. That keeps such a consumer from being disconnected for lack of memory.
     #[must_use]
     pub fn group_backlog_bytes_max(&self) -> usize {
         self.backlog_bytes_max / 4 * 3

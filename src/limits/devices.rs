@@ -7,15 +7,15 @@ use std::time::Duration;
 pub struct DeviceLimits {
     /// Whether the device relay is enabled and counts toward the memory budget.
     pub on: bool,
-    /// Maximum bytes of a device's frame: close code 1009.
+    /// Maximum bytes of a device's frame. A larger one gets close code 1009.
     pub frame_bytes_max: usize,
-    /// Maximum fragments per frame: close code 1009.
+    /// Maximum WebSocket fragments per device frame. More get close code 1009.
     pub fragments_max: usize,
     /// Frames per second per connection. Excess frames are dropped. Dropped calls get an error at up to the same rate.
     pub frames_per_second: usize,
     /// The burst size of `frames_per_second`.
     pub frames_burst: usize,
-    /// Timeout from the upgrade to the first frame: `registrationRequired`.
+    /// Timeout from the upgrade to the first frame, after which the device gets `registrationRequired`.
     pub register_time: Duration,
     /// Timeout of a database query, after which the database counts as unavailable.
     pub validation_time: Duration,
@@ -29,19 +29,20 @@ pub struct DeviceLimits {
     pub ping_interval: Duration,
     /// A device's idle timeout.
     pub silence_time: Duration,
-    /// How long after disconnecting a desktop counts as offline.
+    /// How long a disconnected desktop is shown as reconnecting before it counts as offline.
     pub grace_time: Duration,
     /// How long an unused resume token stays valid.
     pub resume_time: Duration,
-    /// How often expired entries are removed.
+    /// How often expired resume tokens and calls are removed.
     pub sweep_interval: Duration,
     /// How long an unanswered call is remembered.
     pub call_time: Duration,
     /// Calls remembered per phone. The oldest is forgotten first.
     pub calls_max: usize,
-    /// How long a lease lasts without renewal.
+    /// How long a phone's subscription to a desktop session (a lease) lasts without renewal.
     pub lease_time: Duration,
-    /// The delay before an update is sent, and the pause after it per `event_bytes`, rounded up.
+    /// The delay before an update is sent. The pause after an update is this interval for each `event_bytes` of its
+    /// size, rounded up.
     pub flush_interval: Duration,
     /// The size above which an update is large. Only one large update is queued per phone.
     pub event_bytes: usize,
@@ -52,7 +53,7 @@ pub struct DeviceLimits {
     /// Maximum total bytes of queued updates. Above it, new ones are dropped. Half is reserved for phones with at most
     /// `event_bytes` queued.
     pub waiting_bytes_max: usize,
-    /// Maximum devices per account: 409.
+    /// Maximum devices per account. Adding another gets 409.
     pub devices_max: usize,
     /// Presence changes stored per device. The oldest is deleted first.
     pub history_max: usize,

@@ -13,7 +13,8 @@ use super::{Limits, MemoryBudget};
 const COMPRESSOR_BYTES: usize = 704 << 10;
 /// The memory that each core needs for compression without history: a compressor, a cache and buffers.
 const CORE_COMPRESSION_BYTES: usize = 2 << 20;
-/// What compression adds to a connection: its state, and one write that the socket has not taken counts as backlog.
+/// The compression state of one connection. Compressed output that the socket has not accepted counts as backlog
+/// instead.
 const COMPRESSED_CONNECTION_BYTES: usize = 128;
 
 /// The values of the settings that were added after [`Limits`] was released.

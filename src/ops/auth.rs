@@ -13,7 +13,7 @@ use crate::limits::TOKEN_BYTES_MAX;
 
 const WORDS: usize = TOKEN_BYTES_MAX / size_of::<u64>();
 
-/// The log target of allowed commands.
+/// The log target of the audit lines for allowed control commands. It has its own rate limit.
 pub(crate) const AUDIT_TARGET: &str = "aep_relay::audit";
 
 /// The longest JWT that is accepted.
@@ -155,8 +155,8 @@ pub fn presented<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a s
 
 const SCHEME: &[u8] = b"bearer";
 
-/// Returns the credentials of an `Authorization` header whose scheme is `Bearer`, in any case. RFC 9110 §11.4 requires
-/// spaces after the scheme; without them, the result matches no token.
+/// Returns the credentials of an `Authorization` header whose scheme is `Bearer`, in any letter case. RFC 9110 §11.4
+/// allows only spaces after the scheme. Other whitespace stays in the result, which then matches no token.
 fn bearer(field: &[u8]) -> Option<&[u8]> {
     let (scheme, rest) = field.split_at_checked(SCHEME.len())?;
     let ends = rest.first().is_none_or(|byte| !byte.is_ascii_graphic());

@@ -125,7 +125,7 @@ pub struct Config {
     pub database_url: Option<DatabaseUrl>,
     /// The file that lists the allowed device protocol versions.
     pub device_policy: Option<PathBuf>,
-    /// Whether the session transport takes events of any type.
+    /// Whether the session transport accepts events of any type.
     pub any_session_type: bool,
     /// The URL of the push notification server.
     pub push_url: Option<String>,
@@ -362,7 +362,7 @@ impl Config {
         })
     }
 
-    /// Returns every setting with its value and source, in help order.
+    /// Returns every setting with its value and source: those with flags in help order, then the secrets.
     #[must_use]
     pub fn settings(&self) -> &[ListedSetting] {
         &self.listed

@@ -35,7 +35,7 @@ pub fn is_filter(text: &str) -> bool {
 }
 
 /// Parses a filter so that a mistake cannot silence the log: modules that it does not name stay at `info`, unless it
-/// has a default level. Operators' actions are logged whatever the default level.
+/// has a default level. Whatever the default level, operators' actions are logged and `async_nats` is off.
 fn parse_filter(text: &str) -> Option<EnvFilter> {
     // Module paths spell the program's name with an underscore.
     let text = text.replace("aep-relay", "aep_relay");

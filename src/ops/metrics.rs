@@ -1,8 +1,8 @@
 //! Defines the Prometheus metrics.
 //!
 //! [`CoreMetrics`] is released and cannot gain fields, so new metrics go in the table in `metrics/extra.rs`. In both
-//! tables, a row's doc comment is the help text and its field name follows `aep_relay_` in the metric's name. Its type
-//! is [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per member of a label.
+//! tables, a row's doc comment is the help text, and the metric's name is `aep_relay_` plus the field's name. A row's
+//! type is [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per member of a label.
 //!
 //! Each core and each named thread is the only writer of its own [`CoreMetrics`], so counting is a plain load and store
 //! without contention. A scrape sums the sets. Connections and busy time are reported per core, to show the balance

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// The peers whose `X-Forwarded-For` header, and optionally PROXY protocol header, is believed.
+/// The peers whose `X-Forwarded-For` header, and optionally PROXY protocol header, is trusted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TrustedProxies {
     /// Each network's address and number of host bits.
@@ -33,7 +33,7 @@ impl TrustedProxies {
         self.networks.is_empty() && !self.unix
     }
 
-    /// Returns whether `peer` is a trusted proxy. It is `None` on a Unix socket.
+    /// Returns whether `peer` is a trusted proxy. `peer` is `None` on a Unix socket.
     pub(crate) fn trusts(&self, peer: Option<IpAddr>) -> bool {
         peer.map_or(self.unix, |address| self.contains(address.to_canonical()))
     }

@@ -80,7 +80,7 @@ pub(crate) struct ClaimSettings {
     pub(crate) rules: Vec<ClaimRule>,
 }
 
-/// Holds if a claim has one of the values.
+/// A condition that holds if a claim has one of the values.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClaimCondition {
     /// The claim's name. A dot may lead into a nested object.
@@ -137,7 +137,7 @@ pub(crate) enum KeyLocation {
     Discovery(String),
 }
 
-/// Returns whether the network cannot alter the keys that the URL serves.
+/// Returns whether the URL uses HTTPS or a loopback address, so that keys fetched from it cannot be altered in transit.
 pub(crate) fn is_protected(url: &str) -> bool {
     let is_local = |origin| {
         let port = url.strip_prefix(origin).and_then(|rest| rest.split('/').next());

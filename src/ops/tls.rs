@@ -36,7 +36,7 @@ pub(crate) struct TlsSettings {
 #[derive(Debug, Clone)]
 pub(crate) struct TlsIdentity {
     pub(crate) key: Arc<CertifiedKey>,
-    /// When the first certificate of the chain expires, since the Unix epoch.
+    /// The earliest expiry of any certificate in the chain, as time since the Unix epoch.
     pub(crate) expiry: Duration,
     /// The validity period of each certificate.
     periods: Vec<[Duration; 2]>,

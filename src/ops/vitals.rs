@@ -79,7 +79,7 @@ pub(crate) struct MemberStatus {
     pub id: String,
     /// Whether this is the relay that reports.
     pub local: bool,
-    /// The time that its writes take to come back from the stream.
+    /// The time between this member writing a record to the NATS stream and reading it back.
     pub lag_ms: u64,
 }
 
@@ -146,7 +146,7 @@ impl Vitals {
         self.hanging.load(Ordering::Relaxed) == 0
     }
 
-    /// Returns whether clients should be sent here.
+    /// Returns whether a load balancer should send clients to this relay.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_live()

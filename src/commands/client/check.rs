@@ -23,7 +23,7 @@ const SESSION: &str = "aep-relay-check";
 const FILTER: &str = r#"{"session":"aep-relay-check"}"#;
 const VERDICTS: [&str; 4] = ["OK", "WARNING", "CRITICAL", "UNKNOWN"];
 
-/// Runs the check. `thresholds` holds the step durations that are a warning and critical.
+/// Runs the check. `thresholds` holds the step durations above which the verdict is WARNING and CRITICAL.
 pub(super) fn run(
     link: &RelayLink,
     thresholds: [Option<Duration>; 2],

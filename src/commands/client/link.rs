@@ -23,7 +23,7 @@ use crate::ops::relay_url::RelayUrl;
 /// The read timeout of a subscription. A relay sends something at least every 30 seconds.
 pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// The rest of an error response is ignored.
+/// Maximum bytes that are read of an error response.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
@@ -73,7 +73,7 @@ impl RelayLink {
         self.authorization.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a request. If the relay refuses the token and the token file now holds another, repeats it with that one.
+    /// Makes a request. After a 401, repeats it once if the token file now holds a different token.
     fn authorized<T>(&self, request: impl Fn(Option<&str>) -> Result<T, LinkError>) -> Result<T, LinkError> {
         let sent = self.authorization().clone();
         let result = request(sent.as_deref());

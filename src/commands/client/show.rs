@@ -42,7 +42,7 @@ const SUMMARY_MEMBERS: &[(&str, &str)] = &[
     ("cost.total", "cost {}"),
 ];
 
-/// The most members in a summary, and the most characters of each.
+/// The maximum number of members in a summary.
 const SUMMARY_PARTS_MAX: usize = 4;
 const CHARS_MAX: usize = 300;
 

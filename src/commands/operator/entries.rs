@@ -11,7 +11,7 @@ use crate::commands::table::TextTable;
 use crate::ops::config::EntrySelection;
 use crate::wire::json::{Kind, Value, value_at};
 
-/// The most entries per request.
+/// Maximum entries per request.
 const PAGE_MAX: u64 = 1000;
 
 /// A list's name, its column headings, and the JSON member shown in each column.

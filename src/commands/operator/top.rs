@@ -22,7 +22,7 @@ const RATES: [(&str, &str); 6] = [
     ("slow disconnects", "cut"),
 ];
 
-/// The cores per line, and the width of a core's bar.
+/// Cores shown per line.
 const CORES_IN_LINE: usize = 4;
 const BAR: usize = 10;
 

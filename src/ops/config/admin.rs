@@ -23,7 +23,7 @@ pub struct AdminSettings {
 
 const ADDRESS_ACCEPTED: &str = "PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH";
 const CONNECTIONS_DEFAULT: usize = 64;
-/// The highest allowed setting. These connections share the relay's descriptor limit.
+/// The maximum of `--admin-connections`. These connections count toward the process's file descriptor limit.
 const CONNECTIONS_MAX: usize = 256;
 const CAPTURES: [&str; 4] = ["none", "metadata", "redacted", "full"];
 

@@ -49,9 +49,9 @@ pub enum ClientAction {
     Roster,
     /// Tests the relay end to end.
     Check {
-        /// A slower step is a warning.
+        /// A step that takes longer than this gives the status WARNING.
         warn: Option<Duration>,
-        /// A slower step is a failure.
+        /// A step that takes longer than this gives the status CRITICAL.
         critical: Option<Duration>,
     },
 }

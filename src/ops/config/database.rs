@@ -9,7 +9,7 @@ use super::setting::{ConfigError, Settings, Source, variable_of};
 use super::token;
 use crate::ops::renewable::RenewableFile;
 
-/// The URL of a PostgreSQL database. It is not displayed.
+/// The URL of a PostgreSQL database. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DatabaseUrl(String, Source, Option<RenewableFile>);
 

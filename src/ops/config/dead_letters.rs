@@ -11,7 +11,7 @@ pub enum DeadLetterCommand {
     List {
         /// Only those of this tenant.
         tenant: Option<String>,
-        /// The most to list.
+        /// The maximum number of dead letters to list.
         limit: Option<u64>,
         /// Print JSON records instead of a table.
         json: bool,

@@ -38,7 +38,8 @@ impl fmt::Debug for EmbeddedSettings {
 }
 
 impl Config {
-    /// Resolves the settings of an embedded relay, without reading or changing the state of the process.
+    /// Resolves the settings of an embedded relay. Ignores the process's arguments and variables, and does not raise
+    /// its file descriptor limit.
     pub(crate) fn embedded(given: EmbeddedSettings) -> Result<Self, ConfigError> {
         // An empty variable counts as unset, but an empty secret from a program must not turn authentication off.
         if let Some((name, _)) = given.secrets.iter().find(|(_, value)| value.is_empty()) {

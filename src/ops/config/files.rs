@@ -12,7 +12,8 @@ use std::path::PathBuf;
 
 use super::{Config, ReloadError};
 
-/// The settings whose files are not watched. The relay reads the two credentials again when it reconnects.
+/// The settings whose files are not watched. The relay rereads the database URLs and the NATS password when it
+/// reconnects.
 const UNWATCHED: [&str; 5] =
     ["config", "tls-ca", "database-url-file", "session-database-url-file", "cluster-password-file"];
 
@@ -89,7 +90,7 @@ impl FileReader {
         Ok(content)
     }
 
-    /// Returns the record of everything that has been read. `name_of` returns a flag's name as it was given.
+    /// Returns the record of the files that have been read. `name_of` maps a flag to its `Setting::name`, if it is set.
     pub(super) fn finish(&self, name_of: impl Fn(&str) -> Option<String>) -> ReadFiles {
         let unwatched: Vec<_> = UNWATCHED.into_iter().filter_map(name_of).collect();
         let mut files = self.read.take();

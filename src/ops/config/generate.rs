@@ -8,7 +8,7 @@ use clap_complete::Shell;
 /// The arguments of `generate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GenerateCommand {
-    /// Which files.
+    /// The set of files to generate.
     pub kind: KitKind,
     /// The output directory, or `None` for standard output.
     pub output: Option<PathBuf>,

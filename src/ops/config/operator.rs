@@ -50,7 +50,7 @@ pub enum OperatorAction {
 pub struct EntrySelection {
     /// Query parameters: `q`, `kind` and `sort`.
     pub which: Vec<(&'static str, String)>,
-    /// The most to select.
+    /// The maximum number of entries to select.
     pub limit: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads one setting: picks its source, parses its value and words the error.
+//! Reads one setting: picks its source, parses its value and formats any error.
 //!
 //! An error is always one line of printable text, whatever the value contains.
 
@@ -141,7 +141,7 @@ impl<'a> Settings<'a> {
         Self { scope, ..self }
     }
 
-    /// Returns every flag and file entry, whatever the scope, and no variable.
+    /// Returns a view with the flags and file entries of every scope, but without environment variables.
     #[cfg(feature = "client")]
     pub(super) fn without_environment(&self) -> Self {
         Self::new(self.flag, &|_| None).with_fallback(self.fallback.clone())

@@ -26,13 +26,13 @@ pub use example::example_file;
 use sessions::SESSION_ROWS;
 
 const COUNT_MAX: usize = u32::MAX as usize;
-/// The maximum of a size that has no lower one: 1 TiB.
+/// The maximum of a size setting that has no stricter limit: 1 TiB.
 pub(super) const BYTES_MAX: usize = 1 << 40;
 /// The maximum of `head-bytes` and `hello-bytes`. Both messages are buffered whole.
 const HEAD_BYTES_MAX: usize = 16 << 20;
 /// The usual range of a duration.
 const TIMES: [Duration; 2] = [Duration::from_millis(1), Duration::from_secs(86_400)];
-/// Load balancers often disconnect after 30 seconds of silence.
+/// The range of `--heartbeat`. Load balancers often close a connection that is idle for 30 seconds.
 const HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(25)];
 const SESSION_HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 /// The range of a duration that 0 disables.
@@ -66,11 +66,11 @@ enum SettingKind {
     Custom(&'static str),
     /// On or off.
     Switch { field: LimitField<bool> },
-    /// 1 to `max`.
+    /// A count from 1 to `max`.
     Count { field: LimitField<usize>, max: usize },
     /// A count that defaults to `other`.
     CountLike { field: LimitField<usize>, other: fn(&Limits) -> usize },
-    /// 1 to `max` bytes.
+    /// A size from 1 to `max` bytes.
     Bytes { field: LimitField<usize>, max: usize },
     /// A size in the memory budget. Its default is scaled to fit the budget. `min` computes the minimum from the
     /// other limits and the number of cores, and `why` explains it in errors.
@@ -560,7 +560,7 @@ pub(super) fn in_units(bytes: usize) -> String {
 
 /// Resolves the table's limits, starting from the defaults in `limits`. `scaled` scales the [`SettingKind::Memory`]
 /// defaults. Limits that depend on others are resolved in a second pass: a default below the minimum is raised, and an
-/// explicit value is refused.
+/// explicit value below it is refused.
 pub(super) fn resolve_limit_rows(
     settings: &Settings<'_>,
     mut limits: AllLimits,

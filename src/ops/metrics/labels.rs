@@ -206,7 +206,7 @@ labels! {
     CommandOutcome as "outcome" {
         /// Handed to its target.
         Routed => "routed",
-        /// No token is configured.
+        /// No token is configured, or the sender's grants do not allow the command.
         Unauthorized => "unauthorized",
         /// The session is unclaimed, or its claimant could not take the command.
         NoRoute => "no-route",

@@ -62,8 +62,9 @@ fn descriptors_max() -> Option<f64> {
     rlimit::Resource::NOFILE.get_soft().ok().map(|max| max as f64)
 }
 
-/// Counts open descriptors. Since Linux 6.2, the count is the size of `/proc/self/fd`. On older kernels, lists that
-/// directory, or with many connections adds them to the other descriptors of the last listing.
+/// Counts open descriptors. Since Linux 6.2, the count is the size of `/proc/self/fd`. On older kernels, this lists
+/// that directory. Above [`COUNTED_MAX`] connections it estimates instead: `connections` plus the number of other
+/// descriptors in the last listing.
 fn open_descriptors(connections: u64) -> Option<u64> {
     static OTHERS: AtomicU64 = AtomicU64::new(0);
     let reported = fs::metadata("/proc/self/fd").ok()?.len();

@@ -15,7 +15,7 @@ pub(in crate::commands::client) enum ServerMessage<'a> {
     Event(Cow<'a, str>),
     /// The session's events before `earliest` were evicted.
     Gap { session: Cow<'a, str>, earliest: EventPosition },
-    /// Some of the events after the cursor are gone; the text says why.
+    /// Events after the cursor are or may be missing; the text says why.
     CursorGap(&'static str),
     /// The number of events dropped because the client read too slowly.
     Dropped(u64),
@@ -104,7 +104,7 @@ impl<'a> ServerMessage<'a> {
     }
 }
 
-/// Returns the delay before a reconnect that a message of an event stream asks for.
+/// Returns the reconnect delay in an SSE message that starts with `retry:`.
 pub(in crate::commands::client) fn retry_delay(message: &[u8]) -> Option<Duration> {
     let line = std::str::from_utf8(message.strip_prefix(b"retry:")?).ok()?.lines().next()?;
     line.trim().parse().ok().map(Duration::from_millis)

@@ -46,7 +46,8 @@ pub(super) fn validate(question: &str, answer: Value<'_>, filter: ContentFilter<
     form_values(&form.fields, value_at(&json(values), 0).ok_or("the answer is not valid JSON")?, filter)
 }
 
-/// Reads the answer to a permission request. Text that is not the name of an option denies, and becomes the reason.
+/// Reads the answer to a permission request. Text other than `allow` or `deny` denies the request and becomes the
+/// reason.
 fn permission(option: Option<String>, text: Option<String>, filter: ContentFilter<'_>) -> Result<ValidAnswer, String> {
     let word = text.as_deref().map(|text| text.trim().to_ascii_lowercase());
     let (option, reason) = match (option.as_deref(), word.as_deref()) {

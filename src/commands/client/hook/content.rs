@@ -32,7 +32,7 @@ impl ContentPolicy {
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
         let mut secrets: Vec<String> = named.filter(|value| !value.is_empty()).collect();
         secrets.extend(token.filter(|token| token.len() >= TOKEN_BYTES_MIN));
-        // One secret may contain another.
+        // Mask the longest first, because one secret may contain another.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
         Self {

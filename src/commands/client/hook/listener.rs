@@ -240,7 +240,7 @@ impl<'a> AnswerListener<'a> {
         Err(LinkError::Failed(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
     }
 
-    /// Takes a message from the relay. Returns whether it is a `pong`.
+    /// Handles a message from the relay, queueing it if it is an answer. Returns whether it is a `pong`.
     fn receive(&mut self, message: &str) -> Result<bool, LinkError> {
         match value_at(message.trim_start(), 0).and_then(|message| text_of(message, "type")).as_deref() {
             Some("pong") => return Ok(true),

@@ -159,7 +159,7 @@ pub(super) enum QuestionStage {
     Published,
     /// Published, but it can be answered only in the agent's terminal.
     InTerminal,
-    /// Over. It stays in the state until its hook has exited.
+    /// Ended. It stays in the state until its hook has exited.
     Closed,
 }
 
@@ -168,7 +168,7 @@ pub(super) struct OpenQuestion {
     /// The id of its `attention.requested` event.
     pub(super) id: String,
     pub(super) stage: QuestionStage,
-    /// The event. Publishing takes its payload.
+    /// The `attention.requested` event. Its payload is removed once it is published.
     event: DraftEvent,
     topic: String,
     subagent: String,
@@ -189,7 +189,7 @@ impl OpenQuestion {
 
 /// How a question ends.
 pub(super) enum QuestionEnd<'a> {
-    /// With the JSON of the recorded answer, and the id of the command unless it was given in the terminal.
+    /// Answered. Holds the JSON of the recorded answer, and the command's id unless the answer came from the terminal.
     Answered(&'a str, Option<&'a str>),
     TimedOut,
     /// Without an answer, for this reason.
@@ -208,7 +208,7 @@ pub(super) struct LockedSession<'a> {
 }
 
 impl LockedSession<'_> {
-    /// Writes the state if it has changed, and returns the events to publish. Their positions are spent even if
+    /// Writes the state if it has changed, and returns the events to publish. Their positions are never reused, even if
     /// publishing fails, so consumers can see that events are missing.
     pub(super) fn save(&mut self) -> io::Result<Vec<String>> {
         self.state.questions.retain(|open| open.stage != QuestionStage::Closed || self.files.is_waiting(&open.id));

@@ -95,7 +95,7 @@ impl<'a> AgentSettings<'a> {
     }
 }
 
-/// Returns where the members of an object or the elements of an array are.
+/// Returns the byte ranges of an object's members or an array's elements.
 fn items(container: Value<'_>) -> Vec<Range<usize>> {
     container.members().map(|member| member.range()).chain(container.elements().map(|item| item.range())).collect()
 }

@@ -15,7 +15,7 @@ use crate::commands::client::link::RelayLink;
 use crate::commands::http::{DEFAULT_TIMEOUT, percent_encode};
 use crate::wire::json::{ObjectWriter, value_at};
 
-/// Longer than the time for which the lock's holder retries an unreachable relay.
+/// How long to wait for the lock. It exceeds the time for which the lock's holder retries an unreachable relay.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -63,7 +63,7 @@ fn try_lock(_session: &str) -> io::Result<OwnedFd> {
 
 /// Returns the position after the last event of `session`.
 pub(super) fn next_position(link: &RelayLink, session: &str) -> Result<EventPosition, LinkError> {
-    // `/history` also knows evicted sessions, and answers a token that may only publish.
+    // `/history` also reports evicted sessions, and accepts a token that may only publish.
     let last = match link.get(&format!("/history?limit=0&session={}", percent_encode(session))) {
         Ok(page) => match value_at(page.trim_start(), 0).and_then(|page| page.member("last")) {
             Some(last) => EventPosition::read(last),

@@ -1,7 +1,7 @@
 //! Selects the missed events from a replay of everything that the relay retains.
 //!
 //! A subscription replays only the sessions named in its `from`. The catch-up covers the others: sessions that began
-//! while `tail` was away, and sessions that do not fit into `from`.
+//! while `tail` was disconnected, and sessions that do not fit into `from`.
 
 use std::collections::HashMap;
 

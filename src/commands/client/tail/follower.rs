@@ -45,7 +45,7 @@ pub(super) struct Follower<'a> {
     format: OutputFormat,
     is_raw: bool,
     is_terminal: bool,
-    /// Events that are still to be printed.
+    /// How many more events to print before exiting (`--count`).
     left: u64,
     sessions: FollowedSessions,
     recent: RecentEvents,
@@ -86,7 +86,7 @@ impl<'a> Follower<'a> {
         self.cursor.as_deref()
     }
 
-    /// Sets the cursor to resume from. Events that have been printed may lie after it, unless it `is_exact`.
+    /// Sets the cursor to resume from. `is_exact` means that a resume from it would repeat no printed event.
     pub(super) fn set_cursor(&mut self, cursor: Option<String>, is_exact: bool) {
         (self.cursor, self.is_covered) = (cursor, is_exact);
     }

@@ -12,7 +12,7 @@ use crate::commands::http::percent_encode;
 use crate::wire::json::{Value, value_at};
 use crate::wire::rfc3339::unix_ms;
 
-/// The most items that a page of `/history` has.
+/// Maximum items per page of `/history`.
 const PAGE_ITEMS_MAX: usize = 1000;
 
 /// The latest of the events that were offered.
@@ -21,7 +21,7 @@ pub(super) struct LatestEvents {
     /// The events by time, and then by the order in which they were offered.
     events: BTreeMap<(i64, u64), String>,
     offered: u64,
-    /// The latest time in each session. No later event of the session counts as earlier, which keeps its order.
+    /// The latest time seen in each session. An event's time is raised to it, which keeps the session's order.
     times: HashMap<String, i64>,
 }
 
@@ -31,7 +31,7 @@ impl LatestEvents {
         Self { count, events: BTreeMap::new(), offered: 0, times: HashMap::new() }
     }
 
-    /// Takes the next event of its session.
+    /// Adds a candidate. The events of each session must be offered in order.
     pub(super) fn offer(&mut self, text: &str, attrs: &EventAttributes<'_>) {
         let time = self.times.entry(attrs.session.to_string()).or_insert(i64::MIN);
         *time = time_of(attrs).max(*time);

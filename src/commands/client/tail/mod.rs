@@ -1,10 +1,10 @@
 //! `aep-relay tail`: follows events, and resumes after a reconnect.
 //!
 //! If the relay offers cursors, one cursor resumes every session. Other relays replay only the sessions named in
-//! `from`. There, sessions that began while `tail` was away are read from a second stream (`catch_up.rs`), provided
-//! that an unknown session is certain to be new. That holds with `--from all`, after a restart of the relay, and with
-//! `--positions`, whose first run records the sessions that already exist. An event that arrives twice is printed once
-//! (`recent.rs`).
+//! `from`. With those relays, sessions that began while `tail` was disconnected are read from a second stream
+//! (`catch_up.rs`), provided that an unknown session is certain to be new. That holds with `--from all` or `--last`,
+//! after a restart of the relay, and with `--positions`, whose first run records the sessions that already exist. An
+//! event that arrives twice is printed once (`recent.rs`).
 
 mod catch_up;
 mod follower;
@@ -78,13 +78,13 @@ struct TailRun<'a, 'out> {
     follower: Follower<'out>,
     is_raw: bool,
     follows: bool,
-    /// How many of the latest events are still to be printed first.
+    /// The count of `--last`, until those events have been printed.
     last: Option<u64>,
     /// Whether a session without a position is printed from its first retained event.
     wants_everything: bool,
     /// Whether the positions of the existing sessions are still to be recorded.
     skips_history: bool,
-    /// Since when there has been no connection.
+    /// When the current outage began.
     lost: Option<Instant>,
     /// When the current attempt connected.
     connected: Option<Instant>,
@@ -229,7 +229,8 @@ impl TailRun<'_, '_> {
         Ok(self.follower.read(&mut self.subscription.replay()?, &mut |event| plan.was_missed(event))?)
     }
 
-    /// Follows a relay without cursors: opens the live feed, reads what that feed does not resume, and then the feed.
+    /// Follows a relay without cursors. Opens the live feed, catches up on the sessions that it does not resume, and
+    /// then reads it.
     fn follow_positions(&mut self) -> FeedResult {
         let is_first = self.follower.sessions().count() == 0;
         let resumed = self.follower.sessions().resumed();

@@ -120,7 +120,6 @@ impl FollowedSessions {
         self.positions.insert(session.to_owned(), (position, self.seen));
     }
 
-    /// Forgets the least recently active half of the sessions.
     fn forget_half(&mut self) {
         let mut seen: Vec<u64> = self.positions.values().map(|(_, seen)| *seen).collect();
         let middle = seen.len() / 2;

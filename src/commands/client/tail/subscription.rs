@@ -11,7 +11,7 @@ use crate::commands::http::percent_encode;
 use crate::ops::config::TailWish;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
-/// The most bytes of positions to send in a URL. Proxies accept about 8 KiB of headers.
+/// Maximum bytes of positions to send in a URL. Proxies accept about 8 KiB of headers.
 pub(super) const FROM_BYTES_MAX: usize = 6 << 10;
 
 /// The events that `tail` asks a relay for.
@@ -44,7 +44,7 @@ impl<'a> TailSubscription<'a> {
     /// Returns whether the relay advertises cursors, which come with `/history`.
     pub(super) fn offers_cursors(&self) -> Result<bool, LinkError> {
         let document = match self.link.get("/.well-known/aep") {
-            // A proxy may pass only the other paths.
+            // A proxy may forward the event endpoints but not this one.
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() && refusal.status != 401 => return Ok(false),
             other => other?,
         };

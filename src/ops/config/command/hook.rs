@@ -56,7 +56,7 @@ pub(crate) struct HookCommand {
     pub(crate) capture: Option<String>,
     /// How long a question waits for an answer.
     pub(crate) wait: Duration,
-    /// How long a hook may take, apart from that wait.
+    /// How long a hook may take, not counting `wait`.
     pub(crate) timeout: Duration,
     /// Environment variables whose values are masked.
     pub(crate) secret_variables: Vec<String>,

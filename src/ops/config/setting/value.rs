@@ -39,7 +39,7 @@ pub(super) fn parse_bytes(text: &str) -> Option<usize> {
 /// Parses a number of seconds, or a duration with units such as `250ms`, `10s` or `1h 30m`.
 pub(in crate::ops::config) fn parse_duration(text: &str) -> Option<Duration> {
     let seconds = parse_decimal(text).map(|(seconds, nanoseconds)| Duration::new(seconds, nanoseconds));
-    // Without the conversion, `humantime` would read `5M` as five months.
+    // Convert to lower case, because `humantime` would read `5M` as five months.
     seconds.or_else(|| humantime::parse_duration(&text.to_ascii_lowercase()).ok())
 }
 

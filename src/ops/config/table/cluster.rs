@@ -133,12 +133,12 @@ pub(crate) struct ClusterSettings {
     pub domain: Option<String>,
     pub waits: bool,
     pub user: Option<String>,
-    /// The password at startup, and the file that it came from.
+    /// The password as it was when the settings were read.
     pub password: Option<NatsPassword>,
     pub password_file: Option<RenewableFile>,
     pub creds: Option<RenewableFile>,
     pub ca: Option<RenewableFile>,
-    /// This value and the next three follow an existing stream if they are not set.
+    /// `None` keeps an existing stream's value, as it does for `in_memory`, `stream_bytes` and `age`.
     pub replicas: Option<usize>,
     pub in_memory: Option<bool>,
     pub stream_bytes: Option<usize>,
@@ -153,7 +153,7 @@ impl ClusterSettings {
         self.ca.is_some() || self.urls.iter().any(|url| url.starts_with("tls:"))
     }
 
-    /// Returns the settings without the values that the relay reads again by itself.
+    /// Returns the settings without a password that came from a file, because the relay rereads that file on reconnect.
     pub(in crate::ops::config) fn without_renewable(&self) -> Self {
         Self { password: self.password.clone().filter(|_| self.password_file.is_none()), ..self.clone() }
     }

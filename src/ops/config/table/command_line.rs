@@ -199,8 +199,8 @@ pub(in crate::ops::config) fn command() -> Command {
     command_with_settings(|_| true)
 }
 
-/// Builds the parser for the subcommands whose names `is_needed` selects. Settings may precede or follow a subcommand,
-/// whose help lists those that it reads.
+/// Builds the parser. Only the subcommands whose names `is_needed` selects get their own definitions of the settings,
+/// so that their help lists those that they read. Settings may precede or follow any subcommand.
 fn command_with_settings(is_needed: impl Fn(&str) -> bool) -> Command {
     let with_settings = |(command, scope): (Command, SettingScope)| {
         if is_needed(command.get_name()) { command.args(rows().map(|row| row.argument_in(scope))) } else { command }
