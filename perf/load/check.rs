@@ -100,7 +100,7 @@ impl Tally {
 struct Sequence {
     /// The last number that was published before the consumer joined or got a gap notice. Events up to this one may
     /// or may not arrive.
-    owed_after: u64,
+    expected_after: u64,
     /// The first sequence number received after a cursor, and the value of `Check::cursors` at that time.
     after_cursor: (u64, u64),
     /// Sequence numbers that may arrive once more, in order, because the consumer resumed from a cursor before them.
@@ -133,8 +133,8 @@ impl Check {
     pub(crate) fn skip_to(&mut self, mut published: impl FnMut(u32) -> u64) -> u64 {
         let mut skipped = 0;
         for (session, sequence) in self.follows.sessions().zip(&mut self.sequences) {
-            sequence.owed_after = published(session);
-            let count = (sequence.owed_after + 1).saturating_sub(sequence.next);
+            sequence.expected_after = published(session);
+            let count = (sequence.expected_after + 1).saturating_sub(sequence.next);
             sequence.next += count;
             skipped += count;
         }
@@ -186,7 +186,7 @@ impl Check {
         if sequence.after_cursor.1 != self.cursors {
             sequence.after_cursor = (mark.seq, self.cursors);
         }
-        let new = mark.seq > sequence.owed_after && sequence.note(mark.seq, &mut self.tally);
+        let new = mark.seq > sequence.expected_after && sequence.note(mark.seq, &mut self.tally);
         self.tally.delivered += u64::from(new);
         Ok(new.then_some(mark))
     }
@@ -213,9 +213,9 @@ impl Check {
         self.follows.sessions().zip(&self.sequences).map(|(session, sequence)| (session, sequence.next - 1))
     }
 
-    /// Returns the final counts. `published` has each session's event count, and `is_torn` is set if the stream ended
-    /// mid-message.
-    pub(crate) fn close(&self, published: &[u64], is_torn: bool) -> Tally {
+    /// Returns the final counts. `published` has each session's event count, and `ended_mid_message` is set if the
+    /// stream ended mid-message.
+    pub(crate) fn close(&self, published: &[u64], ended_mid_message: bool) -> Tally {
         let missing: u64 = self
             .follows
             .sessions()
@@ -227,7 +227,7 @@ impl Check {
         tally.lost = missing.saturating_sub(tally.shed);
         tally.misannounced = tally.shed.saturating_sub(missing);
         // A partial message may be one of the lost events. If none is lost, it is an error.
-        tally.damaged += u64::from(is_torn && tally.lost == 0);
+        tally.damaged += u64::from(ended_mid_message && tally.lost == 0);
         tally
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Rig<'a> {
     pub(crate) sessions: u32,
     common: &'a Common,
     /// The failure that ended the run early.
-    cut_short: RefCell<Option<Failure>>,
+    early_failure: RefCell<Option<Failure>>,
 }
 
 /// A phase's name and a function that returns its completed fraction.
@@ -95,7 +95,7 @@ impl<'a> Rig<'a> {
         let mut shared = Shared::new(run, sessions);
         shared.replay = trace.map(|trace| Arc::new(Replay::new(trace, run, sessions)));
         let (target, shared) = (Arc::new(target), Arc::new(shared));
-        Ok(Self { target, shared, sessions, common, cut_short: RefCell::default() })
+        Ok(Self { target, shared, sessions, common, early_failure: RefCell::default() })
     }
 
     /// Returns the server's memory use in bytes, if `--pid` was given.
@@ -169,7 +169,7 @@ impl<'a> Rig<'a> {
     fn defer_failure(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
         match ended {
             Some(failure) if measured => {
-                self.cut_short.borrow_mut().get_or_insert(failure);
+                self.early_failure.borrow_mut().get_or_insert(failure);
                 Ok(())
             }
             Some(failure) => Err(failure),
@@ -178,8 +178,8 @@ impl<'a> Rig<'a> {
     }
 
     /// Returns whether the run ended early, in which case no further phase may start.
-    pub(crate) fn is_cut_short(&self) -> bool {
-        self.cut_short.borrow().is_some()
+    pub(crate) fn has_ended_early(&self) -> bool {
+        self.early_failure.borrow().is_some()
     }
 
     /// Connects publishers.
@@ -286,7 +286,7 @@ impl<'a> Rig<'a> {
 
     /// Marks the report as incomplete if the run ended early.
     pub(crate) fn finish(&self, report: &mut Report) {
-        let ended = self.cut_short.take().or(self.shared.take_failure());
+        let ended = self.early_failure.take().or(self.shared.take_failure());
         if let Some(failure) = ended {
             report.incomplete.get_or_insert(failure.to_string());
         }

@@ -130,7 +130,7 @@ impl AdminListener {
     fn call_accounts(&mut self, conn: ConnId, route: AccountRoute, request: &Request<'_>) -> Result<Verdict, Response> {
         let call = AccountCall::new(route, request)?;
         if matches!(route, AccountRoute::Add | AccountRoute::IssueToken | AccountRoute::IssueKey) {
-            return Ok(read_json(request, || self.account_calls.insert(conn, call)));
+            return Ok(request_json_body(request, || self.account_calls.insert(conn, call)));
         }
         call.submit(Vec::new(), conn, self.accounts.as_ref(), &self.watched).map(|()| Verdict::Later)
     }
@@ -242,7 +242,7 @@ impl AdminListener {
 }
 
 /// Reads the body if it is declared as JSON, after calling `remember` to store what it is for.
-fn read_json<T>(request: &Request<'_>, remember: impl FnOnce() -> T) -> Verdict {
+fn request_json_body<T>(request: &Request<'_>, remember: impl FnOnce() -> T) -> Verdict {
     if !action::is_json(request.head) {
         let refusal = Refusal::new(HttpCode::UnsupportedMediaType, "content-type: must be application/json");
         return Verdict::Respond(refusal.response(Vec::new()));
@@ -267,9 +267,9 @@ impl Protocol for AdminListener {
         request: &Request<'_>,
     ) -> Verdict {
         let watched = &self.watched;
-        let probe = |is_well: bool| {
-            let body: &[u8] = if is_well { b"{\"ok\":true}" } else { b"{\"ok\":false}" };
-            Verdict::Respond(json_response(if is_well { 200 } else { 503 }, Vec::new(), body.to_vec()))
+        let probe = |is_healthy: bool| {
+            let body: &[u8] = if is_healthy { b"{\"ok\":true}" } else { b"{\"ok\":false}" };
+            Verdict::Respond(json_response(if is_healthy { 200 } else { 503 }, Vec::new(), body.to_vec()))
         };
         let listing = match endpoint {
             AdminEndpoint::Page(file) => return Verdict::Respond(page::answer(file, request.head)),
@@ -294,7 +294,7 @@ impl Protocol for AdminListener {
                 };
             }
             AdminEndpoint::Act(kind) => {
-                return read_json(request, || self.actions.insert(conn, Action::new(kind, request.segment)));
+                return request_json_body(request, || self.actions.insert(conn, Action::new(kind, request.segment)));
             }
             AdminEndpoint::Accounts(route) => {
                 return self.call_accounts(conn, route, request).unwrap_or_else(Verdict::Respond);

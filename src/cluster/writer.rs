@@ -30,7 +30,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// How long a record that was sent without an acknowledgement may take to come back before it is sent again.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(500);
 /// After a slower round trip, first attempts ask for an acknowledgement too, so that overload causes no extra copies.
-const PROMPT_ROUND_TRIP: Duration = Duration::from_millis(100);
+const FAST_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// Consecutive events of a batch. They stay parsed while they are in flight.
 pub(super) struct EventRun {
@@ -181,11 +181,11 @@ pub(super) struct StreamWriter<T> {
     /// All lines with a lower ordinal have come back.
     completed: u64,
     /// Whether each entry from `completed` on has come back.
-    is_back: VecDeque<bool>,
+    has_returned: VecDeque<bool>,
     /// The value of `completed` that each ticket waits for, and when it was issued.
     tickets: VecDeque<(u64, Instant, T)>,
-    /// Whether the last record came back within [`PROMPT_ROUND_TRIP`].
-    is_prompt: bool,
+    /// Whether the last record came back within [`FAST_ROUND_TRIP`].
+    is_round_trip_fast: bool,
     last_error: Arc<Mutex<Option<String>>>,
 }
 
@@ -199,9 +199,9 @@ impl<T> StreamWriter<T> {
             in_flight_bytes: 0,
             number: 0,
             completed: 0,
-            is_back: VecDeque::new(),
+            has_returned: VecDeque::new(),
             tickets: VecDeque::new(),
-            is_prompt: false,
+            is_round_trip_fast: false,
             last_error: Arc::default(),
         }
     }
@@ -224,8 +224,8 @@ impl<T> StreamWriter<T> {
     }
 
     fn queue(&mut self, topic: RecordTopic, bytes: usize, content: LineContent) {
-        let ordinal = self.completed + self.is_back.len() as u64;
-        self.is_back.push_back(false);
+        let ordinal = self.completed + self.has_returned.len() as u64;
+        self.has_returned.push_back(false);
         let queue = self.queues.entry(topic).or_insert_with(|| {
             self.ready.push_back(topic);
             VecDeque::new()
@@ -239,7 +239,7 @@ impl<T> StreamWriter<T> {
 
     /// Issues a ticket that completes when every line queued so far has come back.
     pub(super) fn then(&mut self, action: T) {
-        self.tickets.push_back((self.completed + self.is_back.len() as u64, Instant::now(), action));
+        self.tickets.push_back((self.completed + self.has_returned.len() as u64, Instant::now(), action));
     }
 
     pub(super) fn take_completed(&mut self) -> Option<T> {
@@ -274,7 +274,7 @@ impl<T> StreamWriter<T> {
             self.in_flight_bytes += payload.len();
             let mut record =
                 RecordInFlight { topic, lines, payload: payload.into(), sent: Instant::now(), append: None };
-            if !(self.is_prompt && stream.try_send(topic.subject(&settings.name), record.payload.clone())) {
+            if !(self.is_round_trip_fast && stream.try_send(topic.subject(&settings.name), record.payload.clone())) {
                 record.append = Some(AppendTask::spawn(&self.context, &record, &self.last_error));
             }
             self.in_flight.insert(self.number, record);
@@ -284,12 +284,12 @@ impl<T> StreamWriter<T> {
     /// Handles one of this relay's records coming back. If the record has only events, returns them already parsed.
     pub(super) fn on_returned(&mut self, number: u64, payload: &[u8]) -> Option<Vec<EventRun>> {
         let record = self.in_flight.remove(&number)?;
-        self.is_prompt = record.sent.elapsed() < PROMPT_ROUND_TRIP;
+        self.is_round_trip_fast = record.sent.elapsed() < FAST_ROUND_TRIP;
         self.in_flight_bytes -= record.payload.len();
         for lines in record.lines.iter().filter(|lines| lines.completes) {
-            self.is_back[(lines.ordinal - self.completed) as usize] = true;
+            self.has_returned[(lines.ordinal - self.completed) as usize] = true;
         }
-        while self.is_back.pop_front_if(|is_back| *is_back).is_some() {
+        while self.has_returned.pop_front_if(|has_returned| *has_returned).is_some() {
             self.completed += 1;
         }
         if self.has_unsent(record.topic) {
@@ -313,7 +313,7 @@ impl<T> StreamWriter<T> {
                 Some(Some(AppendOutcome::Stored(at))) if (*at).max(1) <= sequence => acknowledged += 1,
                 // After a gap, the sequence number may belong to a stream that no longer exists.
                 Some(Some(AppendOutcome::TooLarge(_))) if sequence == u64::MAX => {}
-                None if record.sent.elapsed() >= RETURN_TIMEOUT => self.is_prompt = false,
+                None if record.sent.elapsed() >= RETURN_TIMEOUT => self.is_round_trip_fast = false,
                 _ => continue,
             }
             record.append = Some(AppendTask::spawn(&self.context, record, &self.last_error));

@@ -157,7 +157,7 @@ impl UncheckedRequest {
                     "required fields: id (UUID), type (desktop or mobile), name (up to 256 bytes)",
                     |body| {
                         let kind = DeviceKind::of_word(&body.string("type")?)?;
-                        Some((DeviceId::parse(&body.string("id")?)?, kind, name_in(body)?))
+                        Some((DeviceId::parse(&body.string("id")?)?, kind, parse_device_name(body)?))
                     },
                 )?;
                 Ok(AccountQuestion::SaveDevice { user, device, kind, name })
@@ -165,7 +165,7 @@ impl UncheckedRequest {
             DeviceEndpoint::Change => {
                 let (name, relay_enabled) =
                     self.read("optional fields: name (up to 256 bytes), relayEnabled (boolean)", |body| {
-                        let name = if body.optional("name").is_some() { Some(name_in(body)?) } else { None };
+                        let name = if body.optional("name").is_some() { Some(parse_device_name(body)?) } else { None };
                         let relay_enabled = match body.optional("relayEnabled").map(|value| value.kind) {
                             None => None,
                             Some(Kind::True) => Some(true),
@@ -200,7 +200,7 @@ impl UncheckedRequest {
     }
 }
 
-fn name_in(body: &FlatObject<'_>) -> Option<String> {
+fn parse_device_name(body: &FlatObject<'_>) -> Option<String> {
     body.string("name").filter(|name| is_keepable(name, DEVICE_NAME_BYTES_MAX)).map(Cow::into_owned)
 }
 

@@ -167,14 +167,14 @@ pub(super) struct Acceptor {
 struct Listener {
     socket: Arc<TcpListener>,
     /// Whether it is a TCP socket rather than a Unix socket.
-    is_port: bool,
+    is_tcp: bool,
 }
 
 impl Listener {
     fn accept(&self) -> io::Result<TcpStream> {
         loop {
             let accepted =
-                if self.is_port { self.socket.accept().map(|(stream, _)| stream) } else { accept_unix(&self.socket) };
+                if self.is_tcp { self.socket.accept().map(|(stream, _)| stream) } else { accept_unix(&self.socket) };
             match accepted {
                 // The client has already gone, or a signal interrupted the call.
                 Err(error) if is_transient(&error) => {}
@@ -189,7 +189,7 @@ impl Listener {
 pub(super) enum Accepted {
     Connection(TcpStream),
     /// A connection that uses a reserved descriptor, and must be closed soon.
-    WithoutDescriptor(TcpStream),
+    OnReservedDescriptor(TcpStream),
     /// A connection that uses the last reserved descriptor. The caller must close it or another guest now, and then
     /// call [`Acceptor::refill`].
     OnLastDescriptor(TcpStream),
@@ -200,7 +200,7 @@ impl Acceptor {
     pub(super) fn new(sockets: Vec<TcpListener>, registry: &Registry, is_inherited: bool) -> io::Result<Self> {
         let register = |mut socket: TcpListener| {
             registry.register(&mut socket, token::LISTENER, Interest::READABLE)?;
-            Ok(Listener { is_port: socket.local_addr().is_ok(), socket: Arc::new(socket) })
+            Ok(Listener { is_tcp: socket.local_addr().is_ok(), socket: Arc::new(socket) })
         };
         let mut acceptor = Self {
             listeners: sockets.into_iter().map(register).collect::<io::Result<_>>()?,
@@ -277,7 +277,7 @@ impl Acceptor {
         }
         match self.try_accept() {
             Ok(stream) if self.reserve.is_empty() => Accepted::OnLastDescriptor(stream),
-            Ok(stream) => Accepted::WithoutDescriptor(stream),
+            Ok(stream) => Accepted::OnReservedDescriptor(stream),
             Err(error) => {
                 // Reclaims the descriptor before another thread takes it.
                 self.refill();

@@ -19,13 +19,17 @@
 //! | [`gather`] | Collecting parts of a response from every core |
 //! | [`inflow`] | Queueing inter-core messages that the current event loop iteration has no time to process |
 //! | [`leased`] | Running a protocol only while the relay holds a lease |
+//! | [`principal`] | The grants of a scoped token |
+//! | [`moment`] | One reading of both clocks |
+//! | [`extra`] | Endpoints that the released types cannot hold |
 //!
 //! # Adding a protocol
 //!
 //! 1. Implement [`Protocol`].
 //! 2. Add a row for the protocol to the table in [`shares`], which gives each protocol its own output buffers and
 //!    backpressure.
-//! 3. In `server.rs`, pass the protocol to `Protocols::new`, replacing one of the `Absent` placeholders.
+//! 3. In `server.rs`, pass the protocol to `Protocols::new`. Its three places are taken, so first add one to
+//!    `Protocols` and `OneOf`.
 //! 4. Add the protocol's endpoint labels to `ops/metrics/labels.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and

@@ -441,7 +441,7 @@ impl PendingPost {
         if let Some(refusal) = refusal {
             return (conn, refusal);
         }
-        let is_at_fault = rejected.iter().any(|(_, fault)| fault.code == ErrorCode::InternalError);
+        let has_internal_error = rejected.iter().any(|(_, fault)| fault.code == ErrorCode::InternalError);
         let errors = array(rejected.iter().map(|(index, fault)| {
             let mut error = ObjectWriter::default();
             error.number("event_index", u64::from(*index));
@@ -455,6 +455,6 @@ impl PendingPost {
         if !overflowed.is_empty() {
             body.raw("overflowed", &array(&overflowed));
         }
-        (conn, json_response(if is_at_fault { 500 } else { 202 }, Vec::new(), body.finish()))
+        (conn, json_response(if has_internal_error { 500 } else { 202 }, Vec::new(), body.finish()))
     }
 }

@@ -438,13 +438,13 @@ impl Protocol for Sessions {
         self.for_owner.begin_turn();
         self.for_clients.begin_turn();
         self.report_backlog(out.outbox());
-        let reads_on = self.admin.has_work()
+        let has_more_work = self.admin.has_work()
             || self.intake.has_work()
             || !self.for_owner.is_empty()
             || !self.for_clients.is_empty();
         // Run again if backpressure has already ended. Otherwise its end wakes this core.
         let has_room = waits && out.out().admits(SESSIONS.group) == Admits::Everything;
-        if reads_on || has_room { Work::Left } else { work }
+        if has_more_work || has_room { Work::Left } else { work }
     }
 
     fn next_deadline(&self) -> Option<Deadline> {

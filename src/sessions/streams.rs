@@ -92,9 +92,9 @@ impl Streams {
 
     /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
     pub fn refuse(&mut self, conn: ConnId) -> bool {
-        let was_asking = self.streams.remove(conn).is_some();
-        self.attaching -= usize::from(was_asking);
-        was_asking
+        let was_attaching = self.streams.remove(conn).is_some();
+        self.attaching -= usize::from(was_attaching);
+        was_attaching
     }
 
     /// Writes a page to a stream, which becomes live after the last one.

@@ -131,7 +131,7 @@ impl Consumer {
         while let Some(link) = &mut self.link
             && *left > 0
         {
-            let goes_on = match link.stream.read(buffer) {
+            let is_alive = match link.stream.read(buffer) {
                 Ok(count @ 1..) => {
                     *left = left.saturating_sub(count);
                     let input = buffer.get(..count).unwrap_or_default();
@@ -146,7 +146,7 @@ impl Consumer {
                 Err(error) => error.kind() == io::ErrorKind::Interrupted,
                 Ok(_) => false,
             };
-            if !goes_on {
+            if !is_alive {
                 self.link = None;
             }
         }

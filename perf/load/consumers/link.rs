@@ -135,7 +135,7 @@ fn connect(address: &ListenAddress, stalls: bool) -> io::Result<TcpStream> {
 /// would bias the comparison by each server's handshake.
 fn enable_quickack(stream: &TcpStream) {
     #[cfg(target_os = "linux")]
-    let _as_it_is = socket2::SockRef::from(stream).set_tcp_quickack(true);
+    let _best_effort = socket2::SockRef::from(stream).set_tcp_quickack(true);
     #[cfg(not(target_os = "linux"))]
     let _ = stream;
 }

@@ -29,7 +29,7 @@ pub(crate) use verdict::Verdict;
 /// The CPU utilization at or above which the report warns that the generator may have been the bottleneck.
 const BUSY: f64 = 0.9;
 /// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
-const LAG_PART: f64 = 0.2;
+const SEND_DELAY_WARNING_FRACTION: f64 = 0.2;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PERCENTILES: [(&str, f64); 5] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99)];
 
@@ -209,7 +209,7 @@ impl Report {
         if !send_delay.is_empty() {
             let lag = p99_us(send_delay);
             self.figure("generator_lag_p99_us", lag);
-            if !latency.is_empty() && lag > LAG_PART * p99_us(latency) {
+            if !latency.is_empty() && lag > SEND_DELAY_WARNING_FRACTION * p99_us(latency) {
                 self.notes.push(format!(
                     "aep-load sent events late, which inflates the latencies: its p99 send delay was {}, and the \
                      measured p99 latency was {}",

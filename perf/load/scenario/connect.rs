@@ -32,7 +32,7 @@ pub(super) fn run(
     if let Some(cpu) = opening.server_cpu {
         report.figure("server_cpu_us_per_opening", cpu.as_secs_f64() * 1e6 / connections as f64);
     }
-    let held = if rig.is_cut_short() { None } else { Some(rig.hold(hold)?) };
+    let held = if rig.has_ended_early() { None } else { Some(rig.hold(hold)?) };
     report.memory(memory, rig.server_memory(), connections);
     if let Some((cpu, seconds)) = held.and_then(|held| Some((held.server_cpu?, held.seconds))) {
         report.figure("server_cpu_share_held", cpu.as_secs_f64() / seconds);

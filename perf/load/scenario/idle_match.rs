@@ -26,7 +26,7 @@ pub(super) fn run(
     let without = rig.publish(&mut publishers, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
     report.curve("Response time", &publishers.response_times);
-    if rig.is_cut_short() {
+    if rig.has_ended_early() {
         rig.finish(&mut report);
         report.figure("events_per_s_without", without.whole().events_per_s());
         report.timeline(without.timeline);

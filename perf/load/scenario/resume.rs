@@ -77,7 +77,7 @@ pub(super) fn run(
             report.figure("server_cpu_us_per_replayed", cpu.as_secs_f64() * 1e6 / replay.delivered as f64);
         }
     }
-    let live = cut_every > 0 && !rig.is_cut_short();
+    let live = cut_every > 0 && !rig.has_ended_early();
     let mut span = replay;
     if live {
         rig.warm_up(&mut publishers, pace, load.pace.warmup)?;

@@ -15,7 +15,7 @@ use crate::load::rig::{Rig, now};
 use crate::load::target::Target;
 
 /// Non-matching subscriptions per session.
-const UNMATCHED_EACH: u32 = 200;
+const UNMATCHED_PER_SESSION: u32 = 200;
 
 pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> Result<Report, Failure> {
     arguments.check(load)?;
@@ -76,11 +76,11 @@ fn open_sessions(rig: &Rig<'_>, workload: &SessionWorkload, subscribers: u32) ->
 /// Opens sessions with non-matching subscriptions.
 fn open_unmatched(rig: &Rig<'_>, subscriptions: u32) -> Result<(), Failure> {
     let session = |first: u32| {
-        let numbers = first..subscriptions.min(first + UNMATCHED_EACH);
+        let numbers = first..subscriptions.min(first + UNMATCHED_PER_SESSION);
         let filters = numbers.map(|number| format!("{{\"source\":\"nobody-{number}\"}}")).collect();
         (format!("idle-{:08x}-{first}", rig.shared.run), filters)
     };
-    open(&rig.target, &(0..subscriptions).step_by(UNMATCHED_EACH as usize).map(session).collect::<Vec<_>>())
+    open(&rig.target, &(0..subscriptions).step_by(UNMATCHED_PER_SESSION as usize).map(session).collect::<Vec<_>>())
 }
 
 /// Opens each session with its subscriptions.

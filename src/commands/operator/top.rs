@@ -24,7 +24,7 @@ const RATES: [(&str, &str); 6] = [
 
 /// Cores shown per line.
 const CORES_IN_LINE: usize = 4;
-const BAR: usize = 10;
+const BAR_WIDTH: usize = 10;
 
 /// Shows live statistics until the relay stops or the output is closed.
 pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -74,10 +74,10 @@ fn screen(second: Value<'_>) -> String {
     let hanging: Vec<&str> = elements("hanging").map(|core| core.text).collect();
     let cores = elements("cores").enumerate().map(|(index, core)| {
         let busy = core.member("busy_percent").and_then(|busy| busy.text.parse().ok()).unwrap_or(0).min(100);
-        let full = (busy * BAR).div_ceil(100);
+        let full = (busy * BAR_WIDTH).div_ceil(100);
         let load = if hanging.contains(&&*index.to_string()) { "stuck".to_owned() } else { format!("{busy:>3} %") };
         let end = if (index + 1) % CORES_IN_LINE == 0 { "\n" } else { "   " };
-        format!("core {index:<2} {}{} {load}{end}", "█".repeat(full), "░".repeat(BAR - full))
+        format!("core {index:<2} {}{} {load}{end}", "█".repeat(full), "░".repeat(BAR_WIDTH - full))
     });
     let cores: String = cores.collect();
     let mut limits = elements("budget").filter_map(limit_row).peekable();

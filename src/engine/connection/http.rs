@@ -28,7 +28,7 @@ use crate::wire::http1::{Framing, RequestHead, Version};
 
 /// A body's largest initial capacity. The buffer grows as bytes arrive, because a client can declare any length for
 /// free.
-const BODY_BYTES_FIRST: usize = RECEIVE_BYTES_FREE;
+const BODY_INITIAL_CAPACITY_MAX: usize = RECEIVE_BYTES_FREE;
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Http {
@@ -263,7 +263,7 @@ impl Http {
     }
 
     /// Returns whether the current request has a body that the service has not asked for.
-    pub(in crate::engine) fn has_unread_content(&self) -> bool {
+    pub(in crate::engine) fn has_unread_body(&self) -> bool {
         matches!(&self.state, HttpState::Answer(exchange) if exchange.unread != Framing::None)
     }
 
@@ -411,8 +411,8 @@ impl Exchange {
 const fn initial_capacity(content: Framing) -> usize {
     match content {
         Framing::None => 0,
-        Framing::Length(length) if length < BODY_BYTES_FIRST as u64 => length as usize,
-        Framing::Length(_) | Framing::Chunked => BODY_BYTES_FIRST,
+        Framing::Length(length) if length < BODY_INITIAL_CAPACITY_MAX as u64 => length as usize,
+        Framing::Length(_) | Framing::Chunked => BODY_INITIAL_CAPACITY_MAX,
     }
 }
 

@@ -32,7 +32,7 @@ use crate::ops::metrics::ConnectionKind;
 use crate::wire::websocket::frame::frame_len;
 
 /// The next pipelined request is not read while more response bytes than this are queued.
-const ANSWER_BYTES_MAX: usize = 256 << 10;
+const QUEUED_RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(in crate::engine) struct Connection {
@@ -170,7 +170,7 @@ impl Connection {
             (ClosePhase::Open, ProtocolState::Http(protocol)) => {
                 // Nothing may be queued after a compressed response until that has been written.
                 let is_compressing = self.compression.is_some() && !self.queue.is_empty();
-                protocol.takes_input() && self.queue.bytes() <= ANSWER_BYTES_MAX && !is_compressing
+                protocol.takes_input() && self.queue.bytes() <= QUEUED_RESPONSE_BYTES_MAX && !is_compressing
             }
             (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => protocol.takes_input(),
             (ClosePhase::Open, ProtocolState::EventStream(_)) => true,

@@ -77,7 +77,7 @@ impl Connections {
 pub(super) fn admits<M: Mail>(resources: &CoreResources, mailbox: &Mailbox<M>, group: Group) -> Admits {
     let (limits, pace) = (&resources.limits, resources.process.pace(group));
     let admits = level_or_wait(mailbox, group, || {
-        let mail = Admits::of(mailbox.most_fanout_bytes(group), limits.fanout_bytes_max());
+        let mail = Admits::of(mailbox.max_fanout_bytes(group), limits.fanout_bytes_max());
         pace.admits(limits, resources.clock.now()).min(mail)
     });
     if admits != Admits::Everything

@@ -33,7 +33,7 @@ const WOKEN_MAX: usize = 64;
 
 impl Connections {
     /// Retries the connections that have waited longest for the receive budget.
-    pub(in crate::engine) fn wake_waiting(&mut self, resources: &mut CoreResources) {
+    pub(in crate::engine) fn retry_starved(&mut self, resources: &mut CoreResources) {
         let mut left = WOKEN_MAX;
         while left > 0
             && let Some(id) = self.lists.next_starved()

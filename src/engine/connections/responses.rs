@@ -39,7 +39,7 @@ impl ConnectionMut<'_> {
         // A proxy may abandon a refused upload and reuse the connection. The next client's request would then be
         // discarded as the rest of the body.
         let leaves_body = response.status >= 400
-            && matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_content());
+            && matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body());
         let close = response.close || leaves_body || draining || !self.conn.flags.counted;
         if response.status >= 400 {
             self.resources.log.log_refusal(self.resources.core, self.id, response);
@@ -83,7 +83,7 @@ impl ConnectionMut<'_> {
     /// frames.
     pub(in crate::engine) fn upgrade(&mut self, upgrade: WebSocketUpgrade) {
         let (now, date) = (self.resources.clock.now(), self.resources.clock.date());
-        if matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_content()) {
+        if matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body()) {
             let refusal = Response { status: 400, fields: Vec::new(), body: (&b""[..]).into(), close: true };
             return self.answer(&refusal, Ending::ProtocolError);
         }

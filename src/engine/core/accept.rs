@@ -124,7 +124,7 @@ impl AcceptState {
         let (process, core) = (&host.context().resources.process, host.context().resources.core);
         match self.acceptor.accept(now) {
             Accepted::Nothing => return false,
-            Accepted::WithoutDescriptor(stream) => {
+            Accepted::OnReservedDescriptor(stream) => {
                 process.limit_warnings.note(ProcessLimit::Descriptors, now);
                 self.register_guest(host, reader, registry, stream);
             }

@@ -47,7 +47,7 @@ impl SocketReader {
     /// Processes the connections that have input, within the budget of one iteration.
     pub(super) fn read<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let context = host.context_mut();
-        context.connections.wake_waiting(&mut context.resources);
+        context.connections.retry_starved(&mut context.resources);
         let mut left = TURN_BYTES_MAX;
         let (established, _) = context.connections.lists().inputs();
         for _ in 0..established {

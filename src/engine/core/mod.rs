@@ -147,7 +147,7 @@ impl<S: Service> Core<S> {
         resources.next_wakeup.clear();
         mailbox.inbox().clear_notification();
         events.iter().for_each(|event| self.note(event));
-        self.follow_reloads();
+        self.apply_reloads();
         self.accept_state.accept(&mut self.host, &mut self.reader, self.poll.registry());
         self.begin_drain();
         self.expiry.expire(&mut self.host);
@@ -212,7 +212,7 @@ impl<S: Service> Core<S> {
     }
 
     /// Applies new settings if a reload was requested.
-    fn follow_reloads(&mut self) {
+    fn apply_reloads(&mut self) {
         let reloads = self.host.context().resources.process.control.reloads.load(Ordering::Acquire);
         if reloads != self.reloads {
             self.reloads = reloads;

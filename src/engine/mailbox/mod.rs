@@ -208,7 +208,7 @@ impl<M: Mail> Mailbox<M> {
 
     /// Returns the group's largest fan-out depth on any core. Senders read this themselves, because a core in a long
     /// iteration cannot report it.
-    pub(in crate::engine) fn most_fanout_bytes(&self, group: Group) -> usize {
+    pub(in crate::engine) fn max_fanout_bytes(&self, group: Group) -> usize {
         let bytes = |inbox: &Inbox| inbox.fanout_bytes[group.index()].load(Ordering::Relaxed);
         self.inboxes.iter().map(bytes).max().unwrap_or(0)
     }
@@ -441,7 +441,7 @@ mod tests {
         assert_eq!(cores[0].ingest_bytes(ONE, Group(0)), 100, "its service is hearing of it");
         cores[1].tell_undone(Group(0), Undone { ingest: 90, fanout: 7 });
         assert_eq!(cores[1].next_ingest(), None);
-        assert_eq!((cores[0].ingest_bytes(ONE, Group(0)), cores[0].most_fanout_bytes(Group(0))), (90, 7));
+        assert_eq!((cores[0].ingest_bytes(ONE, Group(0)), cores[0].max_fanout_bytes(Group(0))), (90, 7));
         cores[1].tell_undone(Group(0), Undone::default());
         assert_eq!(cores[1].bytes(), 0);
     }

@@ -90,10 +90,10 @@ fn hash(text: &str) -> String {
 /// `text/html`.
 pub(super) fn is_requested(head: &RequestHead<'_>, path: &str) -> bool {
     matches!(head.method, "GET" | "HEAD")
-        && (path == CLIENT_PATH || (path == "/" && head.fields_named("accept").any(names_html)))
+        && (path == CLIENT_PATH || (path == "/" && head.fields_named("accept").any(accepts_html)))
 }
 
-fn names_html(accept: &[u8]) -> bool {
+fn accepts_html(accept: &[u8]) -> bool {
     accept.split(|byte| *byte == b',').any(|range| {
         let mut parts = range.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let is_html = parts.next().is_some_and(|kind| kind.eq_ignore_ascii_case(b"text/html"));

@@ -74,9 +74,9 @@ pub(super) fn address(settings: &Settings<'_>) -> Result<Option<ListenAddress>, 
 }
 
 fn parse_address(text: &str) -> Option<ListenAddress> {
-    let of_network = match text.parse::<u16>() {
+    let inet_address = match text.parse::<u16>() {
         Ok(port) => Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)),
         Err(_) => text.replace("localhost:", "127.0.0.1:").parse().ok(),
     };
-    of_network.map(ListenAddress::Inet).or_else(|| unix_path(text).map(|path| ListenAddress::Unix(path.into())))
+    inet_address.map(ListenAddress::Inet).or_else(|| unix_path(text).map(|path| ListenAddress::Unix(path.into())))
 }

@@ -58,9 +58,9 @@ impl Config {
             edited.ok().filter(|names| !names.is_empty()).map_or(ReloadError::Wrong(error), ReloadError::NeedsRestart)
         })?;
         check_auth_stays_on(self, &new)?;
-        let is_other = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
+        let is_changed = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
         let other: Vec<&ListedSetting> =
-            self.listed.iter().zip(&new.listed).filter(is_other).map(|(_, new)| new).collect();
+            self.listed.iter().zip(&new.listed).filter(is_changed).map(|(_, new)| new).collect();
         let mut needs_restart: Vec<_> =
             other.iter().filter(|setting| !setting.reloadable).map(|setting| setting.name).collect();
         if new.admin_token.is_some() != self.admin_token.is_some() {

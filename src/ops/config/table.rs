@@ -31,12 +31,12 @@ pub(super) const BYTES_MAX: usize = 1 << 40;
 /// The maximum of `head-bytes` and `hello-bytes`. Both messages are buffered whole.
 const HEAD_BYTES_MAX: usize = 16 << 20;
 /// The usual range of a duration.
-const TIMES: [Duration; 2] = [Duration::from_millis(1), Duration::from_secs(86_400)];
+const DURATION_RANGE: [Duration; 2] = [Duration::from_millis(1), Duration::from_secs(86_400)];
 /// The range of `--heartbeat`. Load balancers often close a connection that is idle for 30 seconds.
-const HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(25)];
-const SESSION_HEARTBEATS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+const HEARTBEAT_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(25)];
+const SESSION_HEARTBEAT_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 /// The range of a duration that 0 disables.
-const TIMES_OR_NEVER: [Duration; 2] = [Duration::ZERO, Duration::from_secs(86_400)];
+const DURATION_OR_ZERO_RANGE: [Duration; 2] = [Duration::ZERO, Duration::from_secs(86_400)];
 pub(super) const SESSIONS: &str = "Session transport";
 pub(super) const DEVICES: &str = "Device relay";
 /// The minimum of a buffer that must hold the largest message.
@@ -242,7 +242,7 @@ const TABLE: &[SettingRow] = &[
         help: "Timeout for receiving the request headers, from their first byte. Slower requests get 408. Also the timeout of a TLS handshake",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.head_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.head_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "body-time",
@@ -251,7 +251,7 @@ const TABLE: &[SettingRow] = &[
                sending at least 1 KiB/s, or it gets 408 or close code 1008",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.body_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.body_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "idle-time",
@@ -259,7 +259,7 @@ const TABLE: &[SettingRow] = &[
         help: "Close an HTTP connection after this long without a request",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.keep_alive_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.keep_alive_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "heartbeat",
@@ -267,7 +267,7 @@ const TABLE: &[SettingRow] = &[
         help: "Send a keep-alive comment on an event stream after this much silence, 1 to 25 seconds",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.heartbeat_interval, range: HEARTBEATS },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.heartbeat_interval, range: HEARTBEAT_RANGE },
     },
     SettingRow {
         flag: "compression",
@@ -302,7 +302,7 @@ const TABLE: &[SettingRow] = &[
         help: "Close a WebSocket whose client does not send its first message (hello) within this time",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.hello_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.hello_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "hello-bytes",
@@ -412,14 +412,14 @@ const TABLE: &[SettingRow] = &[
         help: "Timeout for a graceful shutdown (drain). If it takes longer, the relay exits with status 1",
         default: None,
         reloadable: true,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "drain-spread",
         heading: "Operation",
         help: "At shutdown, disconnect clients gradually over this time. 0 disconnects all at once",
         default: None,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_spread, range: TIMES_OR_NEVER },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.drain_spread, range: DURATION_OR_ZERO_RANGE },
         reloadable: false,
     },
     SettingRow {
@@ -427,7 +427,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Operation",
         help: "When an operator or a gradual shutdown disconnects a client, the relay asks the client to wait before reconnecting. The wait is 0.5 s plus a random time up to this value",
         default: None,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.retry_spread, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.retry_spread, range: DURATION_RANGE },
         reloadable: false,
     },
     SettingRow {

@@ -43,7 +43,7 @@ struct LinesState {
     left_out: u64,
     is_writing: bool,
     /// When the current batch was taken or last made progress.
-    stuck_since: Option<Instant>,
+    last_progress: Option<Instant>,
 }
 
 impl Lines {
@@ -83,7 +83,7 @@ impl Lines {
         let asked = Instant::now();
         let mut state = self.0.lock();
         while state.is_writing || !state.waiting.is_empty() {
-            let since = state.stuck_since.map_or(asked, |since| since.min(asked));
+            let since = state.last_progress.map_or(asked, |since| since.min(asked));
             let left = LOG_EXIT_TIME.saturating_sub(since.elapsed());
             if left.is_zero() {
                 return;
@@ -118,7 +118,7 @@ impl SharedLines {
             state.count_dropped(unwritten - u64::from(lost_notice));
             state.gap += if lost_notice { gap } else { 0 };
             state.is_writing = false;
-            state.stuck_since = None;
+            state.last_progress = None;
             drop(state);
             self.flushed.notify_all();
         }
@@ -133,7 +133,7 @@ impl SharedLines {
         mem::swap(&mut state.waiting, taken);
         let gap = mem::take(&mut state.gap);
         state.is_writing = true;
-        state.stuck_since = Some(Instant::now());
+        state.last_progress = Some(Instant::now());
         drop(state);
         if gap > 0 {
             let lines = if gap == 1 { "1 line was".to_owned() } else { format!("{gap} lines were") };
@@ -149,7 +149,7 @@ impl SharedLines {
             match stream.write(rest) {
                 Ok(count @ 1..) => {
                     rest = rest.get(count..).unwrap_or_default();
-                    self.lock().stuck_since = Some(Instant::now());
+                    self.lock().last_progress = Some(Instant::now());
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(RETRY_DELAY),

@@ -305,7 +305,7 @@ impl<M> Outbox for SimOutbox<M> {
 
     fn notify_drained(&mut self, conn: ConnId) {
         if let Some(socket) = self.open(conn) {
-            socket.tell_drained = true;
+            socket.wants_on_drained = true;
         }
     }
 

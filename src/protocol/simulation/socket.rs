@@ -92,7 +92,7 @@ pub(crate) struct Socket {
     /// Whether `on_closing` has been called.
     pub(crate) closing_reported: bool,
     pub(crate) alarm: Option<Deadline>,
-    pub(crate) tell_drained: bool,
+    pub(crate) wants_on_drained: bool,
     pub(crate) parked: bool,
     /// Disables the write queue limit, for a consumer that is never slow.
     pub(crate) unbounded: bool,
@@ -121,7 +121,7 @@ impl Socket {
             ending: None,
             closing_reported: false,
             alarm: None,
-            tell_drained: false,
+            wants_on_drained: false,
             parked: false,
             unbounded: false,
             queue_bytes_max: None,

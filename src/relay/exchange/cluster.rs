@@ -63,7 +63,7 @@ pub(in crate::relay) struct CoreCluster {
     recheck_at: Option<Deadline>,
     /// Whether the queue caused backpressure in this iteration. Otherwise no timer is needed for `recheck_at`.
     /// Only this core uses the flag. It is atomic so that `Relay` stays `Sync`.
-    was_short: AtomicBool,
+    caused_backpressure: AtomicBool,
 }
 
 impl CoreCluster {
@@ -71,7 +71,7 @@ impl CoreCluster {
     pub(in crate::relay) fn room(&self) -> Admits {
         let room = Admits::of(self.link.queued.get(), self.link.queued_bytes_max);
         if room != Admits::Everything {
-            self.was_short.store(true, Ordering::Relaxed);
+            self.caused_backpressure.store(true, Ordering::Relaxed);
         }
         room
     }
@@ -85,7 +85,7 @@ impl CoreCluster {
     }
 
     pub(in crate::relay) fn next_deadline(&self) -> Option<Deadline> {
-        self.recheck_at.filter(|_| self.was_short.load(Ordering::Relaxed))
+        self.recheck_at.filter(|_| self.caused_backpressure.load(Ordering::Relaxed))
     }
 
     /// Stops buffering events from the stream. Other relays keep publishing, so the drain would otherwise never end.
@@ -129,7 +129,7 @@ pub(crate) fn attach(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Ar
             dismissing: None,
             is_draining: false,
             recheck_at: None,
-            was_short: AtomicBool::new(false),
+            caused_backpressure: AtomicBool::new(false),
         }));
         relay.owner.attach_cluster(Arc::clone(link));
         relay.ingest.limit_event_bytes(link.event_bytes_max.load(Ordering::Relaxed));
@@ -332,7 +332,7 @@ impl Relay {
         let may_wait =
             self.ingest.has_jobs() || self.ingest.has_ready() || !self.parked.is_empty() || !self.deferred.is_empty();
         cluster.recheck_at = may_wait.then(|| out.out().now().after(RECHECK_INTERVAL));
-        cluster.was_short.store(false, Ordering::Relaxed);
+        cluster.caused_backpressure.store(false, Ordering::Relaxed);
         self.cluster = Some(cluster);
         work
     }

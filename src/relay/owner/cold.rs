@@ -256,7 +256,7 @@ pub(crate) fn buffer<'a>(directory: &'a Directory, session: &str) -> Option<&'a 
 /// Returns whether memory has every event after the requested position, as far as its marks and positions show.
 fn holds(directory: &Directory, asked: &Asked) -> bool {
     let buffer = buffer(directory, &asked.session);
-    !buffer.is_some_and(|buffer| asked.position < buffer.highest() && has_hole(buffer))
+    !buffer.is_some_and(|buffer| asked.position < buffer.highest() && has_missing_positions(buffer))
         && reaches_back(directory, asked)
 }
 
@@ -275,7 +275,7 @@ pub(crate) fn reaches_back(directory: &Directory, asked: &Asked) -> bool {
 
 /// Returns whether a buffer has too few events for its range of positions. After a partial refill, a redelivered old
 /// event makes the marks cover positions that this relay has never seen.
-fn has_hole(buffer: &SessionBuffer) -> bool {
+fn has_missing_positions(buffer: &SessionBuffer) -> bool {
     buffer.earliest().zip(buffer.highest()).is_some_and(|(low, high)| {
         let first = if low.epoch == high.epoch { low.seq } else { 1 };
         high.seq.saturating_sub(first) >= buffer.len() as u64

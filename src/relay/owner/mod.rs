@@ -242,7 +242,7 @@ impl Owner {
                 }
                 OwnerInput::Progress(arrival) => self.progress = arrival,
                 OwnerInput::ReportArrival(sub) => {
-                    self.level_arrival();
+                    self.raise_arrival();
                     self.register(sent, from, sub, None);
                 }
                 OwnerInput::Withdraw { interest } => self.withdraw(from, &interest),
@@ -286,14 +286,14 @@ impl Owner {
     /// Raises the arrival number to the process's event count, or to the position in the NATS stream, before a cursor
     /// is made. This keeps a cursor's entries close together, so that the lowest is a useful bound for all sessions
     /// after a restart.
-    fn level_arrival(&mut self) {
+    fn raise_arrival(&mut self) {
         let level = if self.cluster.is_some() { self.progress } else { self.shared.take_ticks(0) };
         self.arrival = self.arrival.max(level);
     }
 
     /// Reports whether a new cursor subscription has missed events that cannot be replayed.
     fn check_cursor(&mut self, sent: &mut RelayMailQueue, from: CoreId, sub: SubRef, cursor: &CursorRegistration) {
-        self.level_arrival();
+        self.raise_arrival();
         if let Some(reason) = cursor.point.as_ref().and_then(|point| resume::find_gap(self.view(&cursor.filter), point))
         {
             let items = vec![PageItem::Gap(reason)];
@@ -321,7 +321,7 @@ impl Owner {
             }
             ReplayPhase::History(ref mut query) => {
                 if query.until.is_none() {
-                    self.level_arrival();
+                    self.raise_arrival();
                     query.until = Some(self.arrival);
                 }
                 if self.cluster.is_some() {

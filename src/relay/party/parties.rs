@@ -129,7 +129,7 @@ impl Parties {
     pub fn on_disconnecting(&mut self, conn: ConnId) {
         if let Some(party) = self.by_conn.get_mut(conn) {
             let claims = std::mem::take(&mut party.claims);
-            self.end_later(conn, claims);
+            self.schedule_withdrawal(conn, claims);
         }
     }
 
@@ -140,10 +140,10 @@ impl Parties {
             self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
             self.shared.remember(&self.metrics, hello.footprint(), 0);
         }
-        self.end_later(conn, party.claims);
+        self.schedule_withdrawal(conn, party.claims);
     }
 
-    fn end_later(&mut self, conn: ConnId, claims: ClaimedSessions) {
+    fn schedule_withdrawal(&mut self, conn: ConnId, claims: ClaimedSessions) {
         if !claims.is_empty() {
             self.disconnected.push_back((conn, claims));
         }

@@ -112,12 +112,12 @@ impl Requester<'_> {
         if let Some(grants) = self.grants {
             grants.restrict(&mut spec.filter, &mut spec.ceiling);
         }
-        self.check_weight(&spec)?;
+        self.check_memory_limits(&spec)?;
         Ok(spec)
     }
 
     /// Checks a new subscription against the per-connection and process-wide memory limits.
-    fn check_weight(&self, spec: &SubscriptionSpec) -> Result<(), Refusal<Code>> {
+    fn check_memory_limits(&self, spec: &SubscriptionSpec) -> Result<(), Refusal<Code>> {
         let weight = spec.footprint(self.shared.owners.cores()).whole;
         let bytes_max = self.shared.limits.connection_remembered_bytes_max();
         if self.subscriptions.consumer(self.conn).is_some_and(|consumer| consumer.weight() + weight > bytes_max) {

@@ -22,7 +22,7 @@ use crate::relay::reader::subscription::{CoveredEvents, ReplayedEvents};
 use crate::relay::reader::subscriptions::Subscriptions;
 
 /// Up to this many groups are scanned without the index. It is small in tests, so that they cover both paths.
-const GROUPS_WALKED: usize = if cfg!(test) { 1 } else { 8 };
+const LINEAR_SCAN_GROUPS_MAX: usize = if cfg!(test) { 1 } else { 8 };
 
 /// An event's place in its owner's order and in its session's order.
 #[derive(Debug, Clone, Copy)]
@@ -81,7 +81,7 @@ impl Coverage {
     pub fn covers(&mut self, consumers: &Consumers, event: &Event<'_>, stored: StoredAt) -> bool {
         let Self { groups, session, candidates } = self;
         let mut covers = |group: &mut FilterGroup| group.covers(consumers.subscriptions(), *session, event, stored);
-        if groups.len() <= GROUPS_WALKED {
+        if groups.len() <= LINEAR_SCAN_GROUPS_MAX {
             return groups.values_mut().any(covers);
         }
         candidates.clear();

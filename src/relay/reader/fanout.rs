@@ -118,7 +118,7 @@ impl LiveDelivery {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
             let due = match event.session() {
                 Some(_) => subscription.is_live_with(owner),
-                None => subscription.takes_live_only(),
+                None => subscription.receives_sessionless_events(),
             };
             let conn = subscription.conn();
             if due && Some(conn) != except {

@@ -107,7 +107,7 @@ impl Replays {
         mut page: Page,
     ) {
         let next = page.next.take();
-        self.remember_unknown(consumers, &page);
+        self.store_gap_checks(consumers, &page);
         if let Some(conn) = consumers.subscriptions().get(page.sub).map(Subscription::conn) {
             if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, owner, conn) {
                 delivery.run(frames, parser, &self.metrics);
@@ -135,13 +135,13 @@ impl Replays {
             out.notify_drained(conn);
             return;
         }
-        subscription.on_read(owner);
+        subscription.on_owner_replayed(owner);
         self.continue_replay(out, consumers, sent, conn);
     }
 
     /// Stores a page's deferred gap checks in its subscription. The owner has already counted them, so those that are
     /// not stored are subtracted again.
-    fn remember_unknown(&self, consumers: &mut Consumers, page: &Page) {
+    fn store_gap_checks(&self, consumers: &mut Consumers, page: &Page) {
         let mut session: &str = "";
         let mut forgotten = 0;
         for item in &page.items {

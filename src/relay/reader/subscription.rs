@@ -373,7 +373,7 @@ impl Subscription {
     /// Returns whether events without a session are delivered. They are never replayed, so they need not wait for the
     /// replay to end.
     #[must_use]
-    pub fn takes_live_only(&self) -> bool {
+    pub fn receives_sessionless_events(&self) -> bool {
         match &self.stage {
             Stage::Registering { .. } => false,
             Stage::Replaying { replay, .. } => replay.live,
@@ -399,7 +399,7 @@ impl Subscription {
     }
 
     /// Switches to live delivery for an owner that is fully replayed, unless the subscription is replay-only.
-    pub fn on_read(&mut self, owner: CoreId) {
+    pub fn on_owner_replayed(&mut self, owner: CoreId) {
         if let Stage::Replaying { live, replay } = &mut self.stage
             && replay.live
         {

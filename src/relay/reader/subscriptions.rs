@@ -18,7 +18,7 @@ use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::subscription::Subscription;
 
 /// A connection with more subscriptions than this gets an index by id instead of a linear search.
-const SUBSCRIPTIONS_SEARCHED: usize = 8;
+const LINEAR_SEARCH_SUBSCRIPTIONS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub struct Subscriptions {
@@ -67,7 +67,7 @@ impl Subscriptions {
         consumer.add_subscription(sub, weight.whole);
         let unindexed = match consumer.subs() {
             _ if self.named.contains_key(&conn) => std::slice::from_ref(&sub),
-            all if all.len() > SUBSCRIPTIONS_SEARCHED => all,
+            all if all.len() > LINEAR_SEARCH_SUBSCRIPTIONS_MAX => all,
             _ => &[],
         };
         for &sub in unindexed {

@@ -21,7 +21,7 @@ use crate::sessions::mode::DeliveryMode;
 use crate::sessions::pending::PendingKey;
 
 const FETCHED_BYTES: usize = 64 << 10;
-const READ_AGAIN_TIME: Duration = Duration::from_secs(1);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct LoggedEvent {
@@ -105,8 +105,8 @@ pub fn next_sequence(desk: &Desk, of: SessionRef, sequence: u64) -> u64 {
 /// Finds the oldest event with this id in a session's log.
 pub fn find(desk: &mut Desk, at: Moment, of: SessionRef, id: &str) -> IdLookup {
     let alike: Vec<u64> = desk.book.with_id(of, id).collect();
-    let is_it = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
-    let in_memory = alike.into_iter().find(|sequence| is_it(read(desk, at, of, *sequence)));
+    let has_this_id = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
+    let in_memory = alike.into_iter().find(|sequence| has_this_id(read(desk, at, of, *sequence)));
     let Some(session) = desk.book.get_mut(of) else { return IdLookup::NotFound };
     if session.oldest() == session.log.first() {
         return in_memory.map_or(IdLookup::NotFound, IdLookup::At);
@@ -140,7 +140,7 @@ pub fn on_found(desk: &mut Desk, at: Moment, token: u64, found: Option<Found>) -
         }
         // A failed read does not show that the events are gone.
         Some(Found::DeadLetters { .. } | Found::Count(_)) | None => {
-            session.fetched.again_at = Some(at.now.after(READ_AGAIN_TIME));
+            session.fetched.again_at = Some(at.now.after(READ_RETRY_DELAY));
             desk.book.review(of);
             return None;
         }

@@ -147,11 +147,11 @@ fn append(
         desk.ledger.keep(Edit::SaveSession(row));
     }
     trim_history(desk, at, to);
-    let has_enough =
+    let is_id_limit_reached =
         mode.is_tracked() && desk.book.get(to).is_some_and(|session| session.deliveries.has_enough_of(event.id()));
     let mut attempt = None;
     for matched in matched {
-        attempt = attempt.max(track(desk, at, matched, event, sequence, expires_at, has_enough));
+        attempt = attempt.max(track(desk, at, matched, event, sequence, expires_at, is_id_limit_reached));
     }
     // An expired event is logged only so that it can become a dead letter.
     if let Some(session) = desk.book.get_mut(to).filter(|session| session.viewers.has_live())
@@ -183,10 +183,10 @@ fn track(
     event: &SessionEvent,
     sequence: u64,
     expires_at: Option<Deadline>,
-    has_enough: bool,
+    is_id_limit_reached: bool,
 ) -> Option<AttemptStamp> {
     let SubscriptionRef { session: of, number } = to.by;
-    let is_full = to.mode.is_tracked() && (has_enough || !admission::has_room(desk, to.by, 1));
+    let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_room(desk, to.by, 1));
     let session = desk.book.get_mut(of)?;
     let previous = std::mem::replace(&mut session.subscriptions.get_mut(&number)?.last_sequence, sequence);
     if !to.mode.is_tracked() {

@@ -112,9 +112,9 @@ mod tests {
         let default = RetryPolicy::default();
         assert_eq!(read("{}"), Ok(default));
         assert_eq!(read(r#"{"max_attempts":null,"other":"x"}"#), Ok(default));
-        for (text, least_or_cut) in [("-1", 1), ("0", 1), ("2.5", 2), ("1e400", 100), ("-1e400", 1), ("1e30", 100)] {
+        for (text, clamped) in [("-1", 1), ("0", 1), ("2.5", 2), ("1e400", 100), ("-1e400", 1), ("1e30", 100)] {
             let policy = read(&format!(r#"{{"max_attempts":{text}}}"#)).unwrap();
-            assert_eq!(policy, RetryPolicy { max_attempts: least_or_cut, ..default }, "{text}");
+            assert_eq!(policy, RetryPolicy { max_attempts: clamped, ..default }, "{text}");
         }
         let policy = read(r#"{"backoff_ms":-1,"backoff_multiplier":1.25,"max_backoff_ms":1e9,"ack_timeout_ms":9.9}"#);
         let expected = RetryPolicy {

@@ -44,7 +44,7 @@ fn take(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey, Option<Giv
     }
 }
 
-fn assert_bare(deliveries: &Deliveries) {
+fn assert_empty(deliveries: &Deliveries) {
     assert!(deliveries.is_empty() && deliveries.subscriptions.is_empty() && deliveries.times.is_empty());
     assert!(deliveries.tasks.is_empty() && !deliveries.has_active());
 }
@@ -61,7 +61,7 @@ fn unanswered_attempts_back_off_then_become_a_dead_letter() {
     assert_eq!(take(&mut deliveries, 249), None);
     let Some(DueDelivery::DeadLetter(_, dead, GivenUp::NoAck)) = deliveries.take_due(Now(250)) else { panic!() };
     assert_eq!((dead.event_id(), dead.attempts(), dead.nack()), ("a", 2, None));
-    assert_bare(&deliveries);
+    assert_empty(&deliveries);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn an_ack_settles_whatever_the_attempt() {
     assert_eq!(keys(&deliveries.acknowledge("a")), [key(1, 7)], "the ack of the first attempt, after the second began");
     assert_eq!(deliveries.acknowledge("a"), [], "settled");
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(160), WALL), None);
-    assert_bare(&deliveries);
+    assert_empty(&deliveries);
 }
 
 #[test]
@@ -105,15 +105,15 @@ fn nack_fails_only_the_attempt_in_flight() {
 
 #[test]
 fn a_final_nack_gives_up_at_once_in_every_state() {
-    let (waiting, under_way, in_back_off) = (Deliveries::default(), begun(entry("a")), begun(entry("a")));
-    for (mut deliveries, now) in [(waiting, 20), (under_way, 20), (in_back_off, 120)] {
+    let (waiting, in_flight, in_back_off) = (Deliveries::default(), begun(entry("a")), begun(entry("a")));
+    for (mut deliveries, now) in [(waiting, 20), (in_flight, 20), (in_back_off, 120)] {
         if deliveries.is_empty() {
             deliveries.track(key(1, 7), entry("a"));
         }
         deliveries.reject("a", &nack(false), Now(now));
         assert_eq!(deliveries.begin_attempt(key(1, 7), Now(now), WALL), None);
         assert_eq!(take(&mut deliveries, now), Some((key(1, 7), Some(GivenUp::Nacked))));
-        assert_bare(&deliveries);
+        assert_empty(&deliveries);
     }
 }
 
@@ -121,16 +121,16 @@ fn a_final_nack_gives_up_at_once_in_every_state() {
 fn expiry_counts_in_every_state() {
     let mut waiting = Deliveries::default();
     waiting.track(key(1, 7), expiring("a", 70));
-    let under_way = begun(expiring("a", 70));
+    let in_flight = begun(expiring("a", 70));
     let in_back_off = begun(expiring("a", 120));
     let mut without_stream = begun(expiring("a", 300));
     assert_eq!(take(&mut without_stream, 150), Some((key(1, 7), None)));
-    for (mut deliveries, at) in [(waiting, 70), (under_way, 70), (in_back_off, 120), (without_stream, 300)] {
+    for (mut deliveries, at) in [(waiting, 70), (in_flight, 70), (in_back_off, 120), (without_stream, 300)] {
         assert_eq!(deliveries.next_at(), Some(Deadline(at)));
         assert_eq!(take(&mut deliveries, at - 1), None);
         assert_eq!(deliveries.begin_attempt(key(1, 7), Now(at), WALL), None, "not delivered any more");
         assert_eq!(take(&mut deliveries, at), Some((key(1, 7), Some(GivenUp::Expired))));
-        assert_bare(&deliveries);
+        assert_empty(&deliveries);
     }
 }
 
@@ -151,8 +151,8 @@ fn new_stream_gets_the_current_attempt_or_the_next() {
     let mut deliveries = begun(entry("a"));
     let repeated = deliveries.begin_attempt(key(1, 7), Now(99), WALL + 99);
     assert_eq!(repeated, Some(Attempt { number: 1, again: true }));
-    let under_way = deliveries.get(key(1, 7)).unwrap();
-    assert_eq!((under_way.next_retry_at(), under_way.last_attempt_ms()), (Some(Deadline(150)), Some(WALL)));
+    let in_flight = deliveries.get(key(1, 7)).unwrap();
+    assert_eq!((in_flight.next_retry_at(), in_flight.last_attempt_ms()), (Some(Deadline(150)), Some(WALL)));
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(149), WALL + 149), None, "the backoff is not skipped");
     let next = deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150);
     assert_eq!(next, Some(Attempt { number: 2, again: true }), "the first has failed");
@@ -242,7 +242,7 @@ fn repeated_event_id_is_limited_until_acknowledged() {
     assert!(deliveries.has_enough_of("a") && !deliveries.has_enough_of("b"));
     assert_eq!(deliveries.acknowledge("a").len(), SAME_ID_MAX);
     assert!(!deliveries.has_enough_of("a"));
-    assert_bare(&deliveries);
+    assert_empty(&deliveries);
 }
 
 #[test]
@@ -529,6 +529,6 @@ proptest! {
             pair.compare();
         }
         (0..4).for_each(|subscription| pair.step(Step::End(subscription)));
-        assert_bare(&pair.real);
+        assert_empty(&pair.real);
     }
 }

@@ -8,7 +8,7 @@ use super::world::{Logged, World};
 
 impl World {
     pub(super) fn check(&self) {
-        self.all_marks().for_each(|(session, marks, is_here)| self.check_order(session, marks, is_here));
+        self.all_marks().for_each(|(session, marks, is_connected)| self.check_order(session, marks, is_connected));
         for session in 0..self.sessions.len() {
             self.check_log(session);
         }
@@ -18,7 +18,7 @@ impl World {
     }
 
     /// Checks that a stream got the log without gaps from its start, and up to the end if it is still connected.
-    fn check_order(&self, session: usize, marks: &[Mark], is_here: bool) {
+    fn check_order(&self, session: usize, marks: &[Mark], is_connected: bool) {
         let log = &self.logs[session];
         let may_miss = |from: &Place, to: Option<&Place>| {
             let end = Place { sequence: u64::MAX, ..from.clone() };
@@ -57,7 +57,7 @@ impl World {
                 }
             }
         }
-        if let Some(before) = before.filter(|_| is_here) {
+        if let Some(before) = before.filter(|_| is_connected) {
             may_miss(&before, None);
         }
     }
@@ -68,7 +68,7 @@ impl World {
         for logged in self.logs[session].values() {
             match number(&logged.id) {
                 Some(event) => times[event] += 1,
-                None => self.check_relays_own(session, logged),
+                None => self.check_relay_event(session, logged),
             }
         }
         for (event, (sent, times)) in self.sent.iter().zip(times).enumerate() {
@@ -92,7 +92,7 @@ impl World {
         self.subscriptions.iter().any(|one| one.session == session && one.is_queued && one.matches(kind))
     }
 
-    fn check_relays_own(&self, session: usize, logged: &Logged) {
+    fn check_relay_event(&self, session: usize, logged: &Logged) {
         let here = &self.sessions[session];
         let of = self.sessions.iter().find(|named| logged.of.as_ref() == Some(&named.name)).unwrap();
         let asks = |one: &Subscription| one.session == session && one.matches(&logged.kind);

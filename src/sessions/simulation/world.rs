@@ -134,7 +134,7 @@ impl World {
             18 => self.clock += self.random.below(400),
             19 if self.random.chance(1, 6) => self.renew(),
             20 if self.random.chance(1, 6) => self.redrive(),
-            21 if self.has_short_timeouts && self.random.chance(1, 4) => self.stay_away(),
+            21 if self.has_short_timeouts && self.random.chance(1, 4) => self.disconnect_all_and_wait(),
             _ => {
                 let core = self.random.index(self.machine.cores.len());
                 self.turn(core);
@@ -214,8 +214,8 @@ impl World {
             let fails = self.random.chance(1, 3);
             self.store.fail(fails);
         }
-        let askings = self.random.index(8);
-        self.step_store(askings);
+        let store_requests = self.random.index(8);
+        self.step_store(store_requests);
     }
 
     /// Stops or crashes the process, and starts another.
@@ -228,8 +228,8 @@ impl World {
         }
     }
 
-    fn step_store(&mut self, askings: usize) {
-        for (core, answer) in self.store.step(askings) {
+    fn step_store(&mut self, store_requests: usize) {
+        for (core, answer) in self.store.step(store_requests) {
             self.machine.post(usize::from(core.0), 1, SessionMail::Store(answer));
         }
     }

@@ -9,7 +9,7 @@ use rusqlite::{Connection, ErrorCode, Result, ToSql, params_from_iter};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 
 /// How long a writer waits for another.
-const BUSY_TIME: Duration = Duration::from_secs(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct SqliteEngine(Connection);
@@ -19,7 +19,7 @@ impl SqliteEngine {
     pub(super) fn open(path: &Path) -> SqlResult<Self> {
         let open = || {
             let connection = Connection::open(path)?;
-            connection.busy_timeout(BUSY_TIME)?;
+            connection.busy_timeout(BUSY_TIMEOUT)?;
             connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;")?;
             connection.set_prepared_statement_cache_capacity(64);
             Ok(Self(connection))

@@ -21,10 +21,10 @@ use crate::store::accounts::fairness::{FairQueue, is_within_share};
 use crate::store::accounts::ids::UserId;
 
 /// In each period of this length, at most [`LOGGED_MAX`] failure reasons are logged, each of them once.
-const LOG_PAUSE: Duration = Duration::from_secs(60);
+const LOG_PERIOD: Duration = Duration::from_secs(60);
 const LOGGED_MAX: usize = 10;
 /// The recipients of a push that has waited longer than this are looked up again.
-const FRESH_TIME: Duration = Duration::from_millis(250);
+const RECHECK_RECIPIENTS_AFTER: Duration = Duration::from_millis(250);
 /// Silent pushes may use at most `1 / SILENT_SHARE` of the senders.
 const SILENT_SHARE: usize = 4;
 /// After a quota error, the next pause is at least this many times the shortest one. FCM asks for a minute.
@@ -189,7 +189,7 @@ impl PushWorker {
 
     fn start(&mut self, batch: PushBatch, retry: RetryState, timeout: Duration) {
         self.in_flight.add(&batch);
-        let is_stale = retry.since.elapsed() > FRESH_TIME;
+        let is_stale = retry.since.elapsed() > RECHECK_RECIPIENTS_AFTER;
         let attempt = PushAttempt { batch, is_stale, timeout, state: retry };
         if let Err(error) = self.senders.submit(attempt, self.in_flight.all.total) {
             self.log(format!("cannot start another thread, so pushes may be delayed: {error}"));
@@ -234,7 +234,7 @@ impl PushWorker {
 
     fn log(&mut self, reason: String) {
         if self.log_until <= Instant::now() {
-            self.log_until = Instant::now() + LOG_PAUSE;
+            self.log_until = Instant::now() + LOG_PERIOD;
             self.logged.clear();
         }
         if self.logged.len() < LOGGED_MAX && !self.logged.contains(&reason) {

@@ -255,7 +255,7 @@ pub(super) fn is_tchar(b: u8) -> bool {
 fn syntax_fault(error: httparse::Error, lines: &[u8]) -> HeadFault {
     HeadFault::Malformed(match error {
         httparse::Error::TooManyHeaders => return HeadFault::TooManyFields,
-        httparse::Error::Version if names_version(lines) => return HeadFault::Version,
+        httparse::Error::Version if has_http_version(lines) => return HeadFault::Version,
         httparse::Error::HeaderName => "a header line must begin with a valid name and a colon",
         httparse::Error::HeaderValue => "a header value contains a control character",
         httparse::Error::NewLine => "a request or header line does not end in CR LF",
@@ -267,7 +267,7 @@ fn syntax_fault(error: httparse::Error, lines: &[u8]) -> HeadFault {
 
 /// Returns whether the request line has three parts and ends in any HTTP version. `HTTP/2` counts as well as
 /// `HTTP/2.0`, so that its sender learns that the version is the problem.
-fn names_version(lines: &[u8]) -> bool {
+fn has_http_version(lines: &[u8]) -> bool {
     let line = lines.split(|&b| b == b'\r').next().unwrap_or_default();
     let mut parts = line.split(|&b| b == b' ');
     let (Some(_), Some(_), Some(version), None) = (parts.next(), parts.next(), parts.next(), parts.next()) else {

@@ -75,7 +75,7 @@ pub(super) fn wrong(accounts: &[Account], patience: Duration) -> Result<u64, Fai
     let until = Instant::now() + patience;
     let mut wrong = 0;
     for account in accounts {
-        while !is_right(account)? {
+        while !lists_all_devices_as_connected(account)? {
             if Instant::now() >= until {
                 wrong += 1;
                 break;
@@ -86,7 +86,7 @@ pub(super) fn wrong(accounts: &[Account], patience: Duration) -> Result<u64, Fai
     Ok(wrong)
 }
 
-fn is_right(account: &Account) -> Result<bool, Failure> {
+fn lists_all_devices_as_connected(account: &Account) -> Result<bool, Failure> {
     let listed: Value = serde_json::from_str(&account.target.devices()?).unwrap_or_default();
     let listed = listed["devices"].as_array().map(Vec::as_slice).unwrap_or_default();
     let connected = listed.iter().filter(|device| device["status"] == "connected");

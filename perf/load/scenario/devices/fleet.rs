@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// How often a phone renews its timeline subscription.
 const RENEWAL: Duration = Duration::from_secs(20);
 /// Subtracted from poll timeouts, because a poll may oversleep by a millisecond.
-const SLEEP_LEAST: Duration = Duration::from_micros(1500);
+const POLL_TIMEOUT_MARGIN: Duration = Duration::from_micros(1500);
 /// Flood frames per write, and writes per task.
 const FLOOD: [u64; 2] = [200, 64];
 const INTEREST: &[u8] =
@@ -251,7 +251,7 @@ impl<'a> Fleet<'a> {
                 self.run_task(at, task);
             }
             let next = self.scheduled.peek().map_or(until, |Reverse((at, _))| until.min(*at));
-            let sleep = next.saturating_duration_since(Instant::now()).saturating_sub(SLEEP_LEAST);
+            let sleep = next.saturating_duration_since(Instant::now()).saturating_sub(POLL_TIMEOUT_MARGIN);
             match self.poll.poll(&mut events, Some(sleep)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     return Err(Failure::Local("polling", error));

@@ -58,11 +58,11 @@ impl MessageTemplate {
         let more = received.len().checked_sub(self.bytes.len())?;
         let (before, rest) = received.split_at_checked(self.member_at)?;
         let (member, after) = rest.split_at_checked(more)?;
-        let (own_before, own_behind) = self.bytes.split_at(self.member_at);
+        let (own_before, own_after) = self.bytes.split_at(self.member_at);
         let (with_number, own, at, other, own_other) = if self.number_at < self.member_at {
-            (before, own_before, self.number_at, after, own_behind)
+            (before, own_before, self.number_at, after, own_after)
         } else {
-            (after, own_behind, self.number_at - self.member_at, before, own_before)
+            (after, own_after, self.number_at - self.member_at, before, own_before)
         };
         let digits = with_number.get(at..at + DIGITS)?;
         let is_same = other == own_other

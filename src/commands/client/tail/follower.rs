@@ -54,7 +54,7 @@ pub(super) struct Follower<'a> {
     cursor: Option<String>,
     phase: CursorPhase,
     /// Whether a resume from `cursor` would repeat no printed event.
-    is_covered: bool,
+    is_cursor_exact: bool,
 }
 
 impl<'a> Follower<'a> {
@@ -78,7 +78,7 @@ impl<'a> Follower<'a> {
             recent: RecentEvents::default(),
             retry: None,
             phase: CursorPhase::Unused,
-            is_covered: true,
+            is_cursor_exact: true,
         }
     }
 
@@ -88,7 +88,7 @@ impl<'a> Follower<'a> {
 
     /// Sets the cursor to resume from. `is_exact` means that a resume from it would repeat no printed event.
     pub(super) fn set_cursor(&mut self, cursor: Option<String>, is_exact: bool) {
-        (self.cursor, self.is_covered) = (cursor, is_exact);
+        (self.cursor, self.is_cursor_exact) = (cursor, is_exact);
     }
 
     /// Reads a feed with cursors, which has opened at `cursor`.
@@ -114,7 +114,7 @@ impl<'a> Follower<'a> {
 
     fn count(&mut self, printed: &EventAttributes<'_>) {
         self.left -= 1;
-        self.is_covered = false;
+        self.is_cursor_exact = false;
         if let Some(position) = printed.position {
             self.sessions.advance(&printed.session, position);
         }
@@ -135,7 +135,7 @@ impl<'a> Follower<'a> {
     /// Flushes the output, then saves the positions.
     pub(super) fn save(&mut self) -> io::Result<()> {
         self.out.flush()?;
-        self.sessions.save(self.cursor.as_deref().filter(|_| self.is_covered))
+        self.sessions.save(self.cursor.as_deref().filter(|_| self.is_cursor_exact))
     }
 
     /// Halves the number of positions sent in `from`. Returns false if none was being sent.

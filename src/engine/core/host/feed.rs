@@ -157,11 +157,11 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Applies the verdict on a request. Returns [`Flow::Park`] if the request is deferred.
-    fn apply_verdict(&mut self, id: ConnId, verdict: Verdict, content_has_come: bool) -> Flow {
+    fn apply_verdict(&mut self, id: ConnId, verdict: Verdict, body_has_begun: bool) -> Flow {
         let Some(mut conn) = self.find(id) else { return Flow::Continue };
         match verdict {
             Verdict::Respond(response) => conn.answer(&response, Ending::Complete),
-            Verdict::ReadBody { tag, bytes_max } => self.read_body(id, tag, bytes_max, content_has_come),
+            Verdict::ReadBody { tag, bytes_max } => self.read_body(id, tag, bytes_max, body_has_begun),
             Verdict::Later => {}
             Verdict::Defer => {
                 if let ProtocolState::Http(protocol) = &mut conn.protocol {
@@ -175,14 +175,14 @@ impl<S: Service> ServiceHost<S> {
         Flow::Continue
     }
 
-    fn read_body(&mut self, id: ConnId, tag: u32, bytes_max: usize, content_has_come: bool) {
+    fn read_body(&mut self, id: ConnId, tag: u32, bytes_max: usize, body_has_begun: bool) {
         let (now, body_time) = (self.now(), self.context().resources.limits.body_time);
         let Some(mut conn) = self.find(id) else { return };
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
         match protocol.read_body(tag, bytes_max, now, body_time) {
             Ok(client_waits) => {
                 conn.set_deadline(now.after(body_time));
-                if client_waits && !content_has_come {
+                if client_waits && !body_has_begun {
                     conn.queue(|_, out| encode_interim_continue(out));
                 }
             }

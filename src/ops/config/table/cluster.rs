@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{BYTES_MAX, SettingKind, SettingRow, TIMES_OR_NEVER};
+use super::{BYTES_MAX, DURATION_OR_ZERO_RANGE, SettingKind, SettingRow};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::config::token;
 use crate::ops::renewable::RenewableFile;
@@ -185,7 +185,7 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<
         stream_bytes: is_set("cluster-bytes").then_some(settings.bytes("cluster-bytes", 0, 4 << 20..=BYTES_MAX, "")?),
         age: is_set("cluster-age").then_some(settings.seconds("cluster-age", DAY, [60 * SECOND, 3650 * DAY])?),
         publish_time: settings.seconds("cluster-publish-time", 10 * SECOND, [SECOND, DAY])?,
-        isolation_time: settings.seconds("cluster-isolation-time", 15 * SECOND, TIMES_OR_NEVER)?,
+        isolation_time: settings.seconds("cluster-isolation-time", 15 * SECOND, DURATION_OR_ZERO_RANGE)?,
     };
     Ok(Some(resolved).filter(|resolved| !resolved.urls.is_empty()))
 }

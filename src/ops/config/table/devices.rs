@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{COUNT_MAX, DEVICES, LimitField, SettingKind, SettingRow, TIMES};
+use super::{COUNT_MAX, DEVICES, DURATION_RANGE, LimitField, SettingKind, SettingRow};
 use crate::limits::MESSAGE_BYTES_MAX;
 
 const fn row(flag: &'static str, help: &'static str, kind: SettingKind) -> SettingRow {
@@ -10,7 +10,7 @@ const fn row(flag: &'static str, help: &'static str, kind: SettingKind) -> Setti
 }
 
 const fn seconds(flag: &'static str, help: &'static str, field: LimitField<Duration>) -> SettingRow {
-    row(flag, help, SettingKind::Seconds { field, range: TIMES })
+    row(flag, help, SettingKind::Seconds { field, range: DURATION_RANGE })
 }
 
 const fn count(flag: &'static str, help: &'static str, field: LimitField<usize>) -> SettingRow {

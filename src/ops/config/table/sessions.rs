@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use super::{COUNT_MAX, SESSION_HEARTBEATS, SESSIONS, SettingKind, SettingRow, TIMES, TIMES_OR_NEVER};
+use super::{
+    COUNT_MAX, DURATION_OR_ZERO_RANGE, DURATION_RANGE, SESSION_HEARTBEAT_RANGE, SESSIONS, SettingKind, SettingRow,
+};
 use crate::limits::{self, Limits};
 
 /// The range of `AEP_SUBSCRIPTION_EXPIRY`: up to ten years.
-const EXPIRIES: [Duration; 2] = [Duration::ZERO, Duration::from_secs(3650 * 86_400)];
+const EXPIRY_RANGE: [Duration; 2] = [Duration::ZERO, Duration::from_secs(3650 * 86_400)];
 
 pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
@@ -88,7 +90,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "Default heartbeat interval on session streams, from 1 to 60 seconds",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.session_heartbeat, range: SESSION_HEARTBEATS },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.session_heartbeat, range: SESSION_HEARTBEAT_RANGE },
     },
     SettingRow {
         flag: "session-grace-time",
@@ -97,7 +99,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
                subscriptions are kept",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.session_grace_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.session_grace_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "session-idle-time",
@@ -106,7 +108,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
                (at-least-once) subscriptions are kept",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.session_idle_time, range: TIMES_OR_NEVER },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.session_idle_time, range: DURATION_OR_ZERO_RANGE },
     },
     SettingRow {
         flag: "session-recovery-time",
@@ -114,7 +116,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "How long a restarted relay keeps sessions open while it waits for their clients to reconnect",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.session_recovery_time, range: TIMES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.session_recovery_time, range: DURATION_RANGE },
     },
     SettingRow {
         flag: "subscription-expiry",
@@ -123,7 +125,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
                subscription ends when its session times out",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.subscription_expiry, range: EXPIRIES },
+        kind: SettingKind::Seconds { field: |limits| &mut limits.subscription_expiry, range: EXPIRY_RANGE },
     },
     SettingRow {
         flag: "session-max-dormant",
@@ -151,7 +153,10 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "A tracked event that is posted again within this time is delivered only once; 0 disables this",
         default: None,
         reloadable: false,
-        kind: SettingKind::Seconds { field: |limits| &mut limits.extra.session_dedup_window, range: TIMES_OR_NEVER },
+        kind: SettingKind::Seconds {
+            field: |limits| &mut limits.extra.session_dedup_window,
+            range: DURATION_OR_ZERO_RANGE,
+        },
     },
     SettingRow {
         flag: "session-dedup-bytes",

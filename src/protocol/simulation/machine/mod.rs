@@ -72,7 +72,7 @@ impl<P: Protocol> Core<P> {
         };
         let mut sockets = self.out.sockets.iter();
         self.is_idle()
-            && sockets.all(|(conn, socket)| socket.queued == 0 && !socket.tell_drained && !is_unread(conn, socket))
+            && sockets.all(|(conn, socket)| socket.queued == 0 && !socket.wants_on_drained && !is_unread(conn, socket))
     }
 }
 
@@ -248,7 +248,7 @@ impl<P: Protocol> Machine<P> {
         for conn in conns {
             let Some(socket) = node.out.sockets.get_mut(&conn) else { continue };
             let unseen = socket.received.len();
-            if socket.flush() && std::mem::take(&mut socket.tell_drained) {
+            if socket.flush() && std::mem::take(&mut socket.wants_on_drained) {
                 drained.push(conn);
             }
             if socket.received.len() > unseen {

@@ -27,7 +27,7 @@ use crate::wire::json::ObjectWriter;
 
 const BODY_BYTES_MAX: usize = 200;
 /// The heartbeat interval.
-const BEAT: Duration = Duration::from_millis(300);
+const HEARTBEAT: Duration = Duration::from_millis(300);
 const LATER: Duration = Duration::from_millis(120);
 
 #[derive(Debug, Clone, Copy)]
@@ -134,8 +134,8 @@ impl Protocol for Notes {
                 };
                 out.outbox().open_event_stream(conn, open);
                 self.lifecycles.open(conn);
-                out.outbox().arm(conn, now.after(BEAT));
-                self.streams.insert(conn, now.after(BEAT));
+                out.outbox().arm(conn, now.after(HEARTBEAT));
+                self.streams.insert(conn, now.after(HEARTBEAT));
                 Verdict::Later
             }
             Endpoint::Post => {
@@ -173,7 +173,7 @@ impl Protocol for Notes {
         let now = out.out().now();
         let beat = self.streams.get_mut(&conn).unwrap();
         assert!(beat.is_due(now), "an alarm never comes early");
-        *beat = now.after(BEAT);
+        *beat = now.after(HEARTBEAT);
         out.outbox().arm(conn, *beat);
         let mut chunk = Vec::new();
         StreamFraming::Chunked.encode(&mut chunk, b": beat\n\n");

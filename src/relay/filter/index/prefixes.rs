@@ -37,9 +37,9 @@ impl<T: Copy + Ord> SessionPrefixes<T> {
     pub(super) fn change(&mut self, prefix: &Arc<str>, target: T, change: Change) {
         // Removing an absent entry must not decrement the count of a shape that another prefix has.
         if change == Change::Remove {
-            let mut is_entered = false;
-            self.targets.each(prefix, &mut |entered| is_entered |= entered == target);
-            if !is_entered {
+            let mut is_indexed = false;
+            self.targets.each(prefix, &mut |entered| is_indexed |= entered == target);
+            if !is_indexed {
                 return;
             }
         }

@@ -21,7 +21,7 @@ use crate::base::footprint;
 use crate::relay::event::Position;
 
 /// The smallest log that is compacted. It is small in tests, so that the simulation reaches it.
-const RECORDS_KEPT: usize = if cfg!(test) { 8 } else { 128 };
+const COMPACTION_RECORDS_MIN: usize = if cfg!(test) { 8 } else { 128 };
 
 /// The order of a position in its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +53,13 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
     /// Creates an empty log that retains at least the latest `keys_max` keys.
     #[must_use]
     pub fn new(keys_max: usize) -> Self {
-        Self { records: VecDeque::new(), compacted: HashMap::new(), adopted: 0, keys_max, compact_at: RECORDS_KEPT }
+        Self {
+            records: VecDeque::new(),
+            compacted: HashMap::new(),
+            adopted: 0,
+            keys_max,
+            compact_at: COMPACTION_RECORDS_MIN,
+        }
     }
 
     /// Records that the bytes `frame` of the stream hold the event at `position`.
@@ -80,8 +86,8 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
             let Some(Record { frame, key, position }) = self.records.pop_front() else { break };
             self.compact_one(LogOrder { end: frame.end, adopted: 0 }, key, position);
         }
-        self.records.shrink_to(RECORDS_KEPT.max(4 * self.records.len()));
-        self.compact_at = RECORDS_KEPT.max(2 * self.records.len());
+        self.records.shrink_to(COMPACTION_RECORDS_MIN.max(4 * self.records.len()));
+        self.compact_at = COMPACTION_RECORDS_MIN.max(2 * self.records.len());
     }
 
     fn compact_one(&mut self, when: LogOrder, key: K, position: Position) {

@@ -32,13 +32,13 @@ pub(super) fn admit(
     let (mut taken, mut skips_own, mut repeats) = (0, false, Vec::new());
     matched.retain(|&Matched { by, mode }| {
         let Some(session) = desk.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
-        let (incarnation, has_enough) = (session.incarnation, session.deliveries.has_enough_of(event.id()));
+        let (incarnation, is_id_limit_reached) = (session.incarnation, session.deliveries.has_enough_of(event.id()));
         let fingerprint = content.within(incarnation, by.number);
         if desk.ledger.recent().contains(fingerprint, at.now) {
             event.note_subscriber();
             event.receipt().note_duplicate();
             repeats.push(by.session);
-        } else if has_enough || !has_room(desk, by, taken + 1) {
+        } else if is_id_limit_reached || !has_room(desk, by, taken + 1) {
             note_full(desk, at, event, by);
         } else {
             taken += 1;

@@ -66,7 +66,7 @@ impl World {
             self.retry_posts(&mut fleet);
             match self.random.below(16) {
                 0 | 1 => self.drain_worker(&mut fleet),
-                2 => self.restart_under(&mut fleet),
+                2 => self.restart_with_busy_workers(&mut fleet),
                 _ => {}
             }
             for mut worker in std::mem::take(&mut fleet.workers) {
@@ -202,7 +202,7 @@ impl World {
     }
 
     /// Restarts the relay while the workers keep running. They reconnect in reverse order.
-    fn restart_under(&mut self, fleet: &mut Fleet) {
+    fn restart_with_busy_workers(&mut self, fleet: &mut Fleet) {
         fleet.workers.iter_mut().for_each(|worker| self.receive(worker));
         eprintln!("{} ms: the relay restarts", self.clock);
         self.restart();

@@ -63,7 +63,7 @@ impl World {
         let events = 1 + self.random.index(5);
         self.post(session, |world, body| {
             for _ in 0..events {
-                let more = world.draw_more();
+                let more = world.draw_optional_members();
                 let kind = if world.random.chance(1, 15) { "custom.foo" } else { world.random.pick(&KINDS) };
                 world.write(body, session, kind, "1", &more);
             }
@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Draws an event's optional expiry time and retry policy.
-    fn draw_more(&mut self) -> String {
+    fn draw_optional_members(&mut self) -> String {
         let mut more = String::new();
         if self.random.chance(1, 12) {
             let at = super::WALL_MS + self.clock + self.random.below(3000);
@@ -94,8 +94,8 @@ impl World {
         let session = self.any_session();
         let (types, mode) = (self.random.pick(&FILTERS), self.random.pick(&MODES));
         let places: Vec<&Place> = self.logs[session].keys().collect();
-        let wants_past = mode != "best_effort" && !places.is_empty() && self.random.chance(2, 3);
-        let after = wants_past.then(|| self.random.pick(&places).clone());
+        let wants_replay = mode != "best_effort" && !places.is_empty() && self.random.chance(2, 3);
+        let after = wants_replay.then(|| self.random.pick(&places).clone());
         let from = after
             .as_ref()
             .map_or(String::new(), |place| format!(r#","from_cursor":"{}.{}""#, place.incarnation, place.sequence));

@@ -13,7 +13,7 @@ const TASKS_PER_BATCH: usize = 20;
 
 impl World {
     /// Disconnects all clients, and advances the clock by 1 to 61 minutes.
-    pub(super) fn stay_away(&mut self) {
+    pub(super) fn disconnect_all_and_wait(&mut self) {
         (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_listener(listener));
         self.clock += 60_000 + self.random.below(3_600_000);
     }
@@ -30,7 +30,7 @@ impl World {
             self.post(WORKER, |world, body| _ = world.write(body, WORKER, "subscription.requested", &filter, ""));
         }
         self.answer_all();
-        self.stay_away();
+        self.disconnect_all_and_wait();
         self.catch_up();
         self.post_tasks();
         if self.random.chance(1, 2) {
