@@ -75,7 +75,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
 struct Running {
     engine: Engine,
     reloading: Arc<Reloading>,
-    /// Ends when the cores have, with everything written.
+    /// The store thread. It ends after the cores, once it has written all queued changes.
     store: Option<JoinHandle<()>>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
@@ -137,7 +137,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<Running, Box<dyn
         Some(failover) => failover.add_devices(builder, config.cores),
         None => builder.build().map(Leased::Always).collect(),
     });
-    // The port is this process's by now, so no other one takes the same snapshot.
+    // This process has bound the port by now, so no other relay can load the same snapshot.
     let (mut relays, left) = relays(&config, &metrics);
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &ending.vitals, stop_requested)?;
@@ -187,13 +187,13 @@ fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<B
             bound.address()
         );
     } else if let (false, ListenAddress::Unix(path)) = (is_given, bound.address()) {
-        // As a port of the loopback, it is for whoever can reach it: its directory says who that is.
+        // Like a loopback port, the socket is open to all local users. Its directory's permissions restrict access.
         fs::set_permissions(path, Permissions::from_mode(0o666))?;
     }
     Ok(bound)
 }
 
-/// A set for each core, and one for each thread that counts beside them.
+/// Creates the metrics of each core and of each enabled background thread.
 fn metrics_of(config: &Config) -> Metrics {
     let threads = [
         (config.limits.sessions, STORE),
@@ -208,7 +208,6 @@ fn metrics_of(config: &Config) -> Metrics {
     Metrics::with_threads(config.cores, &threads).within(&config.limits)
 }
 
-/// What the gateways go by, of all settings.
 fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
     GatewayConfig {
         access: Access::new(config.full_access().cloned()),
@@ -219,10 +218,10 @@ fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
     }
 }
 
-/// The snapshot's path, and the sources of its content: each core sends its sessions when it ends.
+/// The snapshot to write at shutdown. Each core sends its sessions when it ends.
 type Left = Option<(PathBuf, Receiver<Directory>, Arc<Shared>)>;
 
-/// The activity relay of each core, with what the last process has left.
+/// Creates each core's activity relay, and restores the snapshot if there is one.
 fn relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
     let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.full_access().is_some()));
     let (heir, left) = unbounded();
@@ -240,7 +239,7 @@ fn relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
     (relays, config.snapshot.clone().map(|path| (path, left, shared)))
 }
 
-/// What runs, and within which bounds: the line that says of what a log is.
+/// Logs the version, address, main limits and enabled features.
 fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAddress>) {
     let limits = &config.limits;
     let features = [
@@ -270,7 +269,7 @@ fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenA
     );
 }
 
-/// The mail of all protocols.
+/// An inter-core message of any protocol.
 type AllMail = OneOf<RelayMail, SessionMail, DeviceMail>;
 
 /// The result of a shutdown.

@@ -1,4 +1,4 @@
-//! The admin listener, put together: an engine of one core beside the relay's.
+//! Assembles the admin listener, which runs on a separate single-core engine.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::ops::metrics::Metrics;
 use crate::ops::origins::Origins;
 use crate::store::accounts::handle::AccountsHandle;
 
-/// Its thread, as its metrics are named.
+/// Names the metrics of the admin listener's thread.
 pub(super) const ADMIN: &str = "admin";
 
-/// How an operator ends the relay, and has it read its settings.
+/// The admin API's access to shutdown, reloading and the account database.
 pub(super) struct Helm {
     pub(super) ending: Arc<Ending>,
     pub(super) reloading: Arc<Reloading>,
@@ -117,7 +117,7 @@ pub(super) fn start(
         origins: Origins::Own,
         hosts: Some(hosts.clone()),
         exposition: Some(metrics.clone()),
-        // It has one of its own.
+        // The admin listener serves a different page.
         page: false,
     };
     let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), limits(admin)));
@@ -134,7 +134,7 @@ pub(super) fn start(
     Ok(AdminEngine { engine: Some(engine), address, uses_tls })
 }
 
-/// Bounds of a listener that few use, and none of them much.
+/// Returns the admin listener's limits, which suit a few clients with small requests.
 fn limits(admin: &AdminSettings) -> Limits {
     Limits {
         connections_max: admin.connections_max,

@@ -51,7 +51,6 @@ impl OpenDevices {
         Ok(Some(Self { accounts, shared, push }))
     }
 
-    /// Returns a handle to the account database.
     pub(super) fn accounts(&self) -> AccountsHandle {
         self.accounts.handle()
     }

@@ -1,9 +1,8 @@
-//! How the process is ended, by a signal or an operator: once, and slowly if it is to.
+//! Starts the shutdown, at the request of a signal, an operator or the embedding program.
 //!
-//! With `AEP_DRAIN_SPREAD`, or where an operator says so, streams and WebSockets are told goodbye one after the other
-//! before the drain begins, so that their clients do not all come back at once. The port is closed from the beginning;
-//! until its turn everybody is served, publishers too. Each core is asked to end its share of a step, from a slot drawn
-//! at random on.
+//! With `AEP_DRAIN_SPREAD`, or a spread time in the request, the shutdown is gradual, so that clients do not all
+//! reconnect at once. The port closes immediately. Streams and WebSockets are then closed in steps, and the drain
+//! begins after the last step. Each connection is served normally until it is closed.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, mpsc};
@@ -22,29 +21,28 @@ use crate::ops::vitals::{LifePhase, Vitals};
 
 /// How long requests in flight may delay the release of the lease.
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
-/// Between two steps.
+/// The interval between the steps of a gradual shutdown.
 const STEP: Duration = Duration::from_millis(100);
-/// For a core's answer.
+/// The timeout for a core to report which connections it has closed.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
-/// What is ended, and how.
+/// The handles that a shutdown needs.
 #[derive(Debug)]
 pub(super) struct Ending {
     pub(super) engine: EngineHandle,
     pub(super) vitals: Arc<Vitals>,
     pub(super) manager: ServiceManager,
     metrics: Metrics,
-    /// To each core; none where no time is to be taken.
+    /// One channel per core. Empty if neither the admin listener nor `AEP_DRAIN_SPREAD` is set.
     pub(super) questions: Vec<Sender<Inquiry>>,
-    /// How long it takes to send everybody away, unless said otherwise.
+    /// The default duration of a gradual shutdown.
     spread: Duration,
     /// Tells the lease thread, if there is one, to hand the lease over.
     handover: Option<Sender<Duration>>,
 }
 
 impl Ending {
-    /// That of a process whose engine is not started yet, and for each core the questions that it is to answer: by who
-    /// watches the process, and by who sends clients away.
+    /// Also returns each core's receiver for inquiries from the admin listener and from a gradual shutdown.
     pub(super) fn of(
         engine: EngineHandle,
         config: &Config,
@@ -59,8 +57,7 @@ impl Ending {
         (Arc::new(Self { engine, vitals: Arc::default(), manager, metrics, questions, spread, handover }), receivers)
     }
 
-    /// Begins the end, over that time if it is one, and else over the one that is set. Whoever asks once more does not
-    /// want to wait for that.
+    /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
     pub(super) fn begin(self: &Arc<Self>, spread: Option<Duration>) {
         let spread = if self.vitals.enter(LifePhase::Draining) { spread } else { Some(Duration::ZERO) };
         let (ending, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
@@ -84,12 +81,12 @@ impl Ending {
                 "shutting down: draining connections"
             );
         }
-        // From now on the service manager counts the time that it gives a process to end.
+        // This starts the service manager's stop timeout.
         self.manager.stopping();
         self.engine.stop();
     }
 
-    /// Ends all streams and WebSockets evenly over that time.
+    /// Closes the port, and then all streams and WebSockets at an even rate over `spread`.
     fn say_goodbyes(&self, spread: Duration) {
         self.engine.close_port();
         let steps = spread.as_millis().div_ceil(STEP.as_millis());
@@ -98,7 +95,8 @@ impl Ending {
             for (core, questions) in (0..).map(CoreId).zip(&self.questions) {
                 for kind in [ConnectionKind::EventStream, ConnectionKind::WebSocket] {
                     let there_are = self.metrics.core(usize::from(core.0)).connections.value(kind);
-                    // Rounded up as often as the rest is large, so that few take as long as many.
+                    // Rounds randomly in proportion to the remainder, so that even a few connections are spread over
+                    // all steps.
                     let most = (there_are + RandomState::new().hash_one(left) % left) / left;
                     self.end(core, questions, kind, usize::try_from(most).unwrap_or(usize::MAX));
                     were_there += there_are;
@@ -111,12 +109,12 @@ impl Ending {
         }
     }
 
-    /// Has a core end so many connections of that kind.
+    /// Makes a core close up to `left` connections of `kind`, starting at a random slot.
     fn end(&self, core: CoreId, questions: &Sender<Inquiry>, kind: ConnectionKind, mut left: usize) {
         let which = Selection { kind: Some(kind), ..Selection::default() };
         let slots = self.metrics.core(usize::from(core.0)).accepted.value().max(1);
         let mut from = u32::try_from(RandomState::new().hash_one(core) % slots).unwrap_or(0);
-        // Once from there to the end, once from the beginning.
+        // The second pass wraps around to the first slot.
         for _ in 0..2 {
             while left > 0 {
                 let (tell, answer) = mpsc::channel();

@@ -1,4 +1,4 @@
-//! A reload: settings are read anew and hold as a whole, or nothing changes.
+//! Reloads the configuration. Either all changed settings are applied, or none.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,20 +19,19 @@ use crate::ops::metrics::{Metrics, ReloadOutcome};
 use crate::protocol::moment::{date_time, milliseconds};
 use crate::wire::json::ObjectWriter;
 
-/// Who reads settings, as its metrics are named.
+/// Names the metrics of reloads.
 pub(super) const RELOAD: &str = "reload";
 
-/// Reloads that are told of.
+/// The number of reload results in the history.
 const RELOADS_KEPT: usize = 16;
 
-/// What replaces the settings of a process that runs.
+/// The current configuration, and the handles needed to apply a new one.
 #[derive(Debug)]
 pub struct Reloading {
-    /// By which it runs.
     config: Mutex<Arc<Config>>,
-    /// Held while settings are read: one reload comes after the other.
+    /// Held during a reload, so that reloads do not overlap.
     reads: Mutex<()>,
-    /// What came of the last ones, as JSON, the last one first.
+    /// The results of recent reloads as JSON, newest first.
     history: Mutex<VecDeque<Vec<u8>>>,
     live: Arc<LiveSettings>,
     pub(super) auth: Arc<AuthLink>,
@@ -84,17 +83,17 @@ impl Reloading {
         self.tls.as_ref().map(ServerTls::config)
     }
 
-    /// The settings that hold now. Never waits for a reload.
+    /// Returns the current configuration, without waiting for a reload in progress.
     #[must_use]
     pub fn config(&self) -> Arc<Config> {
         Arc::clone(&self.config.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Reads all settings anew, and has every core go by them from its next turn on. Returns the names of those that
-    /// differ. The log tells all of it. It waits for files, so no core may call it.
+    /// Reloads all settings, logs the result and returns the names of those that changed. Each core applies them in its
+    /// next event-loop iteration. This blocks on file I/O, so a core must not call it.
     ///
     /// # Errors
-    /// Nothing has changed, for that reason.
+    /// The new configuration was refused, or the relay is draining. No setting has changed.
     pub fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
         let manager = ServiceManager::of(&self.config());
         manager.reloading();
@@ -151,12 +150,12 @@ impl Reloading {
         history.truncate(RELOADS_KEPT);
     }
 
-    /// What came of the last reloads, as JSON, the last one first.
+    /// Returns the results of recent reloads as JSON, newest first.
     pub(super) fn history(&self) -> Vec<Vec<u8>> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
-    /// Every setting that holds, as JSON.
+    /// Returns each current setting as JSON.
     pub(super) fn settings(&self) -> Vec<Vec<u8>> {
         let json = |setting: &ListedSetting| {
             let mut members = ObjectWriter::with_capacity(96);

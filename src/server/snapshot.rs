@@ -1,4 +1,4 @@
-//! The file in which one process leaves to the next what the relay holds: `AEP_SNAPSHOT`.
+//! The snapshot file (`AEP_SNAPSHOT`), which carries the activity relay's buffers and claims across a restart.
 //!
 //! ```text
 //! {"aep-relay-snapshot":2}
@@ -7,9 +7,8 @@
 //! {"sessions":2,"events":9,"crc32":"…"}
 //! ```
 //!
-//! It is written beside its name and renamed when it is complete and on disk, checked as a whole before anything of it
-//! is taken in, and renamed again then, so that no process takes it twice. It is no durability: a process that is
-//! killed leaves none.
+//! The file is written as `PATH.new`, synced and renamed. Startup verifies the checksum before it restores anything,
+//! and then renames the file to `PATH.read`, so that it is loaded only once. A killed process writes no snapshot.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -28,7 +27,7 @@ use crate::wire::json;
 const FIRST_LINE: &[u8] = b"{\"aep-relay-snapshot\":2}\n";
 /// Version 1 has no arrival numbers, and is still read.
 const FIRST_LINE_1: &[u8] = b"{\"aep-relay-snapshot\":1}\n";
-/// Bytes in which the last line lies.
+/// The last line must fit in this many bytes.
 const LAST_BYTES: u64 = 256;
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -137,7 +136,7 @@ fn beside(path: &Path, ending: &str) -> PathBuf {
     name.into()
 }
 
-/// Adds up what passes.
+/// A writer that computes the CRC-32 of the bytes written.
 struct Summing<W> {
     inner: W,
     sum: Hasher,

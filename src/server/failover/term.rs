@@ -81,7 +81,7 @@ impl TermRunner {
         Ok(store)
     }
 
-    /// Makes each core look at the term.
+    /// Wakes each core, so that it checks the term.
     pub(super) fn wake_cores(&self) {
         (0..).map(CoreId).take(self.config.cores).for_each(|core| _ = self.engine.rouse(core));
     }
