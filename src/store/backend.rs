@@ -55,10 +55,10 @@ pub(super) trait StoreBackend {
     }
 }
 
-/// The numbers of dead letters.
+/// Dead letter counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DeadLetterCount {
-    /// In the database.
+    /// Currently in the database.
     pub(super) held: u64,
     /// Evicted by the limit since the database was opened.
     pub(super) pushed_out: u64,

@@ -1,6 +1,6 @@
-//! The rows in their file: edits done in transactions, questions answered.
+//! Applies edits to `delivery.db` in transactions, and runs queries.
 //!
-//! Invariant: what a transaction did that failed has left nothing, neither in the file nor here.
+//! Invariant: a failed transaction changes neither the file nor the dead letter counters.
 
 mod letters;
 pub(super) mod state;
@@ -16,24 +16,23 @@ use crate::store::decode::{FromRow, RowReader};
 use crate::store::extra::{ExtraEdit, StoreQuery};
 use crate::store::rows::{DeadLetterRow, Edit, EventRow, Found, PendingRow, Question, SessionRow, SubscriptionRow};
 
-/// See the module.
+/// The SQLite connection, with the counters and cleanup work that are tracked in memory.
 #[derive(Debug)]
 pub(super) struct Database {
     connection: Connection,
     dead_letters: DeadLetterCount,
-    /// How many there may be.
     dead_letters_max: u64,
     /// The name of the session that last lost a dead letter to the limit.
     last_evicted: String,
-    /// Sessions that have ended, and may have left events.
+    /// Ended sessions that may still have events.
     ended: Vec<i64>,
     /// The highest sequence that the current transaction has settled, by session and subscription.
     settled: BTreeMap<(u64, u32), u64>,
 }
 
-/// Events that are deleted at a time when their session has ended: it may have had a million.
+/// The most events of an ended session that one cleanup step deletes. A session may have millions.
 const SWEPT_EVENTS: i64 = 1000;
-/// Free pages that the file may always have; beyond it, no more than it uses.
+/// Cleanup shrinks the file when its free pages exceed both this number and half of all pages.
 const FREE_PAGES: i64 = 4096;
 /// Events of these sizes would leave up to half of each 4 KiB page empty, so they are stored in two parts.
 const SPLIT_BYTES: Range<usize> = 1200..2800;
@@ -41,12 +40,12 @@ const SPLIT_BYTES: Range<usize> = 1200..2800;
 const HEAD_BYTES: usize = 900;
 
 impl Database {
-    /// The rows of a file that is open.
+    /// Counts the dead letters, and finds the ended sessions that still have events.
     pub(super) fn new(connection: Connection, dead_letters_max: u64) -> Result<Self> {
         connection.set_prepared_statement_cache_capacity(64);
         let held = connection.query_row("SELECT count(*) FROM dead_letter", [], |row| row.get::<_, i64>(0))?;
         let dead_letters = DeadLetterCount { held: unsigned(held), pushed_out: 0, acknowledged: 0 };
-        // Steps from session to session in the key, not from event to event.
+        // Reads one index entry per session instead of scanning all events.
         let ended = "WITH RECURSIVE holder (session) AS (
                          SELECT min(session) FROM event
                          UNION ALL
@@ -66,7 +65,7 @@ impl Database {
         })
     }
 
-    /// The file as another process finds it.
+    /// Discards the state in memory, as a restart does.
     #[cfg(test)]
     pub(super) fn reopen(self) -> Self {
         Self::new(self.connection, self.dead_letters_max).unwrap()
@@ -77,7 +76,6 @@ impl Database {
         &self.connection
     }
 
-    /// How many there are, and were.
     pub(super) const fn dead_letters(&self) -> DeadLetterCount {
         self.dead_letters
     }
@@ -86,8 +84,8 @@ impl Database {
         &self.last_evicted
     }
 
-    /// All sessions and subscriptions, by incarnation. From now on each session's next `block` of sequences counts as
-    /// used; what is returned is what it goes on with.
+    /// Loads all sessions and subscriptions, deletes orphaned pending deliveries, and reserves each session's next
+    /// `block` sequences. The returned rows have the values from before the reservation.
     pub(super) fn recover(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
         let transaction = self.connection.unchecked_transaction()?;
         self.connection.execute("DELETE FROM pending WHERE session NOT IN (SELECT incarnation FROM session)", [])?;
@@ -103,7 +101,7 @@ impl Database {
         self.connection.prepare(query)?.query_map([], |row| T::from_row(row))?.collect()
     }
 
-    /// Hands over every pending delivery, by session and sequence.
+    /// Passes every pending delivery to `take`, ordered by session and sequence.
     pub(super) fn each_pending(&self, mut take: impl FnMut(PendingRow)) -> Result<()> {
         let query = "SELECT * FROM pending ORDER BY session, sequence, subscription";
         let mut statement = self.connection.prepare(query)?;
@@ -114,7 +112,7 @@ impl Database {
         Ok(())
     }
 
-    /// Does all of these or nothing.
+    /// Applies `edits` in one transaction.
     pub(super) fn edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
         self.edit_with(edits, &[])
     }
@@ -145,7 +143,7 @@ impl Database {
         done.map(|_| ())
     }
 
-    /// Runs a statement that is prepared once. Returns the number of rows it changed.
+    /// Runs a cached statement, and returns the number of changed rows.
     fn run(&self, statement: &str, values: &[&dyn ToSql]) -> Result<usize> {
         self.connection.prepare_cached(statement)?.execute(values)
     }
@@ -194,7 +192,7 @@ impl Database {
         }
     }
 
-    /// Runs a statement, whatever it finds.
+    /// Runs a cached statement, and ignores the number of changed rows.
     fn done(&self, statement: &str, values: &[&dyn ToSql]) -> Result<()> {
         self.run(statement, values).map(|_| ())
     }
@@ -321,8 +319,8 @@ impl Database {
         Ok(())
     }
 
-    /// Whether there is room to write, by writing something of some size. Free pages are given back to the disk, where
-    /// somebody seems to miss them.
+    /// Checks for free space by writing and deleting 1 MiB. Then returns free pages and the write-ahead log's space to
+    /// the file system, which may be nearly full.
     pub(super) fn try_room(&self) -> Result<()> {
         self.connection.execute_batch(
             "CREATE TABLE IF NOT EXISTS room AS SELECT zeroblob(1048576) AS bytes;
@@ -340,11 +338,11 @@ impl Database {
         Ok(())
     }
 
-    /// Does a slice of what can wait: deletes the events of ended sessions, and gives free pages back to the disk.
-    /// Returns whether there is more.
+    /// Does one step of cleanup: deletes events of an ended session, or shrinks the file. Returns whether more may
+    /// remain.
     pub(super) fn tidy(&mut self) -> Result<bool> {
         if let Some(session) = self.ended.last() {
-            // One whose end was rolled back keeps them.
+            // The session still exists if its end was rolled back, and then keeps its events.
             let tails = "DELETE FROM event_tail WHERE ?1 NOT IN (SELECT incarnation FROM session) AND
                          id IN (SELECT tail_id FROM event WHERE session = ?1 ORDER BY sequence LIMIT ?2)";
             self.done(tails, &[session, &SWEPT_EVENTS])?;
@@ -364,7 +362,6 @@ impl Database {
         Ok(more)
     }
 
-    /// Runs a query.
     pub(super) fn query(&self, query: &StoreQuery) -> Result<Found> {
         match query {
             StoreQuery::Released(question) => self.answer(question),
@@ -375,7 +372,6 @@ impl Database {
         }
     }
 
-    /// Answers a question.
     pub(super) fn answer(&self, question: &Question) -> Result<Found> {
         match question {
             Question::Events { session, sequences, bytes_max } => {
@@ -415,7 +411,8 @@ impl Database {
         }
     }
 
-    /// The first rows, as many as fit but at least one, and whether there are more.
+    /// Returns up to `limit` rows that fit in `bytes_max`, and whether there are more. The first row may exceed
+    /// `bytes_max`.
     fn page<T: FromRow>(
         &self,
         query: &str,
@@ -442,12 +439,11 @@ impl Database {
     }
 }
 
-/// A number as SQLite has it.
+/// Reinterprets the bits, because SQLite has only signed integers.
 const fn signed(number: u64) -> i64 {
     number.cast_signed()
 }
 
-/// The same back.
 const fn unsigned(number: i64) -> u64 {
     number.cast_unsigned()
 }

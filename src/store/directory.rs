@@ -1,5 +1,5 @@
-//! The directory of a store: it has one process at a time, which others find by its address; and it keeps some room on
-//! the disk, without which not even an acknowledgement could be written once that is full.
+//! The data directory. Its lock file admits one process at a time, and holds that process's address. A `reserve` file
+//! sets disk space aside, so that acks can still be written when the disk is full.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use crate::store::error::StoreError;
 
-/// Bytes kept free. SQLite's log has to fit twice: it is emptied into the file, and begins anew.
+/// The size of the reserve. It must hold SQLite's write-ahead log twice, because a checkpoint copies the log into the
+/// database and the log then fills again.
 const RESERVE_BYTES: u64 = 16 << 20;
-/// Bytes that must be free besides, or the reserve would be wanted at once.
+/// The space that must be free in addition to the reserve. With less, the reserve would be needed again at once.
 const SPARE_BYTES: u64 = 8 << 20;
 
 /// The file name of the session transport's database.
@@ -58,7 +59,7 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
-/// A locked directory. The lock goes with the value, or with the process.
+/// A locked data directory. The lock is released on drop, or when the process exits.
 #[derive(Debug)]
 pub(super) struct DataDirectory {
     lock: File,
@@ -68,30 +69,22 @@ pub(super) struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Makes the directory where there is none, for its owner alone.
-    ///
-    /// # Errors
-    /// It cannot be made.
+    /// Creates the directory with mode 0700, unless it exists.
     pub(super) fn create(path: &Path) -> Result<(), StoreError> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
         made.map_err(|error| StoreError::Directory(path.to_owned(), error))
     }
 
-    /// Makes the directory where there is none, and locks it with the file of that name: who keeps something else there
-    /// has another.
-    ///
-    /// # Errors
-    /// It cannot be made or written, or another process has it.
+    /// Creates the directory and the lock file named `lock` if they are missing, and takes the lock. Each database has
+    /// its own lock file.
     pub(super) fn make(path: &Path, lock: &str) -> Result<Self, StoreError> {
         Self::create(path)?;
         create_private(&path.join(lock))?;
         Self::lock(path, lock)
     }
 
-    /// Locks a directory that a process has had before.
-    ///
-    /// # Errors
-    /// There is none, it cannot be written, or another process has it.
+    /// Locks the existing file named `lock`, and clears the address in it. If another process holds the lock, the error
+    /// has that process's address.
     pub(super) fn lock(path: &Path, lock: &str) -> Result<Self, StoreError> {
         let refused = |error| StoreError::Directory(path.to_owned(), error);
         let mut lock = OpenOptions::new().read(true).write(true).open(path.join(lock)).map_err(refused)?;
@@ -108,21 +101,17 @@ impl DataDirectory {
         Ok(Self { lock, path: path.to_owned(), watched: Vec::new() })
     }
 
-    /// None, for a store that has no file.
+    /// Returns a placeholder for an in-memory store.
     #[cfg(test)]
     pub(super) fn nowhere() -> Self {
         Self { lock: File::open("/dev/null").unwrap(), path: PathBuf::from("/dev/null"), watched: Vec::new() }
     }
 
-    /// Where the database is.
     pub(super) fn database(&self) -> PathBuf {
         self.path.join(DATABASE)
     }
 
-    /// Lets others know where this process serves.
-    ///
-    /// # Errors
-    /// The lock cannot be written.
+    /// Writes the relay's address to the lock file, where other processes read it.
     pub(super) fn tell_address(&self, address: &str) -> Result<(), StoreError> {
         let written: io::Result<()> = writeln!(&self.lock, "{address}");
         written.map_err(|error| StoreError::Directory(self.path.clone(), error))
@@ -156,10 +145,7 @@ impl DataDirectory {
         }
     }
 
-    /// Takes the room that is kept.
-    ///
-    /// # Errors
-    /// There is not so much, and some to spare.
+    /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.
     pub(super) fn reserve(&self) -> io::Result<()> {
         let take = || {
             self.release();
@@ -170,7 +156,7 @@ impl DataDirectory {
         take().inspect_err(|_| self.release())
     }
 
-    /// Gives it to who writes next.
+    /// Deletes the reserve, which frees its space for the next writes.
     pub(super) fn release(&self) {
         let _none = fs::remove_file(self.path.join("reserve"));
     }

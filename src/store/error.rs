@@ -1,25 +1,25 @@
-//! Why a store does not open: one line for the operator.
+//! The errors of the stores. Each is displayed as one line for the operator.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// See the module. Nothing has been changed or deleted when it is returned.
+/// The reason why a store cannot be opened or used.
 #[derive(Debug)]
 pub enum StoreError {
-    /// The directory, or the lock in it, cannot be made or written.
+    /// The data directory, or a file in it, cannot be created or used.
     Directory(PathBuf, io::Error),
-    /// Another process has the directory; with the address it serves on, once it does.
+    /// Another process has locked the directory. The string is its address, which is empty until it serves.
     Locked(PathBuf, String),
-    /// The file was written by a newer version of the relay: its schema, and the newest one known.
+    /// A newer relay wrote the file. The numbers are the file's schema version and the newest supported one.
     Newer(PathBuf, i64, i64),
-    /// The file is damaged: the first thing that is wrong.
+    /// The file is damaged, and was left unchanged. The string describes the first problem found.
     Damaged(PathBuf, String),
     /// SQLite cannot open, read or write the file.
     File(PathBuf, rusqlite::Error),
-    /// The accounts' database cannot be used, and why.
+    /// The account database cannot be used, for the given reason.
     Accounts(String),
-    /// There is no thread to be had.
+    /// A thread cannot be started.
     Thread(io::Error),
 }
 

@@ -27,7 +27,7 @@ pub(crate) enum ExtraEdit {
 }
 
 impl ExtraEdit {
-    /// Returns the bytes that it takes while it is queued.
+    /// Returns its approximate size in memory, which counts towards the queue limit.
     pub(super) fn weight(&self) -> usize {
         let texts = match self {
             Self::SaveRecentEvents(row) => row.records.len(),
@@ -127,7 +127,7 @@ pub(crate) struct SessionLetters {
     /// The page begins after this id.
     pub(crate) after: String,
     pub(crate) limit: usize,
-    /// The most bytes that the page may have. It always has at least one dead letter.
+    /// The size limit of the page. The first dead letter is returned even if it is larger.
     pub(crate) bytes_max: usize,
 }
 

@@ -1,4 +1,4 @@
-//! What the cores hold of the store. Nothing here ever waits.
+//! The cores' handle to the store thread. No method blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -9,31 +9,30 @@ use crate::engine::service::CoreId;
 use crate::store::extra::{ExtraEdit, StoreQuery};
 use crate::store::rows::{Edit, Question};
 
-/// Bytes that may wait for the store; beyond it nothing new is to be promised.
+/// The limit on the bytes of queued edits. Above it, [`StoreHandle::admits`] returns false.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// What a core sends.
+/// A message from a core to the store thread.
 #[derive(Debug)]
 pub(super) enum Asking {
-    /// See [`StoreHandle::commit`].
+    /// Edits to commit. `bytes` is their share of the queue limit.
     Commit { core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>, extra: Vec<ExtraEdit>, bytes: usize },
-    /// See [`StoreHandle::ask`].
+    /// A query, whose response repeats `token`.
     Ask { core: CoreId, token: u64, query: StoreQuery },
 }
 
-/// How the store is doing, for everybody to see.
+/// The store thread's status, shared with all handles.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// Bytes of edits that are not in the file yet.
+    /// The bytes of queued edits.
     pub(super) waiting_bytes: AtomicUsize,
-    /// Whether the last write failed.
+    /// Set from a failed write until a retry succeeds and there is free space.
     pub(super) failing: AtomicBool,
-    /// Dead letters in the file.
     pub(super) dead_letters: AtomicU64,
 }
 
-/// Takes edits and questions to the store's thread. The store ends when the last one is gone, and has then written
-/// everything.
+/// Sends edits and queries to the store thread. Once the last handle is dropped, the thread writes the queued edits and
+/// ends.
 #[derive(Debug, Clone)]
 pub struct StoreHandle {
     queue: Sender<Asking>,
@@ -45,21 +44,22 @@ impl StoreHandle {
         Self { queue, health: Arc::default() }
     }
 
-    /// What the store's thread tells its handles.
     pub(super) fn health(&self) -> Arc<Health> {
         Arc::clone(&self.health)
     }
 
-    /// Makes these edits durable, all or none; answered with `Committed` or `Failed`, one answer for all tickets that
-    /// it concerns. Tickets of a core rise.
+    /// Queues edits for one transaction. The result is [`Committed`](super::StoreAnswer::Committed) or
+    /// [`Failed`](super::StoreAnswer::Failed), with the core's newest ticket in that transaction. A core's tickets must
+    /// increase.
     ///
-    /// What is *posted* is dropped if the commit fails. What is *kept* is done behind it and, if it fails, tried again
-    /// until it succeeds, apart from attempts; so it may only end what is never posted of again.
+    /// If the commit fails, the `posted` edits are dropped. The `kept` edits are applied after them, and are retried
+    /// until they succeed, except for [`Edit::Attempt`]. A kept edit must therefore be safe to apply after later posted
+    /// edits.
     pub fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) {
         self.commit_with(core, ticket, posted, kept, Vec::new());
     }
 
-    /// Does what [`Self::commit`] does, with `extra` in the same transaction.
+    /// Queues edits like [`Self::commit`], with `extra` in the same transaction.
     pub(crate) fn commit_with(
         &self,
         core: CoreId,
@@ -73,29 +73,29 @@ impl StoreHandle {
         self.send(Asking::Commit { core, ticket, posted, kept, extra, bytes });
     }
 
-    /// Asks for rows; answered with `Answered`. It sees all that this core committed before.
+    /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreAnswer::Answered).
     pub fn ask(&self, core: CoreId, token: u64, question: Question) {
         self.query(core, token, StoreQuery::Released(question));
     }
 
-    /// Does what [`Self::ask`] does, for any query.
+    /// Queues a query like [`Self::ask`], including the crate-private kinds.
     pub(crate) fn query(&self, core: CoreId, token: u64, query: StoreQuery) {
         self.send(Asking::Ask { core, token, query });
     }
 
-    /// The thread outlives all handles, or takes the process with it.
+    /// Sending fails only if the thread has panicked or lost its lease, and the relay then stops using this store.
     fn send(&self, asking: Asking) {
         let _sent = self.queue.send(asking);
     }
 
-    /// Whether something new may be promised: not while writing fails, nor while too much waits.
+    /// Returns whether new tracked events may be accepted: writes work, and the queue is within [`QUEUE_BYTES_MAX`].
     #[must_use]
     pub fn admits(&self) -> bool {
         !self.health.failing.load(Ordering::Relaxed)
             && self.health.waiting_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX
     }
 
-    /// Dead letters held.
+    /// Returns the number of stored dead letters.
     #[must_use]
     pub fn dead_letters(&self) -> u64 {
         self.health.dead_letters.load(Ordering::Relaxed)

@@ -48,13 +48,13 @@ pub use rows::{
     SessionStateRow, StoreAnswer, SubscriptionRow,
 };
 
-/// Dead letters kept; beyond it, the session that has the most loses its oldest.
+/// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
 pub const DEAD_LETTERS_MAX: u64 = 1_000_000;
 
-/// The file that one process has locked.
+/// The name of the lock file in the data directory.
 const LOCK: &str = "lock";
 
-/// A store that is locked, sound and readable, and has no thread yet.
+/// A locked and checked SQLite store whose thread has not started.
 #[derive(Debug)]
 pub struct OpenStore {
     directory: DataDirectory,
@@ -63,21 +63,21 @@ pub struct OpenStore {
     handle: StoreHandle,
 }
 
-/// What a store held when it was opened, apart from pending deliveries ([`OpenStore::each_pending`]).
+/// The sessions and subscriptions of a store at startup. [`OpenStore::each_pending`] reads the pending deliveries.
 #[derive(Debug)]
 pub struct Recovered {
-    /// By incarnation.
+    /// The sessions, ordered by incarnation as a signed number.
     pub sessions: Vec<SessionRow>,
-    /// By session and number.
+    /// The subscriptions, ordered by session and number.
     pub subscriptions: Vec<SubscriptionRow>,
 }
 
 impl OpenStore {
-    /// Opens the store of a directory, and makes both where there is none. A session goes on with the
-    /// `sequence_reserved` that is returned; in the file it is already higher by `sequence_block`.
+    /// Opens the store in `directory`, and creates both if they are missing. Each session continues at the returned
+    /// `sequence_reserved`; the stored value is raised by `sequence_block`.
     ///
     /// # Errors
-    /// See [`StoreError`].
+    /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
     pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, Recovered), StoreError> {
         let store = Self::locked(DataDirectory::make(directory, LOCK)?)?;
         let recovered = store.database.recover(sequence_block);
@@ -85,10 +85,10 @@ impl OpenStore {
         Ok((store, Recovered { sessions, subscriptions }))
     }
 
-    /// Opens the store that a directory has, to look something up or to change it without a thread.
+    /// Opens an existing store, for queries and changes without the store thread.
     ///
     /// # Errors
-    /// See [`StoreError`]. Nothing is made where there is no store.
+    /// As for [`Self::open`], or there is no store. In that case nothing is created.
     pub fn existing(directory: &Path) -> Result<Self, StoreError> {
         let database = directory::require(&directory.join(directory::DATABASE));
         if database.is_ok() {
@@ -102,7 +102,7 @@ impl OpenStore {
     }
 
     fn locked(mut directory: DataDirectory) -> Result<Self, StoreError> {
-        // Also with a full disk a store can be opened.
+        // Frees the reserved space, so that the store opens even on a full disk.
         directory.release();
         let path = directory.database();
         directory::create_private(&path)?;
@@ -117,16 +117,16 @@ impl OpenStore {
         Self { directory, database, queue, handle: StoreHandle::new(sender) }
     }
 
-    /// What the cores reach the store with. What they send waits for its thread.
+    /// Returns a handle for the cores. Requests are queued until the thread starts.
     #[must_use]
     pub fn handle(&self) -> StoreHandle {
         self.handle.clone()
     }
 
-    /// Hands over every pending delivery, by session and sequence.
+    /// Passes every pending delivery to `take`, ordered by session and sequence.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// The database cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
         self.database.each_pending(take).map_err(|error| self.refused(error))
     }
@@ -141,18 +141,18 @@ impl OpenStore {
         self.database.query(query).map_err(|error| self.refused(error))
     }
 
-    /// Answers a question.
+    /// Runs a query on the calling thread.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// The database cannot be read.
     pub fn answer(&self, question: &Question) -> Result<Found, StoreError> {
         self.database.answer(question).map_err(|error| self.refused(error))
     }
 
-    /// Makes a change; it is durable on return.
+    /// Commits one change on the calling thread.
     ///
     /// # Errors
-    /// The file cannot be written, and is as it was.
+    /// The database cannot be written, and is unchanged.
     pub fn edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
         self.database.edit(std::iter::once(edit)).map_err(|error| self.refused(error))
     }
@@ -161,11 +161,11 @@ impl OpenStore {
         StoreError::File(self.directory.database(), error)
     }
 
-    /// Starts the thread, and lets other processes know the address that this one serves on. Answers are given on that
-    /// thread. It ends, with everything written, when all handles are gone.
+    /// Writes `address` to the lock file and starts the store thread, which calls `answer` with each result. Once all
+    /// handles are dropped, the thread writes the queued changes and ends.
     ///
     /// # Errors
-    /// There is no thread, or the address cannot be written.
+    /// The lock file cannot be written, or the thread cannot be started.
     pub fn start(
         self,
         address: &str,
@@ -175,7 +175,7 @@ impl OpenStore {
         let Self { directory, database, queue, handle } = self;
         directory.tell_address(address)?;
         let worker = Worker::new(FileBackend::new(database, directory), queue, handle.health(), metrics, answer);
-        // The thread ends when the last handle is gone, which is not to be its own.
+        // The thread ends only when all handles are dropped, including this one.
         drop(handle);
         spawn("store", move || worker.run()).map_err(StoreError::Thread)
     }

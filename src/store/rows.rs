@@ -1,7 +1,7 @@
-//! What is stored, row by row, and what the cores say of it.
+//! The stored rows, and the edits, queries and responses that the cores exchange with the store.
 //!
-//! Numbers stand in the file as signed 64-bit integers and come back as they were. Times are milliseconds of the Unix
-//! epoch. Words (modes) are the protocol's; nothing here reads them.
+//! The database stores the bits of a `u64` as a signed integer. Points in time are Unix milliseconds. The store does
+//! not interpret delivery modes.
 
 mod decode;
 
@@ -9,22 +9,22 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A session that lives.
+/// A session that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionRow {
-    /// The key: random, a new one each time the session is opened anew.
+    /// The primary key: a random number that distinguishes sessions with the same name.
     pub incarnation: u64,
-    /// What clients call it.
+    /// The name that clients use.
     pub name: String,
-    /// Whose it is.
+    /// The tenant that owns the session.
     pub tenant: Option<String>,
     /// The negotiated heartbeat interval.
     pub heartbeat_ms: u64,
-    /// Sequences below it may have been used.
+    /// Sequences below this one may have been used.
     pub sequence_reserved: u64,
-    /// From that sequence on all entries of its log are kept; none: only what is pending.
+    /// All events from this sequence on are retained for replay. With `None`, only pending events are retained.
     pub replayable_since: Option<u64>,
-    /// When it was opened.
+    /// When the session was opened.
     pub created_at_ms: u64,
 }
 
@@ -35,21 +35,21 @@ pub struct SubscriptionRow {
     pub session: u64,
     /// The key within the session.
     pub number: u32,
-    /// What clients call it.
+    /// The id that clients use.
     pub id: String,
     /// The source that subscribed.
     pub source: String,
-    /// Its filter, as JSON.
+    /// The filter, as JSON.
     pub filter: String,
-    /// How it is delivered to.
+    /// The delivery mode.
     pub mode: Cow<'static, str>,
-    /// When it was made.
+    /// When the subscription was created.
     pub created_at_ms: u64,
-    /// The highest sequence delivered to it.
+    /// The highest sequence delivered to the subscription.
     pub last_sequence: u64,
 }
 
-/// An entry of a session's log.
+/// An event in a session log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventRow {
     /// The session's incarnation.
@@ -58,74 +58,74 @@ pub struct EventRow {
     pub sequence: u64,
     /// The `id` of the event.
     pub event_id: String,
-    /// How it is delivered.
+    /// The delivery mode.
     pub mode: Cow<'static, str>,
-    /// When it came.
+    /// When the event arrived.
     pub arrived_at_ms: u64,
-    /// From when on it is not delivered.
+    /// When the event expires, after which it is not delivered.
     pub expires_at_ms: Option<u64>,
-    /// Whether it belongs to a log that is kept whole: only these are found by their id.
+    /// Whether the event belongs to a replayable log. Only such events can be looked up by id.
     pub replayable: bool,
     /// The event as it was posted, as JSON.
     pub posted: Arc<[u8]>,
 }
 
-/// A delivery that is not settled.
+/// A pending delivery: an event that one subscription has yet to acknowledge.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingRow {
     /// The session's incarnation.
     pub session: u64,
-    /// Of the event within the session.
+    /// The event's sequence.
     pub sequence: u64,
-    /// Number of the subscription within the session.
+    /// The subscription's number.
     pub subscription: u32,
     /// The `id` of the event.
     pub event_id: String,
-    /// The sequence delivered to the subscription before it.
+    /// The sequence of the previous event delivered to the subscription.
     pub previous_sequence: u64,
-    /// Attempts made.
+    /// The number of attempts so far.
     pub attempts: u32,
-    /// When the last one was made.
+    /// When the last attempt was made.
     pub last_attempt_at_ms: Option<u64>,
-    /// From when on it is not delivered.
+    /// When the event expires, after which it is not delivered.
     pub expires_at_ms: Option<u64>,
-    /// How it is tried again, if not by default.
+    /// The retry policy, or `None` for the default.
     pub policy: Option<PolicyRow>,
 }
 
-/// How a delivery is tried again.
+/// The retry policy of a delivery.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PolicyRow {
-    /// Attempts before it is given up.
+    /// The number of attempts before the delivery becomes a dead letter.
     pub max_attempts: u32,
-    /// Between the first failed attempt and the second.
+    /// The delay after the first failed attempt.
     pub backoff_ms: u64,
-    /// By what each delay exceeds the one before.
+    /// The factor by which each further delay grows.
     pub backoff_multiplier: f64,
-    /// No delay is longer.
+    /// The maximum delay.
     pub max_backoff_ms: u64,
     /// How long an attempt waits for its ack.
     pub ack_timeout_ms: u64,
 }
 
-/// A delivery that was given up.
+/// A dead letter: a delivery that the relay has stopped retrying.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterRow {
-    /// The key; sorts by age.
+    /// The primary key. Older dead letters sort first.
     pub id: String,
-    /// What clients called the session.
+    /// The session's name.
     pub session: String,
-    /// Whose it was.
+    /// The session's tenant.
     pub tenant: Option<String>,
     /// The session's incarnation.
     pub incarnation: u64,
-    /// What clients called the subscription.
+    /// The subscription's id.
     pub subscription_id: String,
     /// The `id` of the event.
     pub event_id: String,
-    /// When it was given up.
+    /// When the delivery became a dead letter.
     pub created_at_ms: u64,
-    /// All that there is to say of it, the event included, as JSON.
+    /// The complete record, including the event, as JSON.
     pub payload: Arc<[u8]>,
 }
 
@@ -173,21 +173,22 @@ pub struct RejectionRow {
     pub retryable: bool,
 }
 
-/// A change of rows. Done twice, it changes nothing more; of what is not there, nothing.
+/// A change to the stored rows. Edits are idempotent, and updating or deleting a missing row does nothing.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Edit {
-    /// Adds it or puts it in its place. What is saved of a session that is not in the file is lost with a restart; so
-    /// each commit that needs a new session saves it, until one has succeeded.
+    /// Inserts or updates a session. Rows of an unsaved session are lost at a restart, so every commit that needs a new
+    /// session must include this edit until one has succeeded.
     SaveSession(SessionRow),
-    /// Deletes the session of that incarnation with its subscriptions, pending deliveries and events.
+    /// Deletes the session with this incarnation, its subscriptions and its pending deliveries. Cleanup deletes its
+    /// events later.
     EndSession(u64),
-    /// Adds it or puts it in its place.
+    /// Inserts or replaces a subscription.
     SaveSubscription(SubscriptionRow),
-    /// The subscription was delivered to, up to that sequence.
+    /// Advances a subscription's cursor, unless it is already higher.
     Reach {
         /// The session's incarnation.
         session: u64,
-        /// Number of the subscription.
+        /// The subscription's number.
         subscription: u32,
         /// Its new `last_sequence`.
         sequence: u64,
@@ -196,45 +197,46 @@ pub enum Edit {
     DropSubscription {
         /// The session's incarnation.
         session: u64,
-        /// Number of the subscription.
+        /// The subscription's number.
         subscription: u32,
     },
     /// Adds the event, unless its sequence is stored already.
     SaveEvent(EventRow),
-    /// Deletes those events that no delivery is pending of. Some thousands at a time, since commits wait for it.
+    /// Deletes the events in a range that have no pending delivery. Limit the range to a few thousand events, because
+    /// the deletion delays other commits.
     DropEvents {
         /// The session's incarnation.
         session: u64,
-        /// Their sequences.
+        /// The range to delete.
         sequences: Range<u64>,
     },
-    /// Adds it or puts it in its place.
+    /// Inserts or replaces a pending delivery.
     Track(PendingRow),
-    /// An attempt was made.
+    /// Records a delivery attempt.
     Attempt {
         /// The session's incarnation.
         session: u64,
-        /// Of the event.
+        /// The event's sequence.
         sequence: u64,
-        /// Number of the subscription.
+        /// The subscription's number.
         subscription: u32,
-        /// Attempts made, this one included.
+        /// The number of attempts, including this one.
         attempts: u32,
-        /// When.
+        /// When the attempt was made.
         at_ms: u64,
     },
-    /// Deletes a pending delivery.
+    /// Deletes a pending delivery, and advances the subscription's cursor to it.
     Settle {
         /// The session's incarnation.
         session: u64,
-        /// Of the event.
+        /// The event's sequence.
         sequence: u64,
-        /// Number of the subscription.
+        /// The subscription's number.
         subscription: u32,
     },
-    /// Adds it. If there are too many, the session that has the most loses its oldest.
+    /// Adds a dead letter. Above the limit, the session that has the most loses its oldest.
     SaveDeadLetter(DeadLetterRow),
-    /// Deletes the dead letter of that id.
+    /// Deletes the dead letter with this id.
     DropDeadLetter(String),
     /// Updates the transport state of a stored session.
     SaveSessionState(SessionStateRow),
@@ -254,7 +256,7 @@ pub enum Edit {
 }
 
 impl Edit {
-    /// The bytes it takes while it waits.
+    /// Returns its approximate size in memory, which counts towards the queue limit.
     pub(super) fn weight(&self) -> usize {
         let texts = match self {
             Self::SaveSession(row) => row.name.len() + row.tenant.as_ref().map_or(0, String::len),
@@ -279,30 +281,30 @@ impl Edit {
 }
 
 impl EventRow {
-    /// Bytes of its texts.
+    /// Returns the size that counts towards queue and page limits.
     pub(super) fn weight(&self) -> usize {
         self.event_id.len() + self.posted.len()
     }
 }
 
 impl DeadLetterRow {
-    /// Bytes of its texts.
+    /// Returns the size that counts towards queue and page limits.
     pub(super) fn weight(&self) -> usize {
         let names = self.id.len() + self.session.len() + self.tenant.as_ref().map_or(0, String::len);
         names + self.subscription_id.len() + self.event_id.len() + self.payload.len()
     }
 }
 
-/// What is asked of the store. It sees all that was committed before.
+/// A query to the store. It sees all earlier commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
-    /// The events of a session, by sequence.
+    /// A page of a session's events, ordered by sequence.
     Events {
         /// The session's incarnation.
         session: u64,
-        /// Their sequences.
+        /// The range to read.
         sequences: Range<u64>,
-        /// Bytes of events that the answer may have; the first one always comes.
+        /// The size limit of the page. The first event is returned even if it is larger.
         bytes_max: usize,
     },
     /// The lowest sequence that an event id has among the replayable events of a session.
@@ -312,64 +314,64 @@ pub enum Question {
         /// The `id` of the event.
         event_id: String,
     },
-    /// Dead letters, by id.
+    /// A page of dead letters, ordered by id.
     DeadLetters {
-        /// Whose; none: everybody's.
+        /// The tenant to select, or `None` for all dead letters.
         tenant: Option<String>,
-        /// Only those behind that id.
+        /// The page begins after this id.
         after: Option<String>,
-        /// So many at most.
+        /// The maximum number of dead letters.
         limit: usize,
-        /// Bytes of dead letters that the answer may have; the first one always comes.
+        /// The size limit of the page. The first dead letter is returned even if it is larger.
         bytes_max: usize,
     },
-    /// The dead letter of that id.
+    /// The dead letter with this id.
     DeadLetter(String),
     /// The number of this tenant's dead letters.
     DeadLetterCount(String),
 }
 
-/// The rows that were asked for.
+/// The result of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// To [`Question::Events`].
+    /// The result of [`Question::Events`].
     Events {
-        /// The first of them.
+        /// The page.
         rows: Vec<EventRow>,
         /// Whether there are more.
         more: bool,
     },
-    /// To [`Question::SequenceOf`].
+    /// The result of [`Question::SequenceOf`].
     Sequence(Option<u64>),
-    /// To [`Question::DeadLetterCount`].
+    /// The result of [`Question::DeadLetterCount`].
     Count(u64),
-    /// To [`Question::DeadLetters`] and [`Question::DeadLetter`].
+    /// The result of [`Question::DeadLetters`] or [`Question::DeadLetter`].
     DeadLetters {
-        /// The first of them.
+        /// The page.
         rows: Vec<DeadLetterRow>,
         /// Whether there are more.
         more: bool,
     },
 }
 
-/// What a core is told.
+/// The store thread's response to a core.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreAnswer {
-    /// All that the core posted up to that ticket, and was not told of before, is durable.
+    /// The core's posted edits since the previous commit result, up to `ticket`, are durable.
     Committed {
-        /// The newest of them.
+        /// The core's newest ticket in the transaction.
         ticket: u64,
     },
-    /// What was posted with these tickets has not happened. What is kept will.
+    /// The core's posted edits since the previous commit result, up to `ticket`, were dropped. Kept edits are retried.
     Failed {
-        /// The newest of them.
+        /// The core's newest ticket in the transaction.
         ticket: u64,
     },
-    /// The answer to a question.
+    /// The response to a query.
     Answered {
-        /// As it was asked with.
+        /// The token that was sent with the query.
         token: u64,
-        /// None: the file could not be read.
+        /// The result, or `None` if the database could not be read.
         found: Option<Found>,
     },
 }

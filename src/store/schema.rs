@@ -1,7 +1,7 @@
-//! The tables, and how a file comes to have them: opened, checked, brought to the newest schema.
+//! The tables of `delivery.db`. Opens the file, checks its integrity and migrates it.
 //!
-//! Invariants: a file that is damaged or newer is left as it is, byte for byte; a step of [`MIGRATIONS`] that is out
-//! never changes.
+//! Invariants: a damaged or newer file is left unchanged, byte for byte; a released step of [`MIGRATIONS`] never
+//! changes.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use rusqlite::{Connection, ErrorCode, Result};
 
 use crate::store::error::StoreError;
 
-/// From each schema to the next; the first makes an empty file into schema 1.
+/// Each step leads to the next schema version. An empty file has version 0.
 const MIGRATIONS: &[&str] = &[
     "
     CREATE TABLE session (
@@ -141,13 +141,10 @@ const MIGRATIONS: &[&str] = &[
 ",
 ];
 
-/// Pages of a file that is checked whole: as many as are read within a second or two.
+/// The largest file, in pages, that is checked completely. That takes a second or two.
 const CHECKED_PAGES_MAX: i64 = 64 << 10;
 
-/// Opens the file, or makes it, and brings it to the newest schema.
-///
-/// # Errors
-/// It is damaged, newer than this program, or cannot be read or written.
+/// Opens or creates the file, checks it, and migrates it to the newest schema.
 pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
     let refused = |error: rusqlite::Error| match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
@@ -156,7 +153,7 @@ pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
         _ => StoreError::File(path.to_owned(), error),
     };
     let connection = Connection::open(path).map_err(refused)?;
-    // Not before the file is known to be sound does closing it write anything into it.
+    // Closing must not checkpoint the log into the file until the checks have passed.
     let untouched = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
     connection.set_db_config(untouched, true).map_err(refused)?;
     let version = version(&connection).map_err(refused)?;
@@ -166,7 +163,7 @@ pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
     }
     let fault = first_fault(&connection).map_err(refused)?;
     if fault != "ok" {
-        // Behind a line that only names the database.
+        // The first line only names the database.
         let fault = fault.lines().last().unwrap_or_default().to_owned();
         return Err(StoreError::Damaged(path.to_owned(), fault));
     }
@@ -179,8 +176,8 @@ fn version(connection: &Connection) -> Result<i64> {
     connection.pragma_query_value(None, "user_version", |row| row.get(0))
 }
 
-/// What is wrong with the file, or `ok`. Of a large one only the tables are checked that a start reads: damage to an
-/// event or a dead letter shows when it is read.
+/// Returns the first integrity error, or `ok`. In a large file, only three tables that startup loads are checked; a
+/// damaged event or dead letter is detected when it is read.
 fn first_fault(connection: &Connection) -> Result<String> {
     let check = |what: &str| connection.query_row(&format!("PRAGMA quick_check({what})"), [], |row| row.get(0));
     let pages: i64 = connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
@@ -191,8 +188,8 @@ fn first_fault(connection: &Connection) -> Result<String> {
     faults.into_iter().find(|fault| fault.as_ref().map_or(true, |fault| fault != "ok")).unwrap_or(Ok("ok".to_owned()))
 }
 
-/// With one connection, each checkpoint is complete and the log begins anew: it grows beyond a few megabytes only while
-/// somebody else reads, and is cut afterwards.
+/// Sets the pragmas. The write-ahead log exceeds a few megabytes only while another process reads, which prevents
+/// complete checkpoints. `journal_size_limit` truncates it afterwards.
 fn set_up(connection: &Connection) -> Result<()> {
     connection.execute_batch(
         "PRAGMA auto_vacuum = INCREMENTAL;

@@ -1,4 +1,4 @@
-//! The store as cores and operators meet it.
+//! Tests of the SQLite store, and helpers for all store tests.
 
 use std::borrow::Cow;
 use std::fs;
@@ -19,7 +19,7 @@ mod backends;
 mod full;
 mod speed;
 
-/// A directory of its own, gone in the end.
+/// The path of a temporary directory, which is deleted on drop.
 pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -41,7 +41,7 @@ impl Scratch {
         OpenStore::open(&self.0, 100).unwrap()
     }
 
-    /// What an operator sees.
+    /// Counts a table's rows through a separate connection.
     fn count(&self, table: &str) -> i64 {
         let connection = Connection::open(self.database()).unwrap();
         connection.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
@@ -89,7 +89,7 @@ impl Drop for ScratchSchema {
     }
 }
 
-/// A store with its thread, and what it answers.
+/// A running store thread and its responses.
 struct Running {
     handle: StoreHandle,
     answers: Receiver<(CoreId, StoreAnswer)>,
@@ -208,7 +208,7 @@ pub(super) fn settle(session: u64, sequence: u64) -> Edit {
     Edit::Settle { session, sequence, subscription: 1 }
 }
 
-/// Dead letters of everybody.
+/// Returns a query for the dead letters of all tenants.
 fn dead_letters(after: Option<&str>, limit: usize, bytes_max: usize) -> Question {
     Question::DeadLetters { tenant: None, after: after.map(str::to_owned), limit, bytes_max }
 }
@@ -283,13 +283,13 @@ fn a_full_disk_refuses_what_is_new_keeps_what_must_be_and_heals_by_acks() {
     let stored = (1..).take_while(|n| running.commit(*n, save(*n), Vec::new()) == committed(*n)).count() as u64;
     assert!((30..=40).contains(&stored), "{stored}");
     assert!(!running.handle.admits());
-    // What does not fit is kept, and what was posted with it is gone.
+    // When the commit fails, its kept edits are retried and its posted edits are dropped.
     let letter = Edit::SaveDeadLetter(dead_letter("d", None, &[b'y'; 200_000]));
     let with_it = vec![Edit::SaveSession(session(8))];
     let attempt = Edit::Attempt { session: 7, sequence: 1, subscription: 1, attempts: 9, at_ms: 5 };
     running.commit(1000, with_it, vec![letter, attempt, settle(7, 2)]);
     assert_eq!(running.commit(1001, save(1001), Vec::new()), StoreAnswer::Failed { ticket: 1001 });
-    // Acks are taken meanwhile, and make room.
+    // Acks are still committed, and free space.
     for sequence in 3..=stored {
         let ack = vec![settle(7, sequence), Edit::DropEvents { session: 7, sequences: sequence..sequence + 1 }];
         assert_eq!(running.commit(2000 + sequence, ack, Vec::new()), committed(2000 + sequence));
@@ -403,7 +403,7 @@ fn edits_done_twice_change_nothing_more() {
     }
 }
 
-/// What a store that does not open says, and that it left the file alone.
+/// Returns the error from opening the store, and asserts that the file is unchanged.
 fn refusal(scratch: &Scratch) -> String {
     let before = fs::read(scratch.database()).unwrap();
     let error = OpenStore::open(scratch.path(), 100).unwrap_err();

@@ -1,9 +1,8 @@
-//! The store's thread: everything that came while the last commit ran is the next one.
+//! The store thread. It uses group commit: all edits that arrived during one transaction form the next.
 //!
-//! When a commit fails, its posted edits are dropped and its kept ones remembered. From then on, every second, they are
-//! tried again, until that succeeds and there is room besides. What is posted meanwhile is tried by itself, since an
-//! ack may be what makes room; a reserve on the disk is given up for it. Between commits the file is tidied, a slice at
-//! a time.
+//! When a commit fails, its posted edits are dropped. Its kept edits, and all later ones, are retried every second
+//! until they are written and there is free space. Meanwhile, posted edits are still tried on their own, because an ack
+//! may free space; the disk reserve is released for them. Cleanup runs in small steps between commits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
@@ -24,13 +23,13 @@ use crate::store::rows::{Edit, StoreAnswer};
 #[cfg(test)]
 pub(crate) mod stepped;
 
-/// Between two attempts to write again. Tests have less patience.
+/// The interval between retries after a failed write.
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 
 /// The least time between two warnings about evicted dead letters.
 const EVICTION_LOG_TIME: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The state of the store thread. `A` sends a response to a core.
 pub(super) struct Worker<B, A> {
     backend: B,
     queue: Receiver<Asking>,
@@ -38,12 +37,11 @@ pub(super) struct Worker<B, A> {
     metrics: Arc<CoreMetrics>,
     answer: A,
     group: CommitGroup,
-    /// What has to be written yet, of commits that failed.
+    /// The kept edits that wait for a retry.
     kept: Vec<Edit>,
     questions: VecDeque<(CoreId, u64, StoreQuery)>,
-    /// When to try again; none: writing works.
+    /// When to retry, or `None` while writes work.
     retry_at: Option<Instant>,
-    /// Whether the file may have something to tidy.
     untidy: bool,
     /// When evicted dead letters were last logged, and how many had been evicted by then.
     evictions_logged: Option<(Instant, u64)>,
@@ -51,7 +49,7 @@ pub(super) struct Worker<B, A> {
     reported: DeadLetterCount,
 }
 
-/// What goes into one transaction.
+/// The edits of one transaction.
 #[derive(Debug, Default)]
 struct CommitGroup {
     posted: Vec<Edit>,
@@ -115,8 +113,8 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
         }
     }
 
-    /// Takes all that is there, and waits for something where there is nothing to do. Returns whether there may be
-    /// more.
+    /// Receives all queued requests, and blocks first if there is no other work. Returns false once all handles are
+    /// dropped and the queue is empty.
     fn gather(&mut self) -> bool {
         let first = match self.retry_at {
             _ if !self.questions.is_empty() => self.queue.recv_timeout(Duration::ZERO),
@@ -199,7 +197,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
         }
     }
 
-    /// Remembers what must be done in the end.
+    /// Saves kept edits for the next retry, except for attempts.
     fn keep(&mut self, edits: &mut Vec<Edit>) {
         self.kept.extend(edits.drain(..).filter(|edit| !matches!(edit, Edit::Attempt { .. })));
     }
@@ -214,11 +212,11 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
         }
         self.metrics.store_failures.increment();
         self.health.failing.store(true, Ordering::Relaxed);
-        // Who goes on failing does not put the next attempt off.
+        // Further failures must not postpone the retry.
         self.retry_at.get_or_insert_with(|| Instant::now() + RETRY_TIME);
     }
 
-    /// Tries what is kept again, if it is time.
+    /// Writes the kept edits if a retry is due. Ends the failure state if there is also free space.
     fn retry(&mut self) {
         let now = Instant::now();
         if self.retry_at.is_none_or(|time| time > now) {
@@ -238,7 +236,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
         }
     }
 
-    /// Answers the oldest question, and more while nobody waits for a commit.
+    /// Runs the oldest query, and further ones until a new request arrives.
     fn answer_questions(&mut self) {
         while let Some((core, token, question)) = self.questions.pop_front() {
             let found = self.backend.query(&question);
@@ -250,7 +248,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
         }
     }
 
-    /// Does a slice of what can wait.
+    /// Does one step of cleanup, unless writes are failing.
     fn tidy(&mut self) {
         if self.untidy && self.retry_at.is_none() {
             match self.backend.tidy() {

@@ -1,4 +1,4 @@
-//! A disk that is full indeed: run with `TMPDIR` on a file system of some 40 MB, as CI mounts one.
+//! A test on a really full disk. `TMPDIR` must be on a file system of about 40 MB, which CI mounts.
 
 use super::*;
 

@@ -30,12 +30,11 @@ fn tracked_events_beside_bare_sqlite() {
     }
 }
 
-/// The sequences of a batch.
 fn sequences(ticket: u64, batch: u64) -> impl Iterator<Item = u64> {
     ticket * batch + 1..=ticket * batch + batch
 }
 
-/// Events per second of a publisher, and of a consumer if they are settled, that wait for each commit.
+/// Returns the events per second when each commit is awaited. With `settled`, a second commit acknowledges each batch.
 fn through_the_store(batch: u64, batches: u64, settled: bool) -> f64 {
     let scratch = Scratch::new();
     let running = Running::start(scratch.open().0);
@@ -55,7 +54,7 @@ fn through_the_store(batch: u64, batches: u64, settled: bool) -> f64 {
     (batch * batches) as f64 / time.as_secs_f64()
 }
 
-/// The same rows by a loop over prepared statements.
+/// Returns the events per second when prepared statements write the rows directly.
 fn bare(batch: u64, batches: u64, settled: bool) -> f64 {
     let scratch = Scratch::new();
     fs::create_dir(scratch.path()).unwrap();

@@ -1,5 +1,4 @@
-//! The store without its thread, for simulations: the real worker on a file in memory, which does something when it is
-//! told to, and fails when it is told to.
+//! A store without a thread, for simulations. It runs the real worker on an in-memory database.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +21,7 @@ use crate::store::{DEAD_LETTERS_MAX, Recovered, StoreError, schema};
 
 type AnswerSink = Box<dyn FnMut(CoreId, StoreAnswer)>;
 
-/// See the module.
+/// A store that works only when stepped, and that fails or crashes on request.
 pub(crate) struct SteppedStore {
     worker: Worker<FileBackend, AnswerSink>,
     handle: StoreHandle,
@@ -61,23 +60,22 @@ impl SteppedStore {
         self.handle.clone()
     }
 
-    /// What it was given to write, whether or not it could.
+    /// Returns the edits received so far, even if their commit failed, except those in [`Self::lost`].
     pub(crate) fn edits(&self) -> &[Edit] {
         &self.edits
     }
 
-    /// What could not be written until the process had gone.
+    /// Returns the kept edits that were still unwritten at a crash.
     pub(crate) fn lost(&self) -> &[Edit] {
         &self.lost
     }
 
-    /// Whether it has nothing to do.
     pub(crate) fn is_idle(&self) -> bool {
         let Worker { queue, questions, kept, retry_at, untidy, .. } = &self.worker;
         queue.is_empty() && questions.is_empty() && kept.is_empty() && retry_at.is_none() && !untidy
     }
 
-    /// Deals with the next `askings` of what waits, and answers.
+    /// Processes up to `askings` queued requests, and returns the responses.
     pub(crate) fn step(&mut self, askings: usize) -> Vec<(CoreId, StoreAnswer)> {
         for asking in self.worker.queue.clone().try_iter().take(askings) {
             if let Asking::Commit { posted, kept, extra, .. } = &asking {
@@ -98,7 +96,7 @@ impl SteppedStore {
         self.answers.try_iter().collect()
     }
 
-    /// It tries again at once, and there is always room.
+    /// Retries without a delay and without a disk reserve.
     fn retry(&mut self) {
         let Worker { backend, kept, retry_at, health, .. } = &mut self.worker;
         if retry_at.is_some() && backend.write(kept.iter(), &[]).is_ok() && backend.check_space().is_ok() {
@@ -108,7 +106,7 @@ impl SteppedStore {
         }
     }
 
-    /// From now on nothing can be written, or everything again.
+    /// Makes all writes fail, or work again.
     pub(crate) fn fail(&self, fails: bool) {
         self.connection().pragma_update(None, "query_only", fails).unwrap();
     }
@@ -117,7 +115,7 @@ impl SteppedStore {
         self.worker.backend.database().connection()
     }
 
-    /// The process has gone, and what it had not written; another one finds the file.
+    /// Simulates a crash and a restart. Queued requests and unwritten edits are lost.
     pub(crate) fn crash(self, sequence_block: u64) -> (Self, Recovered) {
         self.fail(false);
         let Self { worker: Worker { backend, kept, .. }, mut edits, mut lost, .. } = self;
@@ -137,12 +135,12 @@ impl SteppedStore {
         state::load(self.worker.backend.database(), usize::MAX).unwrap()
     }
 
-    /// The first column of a query, as text.
+    /// Returns the first column of a query's rows.
     pub(crate) fn texts(&self, query: &str) -> BTreeSet<String> {
         self.connection().prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
-    /// Rows of a table.
+    /// Counts a table's rows.
     pub(crate) fn rows(&self, table: &str) -> i64 {
         self.connection().query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
     }
