@@ -9,7 +9,6 @@ mod auth;
 mod cluster;
 mod devices;
 mod embedded;
-mod ending;
 mod failover;
 mod io_uring;
 mod manager;
@@ -18,6 +17,7 @@ mod process;
 mod reload;
 mod renewal;
 mod sessions;
+mod shutdown;
 mod snapshot;
 mod tls;
 mod watchdog;
@@ -51,10 +51,10 @@ use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
 use admin::{ADMIN, AdminEngine};
 use devices::{ACCOUNTS, DeviceThreads, OpenDevices, PUSH};
-use ending::Ending;
 use failover::{Failover, LEASE, LeaseThread};
-use reload::{RELOAD, Reloading};
+use reload::{ConfigReloader, RELOAD};
 use sessions::{STORE, SessionCores};
+use shutdown::ShutdownControl;
 use tls::ServerTls;
 
 /// Names the metrics of the cluster thread.
@@ -72,16 +72,16 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
 }
 
 /// A relay that accepts connections.
-struct Running {
+struct StartedRelay {
     engine: Engine,
-    reloading: Arc<Reloading>,
+    reloader: Arc<ConfigReloader>,
     /// The store thread. It ends after the cores, once it has written all queued changes.
     store: Option<JoinHandle<()>>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
     admin: Option<AdminEngine>,
-    ending: Arc<Ending>,
+    shutdown: Arc<ShutdownControl>,
     left: Left,
     /// Dropping this ends the watchdog thread.
     watchdog: Option<Sender<()>>,
@@ -91,7 +91,7 @@ struct Running {
 
 /// Starts every thread of a relay. After an error, those that were already started end by themselves.
 /// Setting `stop_requested` ends a wait for NATS.
-fn start(config: Config, stop_requested: &AtomicBool) -> Result<Running, Box<dyn Error>> {
+fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Box<dyn Error>> {
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
@@ -102,27 +102,29 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<Running, Box<dyn
     if let Some(warning) = preflight::check_storage(&config)? {
         tracing::warn!("{warning}");
     }
-    let metrics = metrics_of(&config);
+    let metrics = create_metrics(&config);
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = OpenDevices::open(&config, &metrics)?;
     let mut failover = Failover::open(&config)?;
     let manager = manager::ServiceManager::of(&config);
-    let [given, given_to_admin] = manager.sockets()?;
-    let admin = manager::admin_settings(&config, &given_to_admin)?;
+    let [passed, admin_sockets] = manager.sockets()?;
+    let admin = manager::admin_settings(&config, &admin_sockets)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
     live.set_extra_limits(config.extra_limits.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
-    let bound = bind(&config, given, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
+    let bound = bind(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound = bound.with_proxies(&config.clients.proxies);
-    let (ending, questions) =
-        Ending::of(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stopper));
-    let reloading = Arc::new(Reloading::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls));
-    auth::start(&reloading.auth, &config, &ending.vitals, &metrics, RELOAD)?;
-    let _renewal = renewal::start(&reloading)?;
+    let (shutdown, inquiries) =
+        ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stopper));
+    let reloader =
+        Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls));
+    auth::start(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
+    let _renewal = renewal::start(&reloader)?;
     let admin = admin.as_ref().map(|admin| {
         let accounts = devices.as_ref().map(OpenDevices::accounts);
-        let steering = admin::Helm { ending: Arc::clone(&ending), reloading: Arc::clone(&reloading), accounts };
-        admin::start(admin, given_to_admin, &config, bound.address(), &metrics, steering)
+        let controls =
+            admin::AdminControls { shutdown: Arc::clone(&shutdown), reloader: Arc::clone(&reloader), accounts };
+        admin::start(admin, admin_sockets, &config, bound.address(), &metrics, controls)
     });
     let admin = admin.transpose()?;
     let sessions = sessions.map(|sessions| sessions.start(bound.address(), bound.poster(), metrics.thread(STORE)));
@@ -130,7 +132,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<Running, Box<dyn
     let sessions =
         sessions.or_else(|| Some(failover.as_mut().filter(|_| config.limits.sessions)?.add_sessions(config.cores)));
     let devices = devices.map(|devices| {
-        devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), Arc::clone(&reloading.auth.authority))
+        devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), Arc::clone(&reloader.auth.authority))
     });
     let (builder, devices) = devices.transpose()?.unzip();
     let device_cores = builder.map(|builder| match failover.as_mut().filter(|_| config.failover.includes_devices) {
@@ -138,46 +140,47 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<Running, Box<dyn
         None => builder.build().map(Leased::Always).collect(),
     });
     // This process has bound the port by now, so no other relay can load the same snapshot.
-    let (mut relays, left) = relays(&config, &metrics);
+    let (mut relays, left) = create_relays(&config, &metrics);
     let cluster =
-        cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &ending.vitals, stop_requested)?;
-    let (mut relays, mut questions) = (relays.into_iter(), questions.into_iter());
+        cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
+    let (mut relays, mut inquiries) = (relays.into_iter(), inquiries.into_iter());
     let (mut sessions, mut device_cores) = (sessions.into_iter().flatten(), device_cores.into_iter().flatten());
     let poster = bound.poster();
     let engine = bound.start(|_| {
         let relay = relays.next().expect("a relay for each core");
         let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions.next(), device_cores.next()));
-        gateway.watched(questions.next()).with_auth(&reloading.auth)
+        gateway.watched(inquiries.next()).with_auth(&reloader.auth)
     })?;
-    let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &ending));
+    let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
     let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;
-    let watchdog = (admin.is_some() || ending.manager.has_watchdog())
-        .then(|| watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&ending.vitals), ending.manager));
+    let watchdog = (admin.is_some() || shutdown.manager.has_watchdog()).then(|| {
+        watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&shutdown.vitals), shutdown.manager)
+    });
     let watchdog = watchdog.transpose().inspect_err(|_| engine.handle().stop())?;
     cluster.await_refill();
-    ending.vitals.enter(LifePhase::Serving);
-    tell_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
-    Ok(Running { engine, cluster, reloading, store, lease, devices, admin, ending, left, watchdog, _renewal })
+    shutdown.vitals.enter(LifePhase::Serving);
+    log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
+    Ok(StartedRelay { engine, cluster, reloader, store, lease, devices, admin, shutdown, left, watchdog, _renewal })
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
-fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<Bound<AllMail>, Box<dyn Error>> {
-    let is_given = !given.is_empty();
-    if let Some(address) = manager::public_address(&given).filter(|_| config.full_access().is_none()) {
+fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<Bound<AllMail>, Box<dyn Error>> {
+    let is_passed = !passed.is_empty();
+    if let Some(address) = manager::public_address(&passed).filter(|_| config.full_access().is_none()) {
         tracing::warn!(
             "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
         );
     }
-    let mut given = given.into_iter();
-    let port = given.next().map_or(Port::At(config.address()), Port::Given);
+    let mut passed = passed.into_iter();
+    let port = passed.next().map_or(Port::At(config.address()), Port::Given);
     let (limits, is_watched) = (config.limits.clone(), config.admin.is_some());
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
-    let mut bound = bound.with_listeners(given)?;
+    let mut bound = bound.with_listeners(passed)?;
     io_uring::choose(&mut bound, config.io_uring);
-    if let Some(warning) = config.container_warning().filter(|_| !is_given) {
+    if let Some(warning) = config.container_warning().filter(|_| !is_passed) {
         tracing::warn!("{warning}");
     }
-    if is_given
+    if is_passed
         && ["host", "port", "listen"].iter().any(|name| config.is_set(name))
         && config.address() != *bound.address()
     {
@@ -186,7 +189,7 @@ fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<B
              to change the address, edit aep-relay.socket",
             bound.address()
         );
-    } else if let (false, ListenAddress::Unix(path)) = (is_given, bound.address()) {
+    } else if let (false, ListenAddress::Unix(path)) = (is_passed, bound.address()) {
         // Like a loopback port, the socket is open to all local users. Its directory's permissions restrict access.
         fs::set_permissions(path, Permissions::from_mode(0o666))?;
     }
@@ -194,7 +197,7 @@ fn bind(config: &Config, given: Vec<TcpListener>, metrics: &Metrics) -> Result<B
 }
 
 /// Creates the metrics of each core and of each enabled background thread.
-fn metrics_of(config: &Config) -> Metrics {
+fn create_metrics(config: &Config) -> Metrics {
     let threads = [
         (config.limits.sessions, STORE),
         (config.limits.devices.on, ACCOUNTS),
@@ -222,13 +225,13 @@ fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
 type Left = Option<(PathBuf, Receiver<Directory>, Arc<Shared>)>;
 
 /// Creates each core's activity relay, and restores the snapshot if there is one.
-fn relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
+fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
     let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.full_access().is_some()));
-    let (heir, left) = unbounded();
+    let (sender, left) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));
         if config.snapshot.is_some() {
-            relay.owner_mut().leave_to(heir.clone());
+            relay.owner_mut().leave_to(sender.clone());
         }
         relay
     };
@@ -240,7 +243,7 @@ fn relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
 }
 
 /// Logs the version, address, main limits and enabled features.
-fn tell_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAddress>) {
+fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAddress>) {
     let limits = &config.limits;
     let features = [
         ("token", config.token.is_some()),
@@ -279,7 +282,7 @@ struct ShutdownReport {
     snapshot: Result<(), String>,
 }
 
-impl Running {
+impl StartedRelay {
     /// Blocks until the cores have been told to stop and have drained. Then writes the snapshot, closes the databases
     /// and stops the other threads.
     fn wait(self) -> ShutdownReport {

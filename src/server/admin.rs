@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::ending::Ending;
-use super::reload::Reloading;
+use super::reload::ConfigReloader;
+use super::shutdown::ShutdownControl;
 use crate::admin::AdminListener;
 use crate::admin::watched::{AllAdminMail, Steerable, WatchedRelay};
 use crate::base::listen_address::ListenAddress;
@@ -23,36 +23,36 @@ use crate::store::accounts::handle::AccountsHandle;
 pub(super) const ADMIN: &str = "admin";
 
 /// The admin API's access to shutdown, reloading and the account database.
-pub(super) struct Helm {
-    pub(super) ending: Arc<Ending>,
-    pub(super) reloading: Arc<Reloading>,
+pub(super) struct AdminControls {
+    pub(super) shutdown: Arc<ShutdownControl>,
+    pub(super) reloader: Arc<ConfigReloader>,
     /// The account database, if the device relay is on.
     pub(super) accounts: Option<AccountsHandle>,
 }
 
-impl Steerable for Helm {
+impl Steerable for AdminControls {
     fn drain(&self, spread: Option<Duration>) {
-        self.ending.begin(spread);
+        self.shutdown.begin(spread);
     }
 
     fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
-        self.reloading.reload()
+        self.reloader.reload()
     }
 
     fn log_through(&self, filter: Option<&str>) {
-        log::refilter(filter.unwrap_or(&self.reloading.config().log));
+        log::refilter(filter.unwrap_or(&self.reloader.config().log));
     }
 
     fn authorization(&self) -> Option<String> {
-        self.reloading.config().full_access().map(Token::authorization)
+        self.reloader.config().full_access().map(Token::authorization)
     }
 
     fn settings(&self) -> Vec<Vec<u8>> {
-        self.reloading.settings()
+        self.reloader.settings()
     }
 
     fn reloads(&self) -> Vec<Vec<u8>> {
-        self.reloading.history()
+        self.reloader.history()
     }
 }
 
@@ -82,32 +82,32 @@ impl Drop for AdminEngine {
     }
 }
 
-/// Starts the admin listener of the relay at `address`, on the `given` sockets or else on the configured port.
+/// Starts the admin listener of the relay at `address`, on the `passed` sockets or else on the configured port.
 pub(super) fn start(
     admin: &AdminSettings,
-    given: Vec<TcpListener>,
+    passed: Vec<TcpListener>,
     config: &Config,
     address: &ListenAddress,
     metrics: &Metrics,
-    steering: Helm,
+    steering: AdminControls,
 ) -> Result<AdminEngine, StartError> {
-    let mut given = given.into_iter();
-    let port = given.next().map_or(Port::At(admin.address.clone()), Port::Given);
+    let mut passed = passed.into_iter();
+    let port = passed.next().map_or(Port::At(admin.address.clone()), Port::Given);
     let engine = EngineConfig { port, cores: 1, limits: limits(admin), is_watched: false };
-    let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(given)?;
-    let (accounts, reloading) = (steering.accounts.clone(), Arc::clone(&steering.reloading));
-    let bound = bound.with_tls(steering.reloading.tls().filter(|_| config.tls.admin));
+    let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(passed)?;
+    let (accounts, reloader) = (steering.accounts.clone(), Arc::clone(&steering.reloader));
+    let bound = bound.with_tls(steering.reloader.tls().filter(|_| config.tls.admin));
     let watched = Arc::new(WatchedRelay {
         pid: std::process::id(),
         cores: config.cores,
         metrics: metrics.clone(),
         own_metrics: metrics.thread(ADMIN),
-        vitals: Arc::clone(&steering.ending.vitals),
+        vitals: Arc::clone(&steering.shutdown.vitals),
         started: SystemTime::now(),
         address: address.clone(),
         capture: admin.capture,
-        engine: steering.ending.engine.clone(),
-        questions: steering.ending.questions.clone(),
+        engine: steering.shutdown.engine.clone(),
+        questions: steering.shutdown.inquiries.clone(),
         steering: Arc::new(steering),
         poster: bound.poster(),
     });
@@ -122,7 +122,7 @@ pub(super) fn start(
     };
     let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), limits(admin)));
     let (renewed, own_limits, core) = (Arc::clone(&live), limits(admin), bound.handle());
-    reloading.on_admin_token(move |token| {
+    reloader.on_admin_token(move |token| {
         renewed.replace(gateway(Some(token)), own_limits.clone());
         core.reload();
     });

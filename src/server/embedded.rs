@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::{Running, ShutdownReport, auth, start};
+use super::{ShutdownReport, StartedRelay, auth, start};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::{Outcome, ThreadGroup};
 use crate::ops::config::{Config, EmbeddedSettings};
@@ -21,7 +21,7 @@ const THREADS_TIMEOUT: Duration = Duration::from_secs(30);
 #[must_use = "dropping the handle stops the relay"]
 pub struct Server {
     /// `None` once the relay has stopped.
-    running: Option<Running>,
+    running: Option<StartedRelay>,
     threads: Arc<ThreadGroup>,
     address: ServerAddress,
     admin_address: Option<ServerAddress>,
@@ -58,7 +58,7 @@ impl Server {
     fn stop(&mut self) -> Result<(), ServerError> {
         let Some(running) = self.running.take() else { return Ok(()) };
         let ShutdownReport { outcome, snapshot } = self.threads.enter(|| {
-            running.ending.begin(None);
+            running.shutdown.begin(None);
             running.wait()
         });
         let threads_left = self.threads.wait(THREADS_TIMEOUT);

@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 
 use super::AllMail;
 use super::devices::DeviceBuilder;
-use super::ending::Ending;
+use super::shutdown::ShutdownControl;
 use crate::base::listen_address::ListenAddress;
 use crate::devices::Devices;
 use crate::engine::{Engine, Poster, spawn};
@@ -127,11 +127,11 @@ impl Failover {
         engine: &Engine,
         poster: Poster<AllMail>,
         metrics: &Metrics,
-        ending: &Ending,
+        shutdown: &ShutdownControl,
     ) -> Result<LeaseThread, Box<dyn Error>> {
         let Self { lease, sessions, devices, stop: (stopper, stop) } = self;
         let reporter =
-            LeaseReporter::new(&config.failover.store_name, metrics.extra_thread(LEASE), Arc::clone(&ending.vitals));
+            LeaseReporter::new(&config.failover.store_name, metrics.extra_thread(LEASE), Arc::clone(&shutdown.vitals));
         let address = advertised_address(engine.address(), config.limits.tls);
         let (config, metrics) = (config.clone(), metrics.clone());
         let runner =

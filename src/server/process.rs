@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::ending::Ending;
-use super::reload::Reloading;
-use super::{Running, ShutdownReport, auth, start};
+use super::reload::ConfigReloader;
+use super::shutdown::ShutdownControl;
+use super::{ShutdownReport, StartedRelay, auth, start};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::Outcome;
 use crate::ops::config::Config;
@@ -22,7 +22,7 @@ use crate::ops::shutdown;
 const LOG_TARGET: &str = "aep_relay::server";
 
 /// What the signal handlers act on. They wait until startup has set it.
-type Started = OnceLock<(Arc<Ending>, Arc<Reloading>)>;
+type SignalTargets = OnceLock<(Arc<ShutdownControl>, Arc<ConfigReloader>)>;
 
 /// Serves until a signal or an operator stops the relay. Returns exit status 0 after a clean shutdown, and 1 if startup
 /// failed, the drain timed out or the snapshot could not be written.
@@ -51,13 +51,13 @@ fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String,
         log::say(format_args!("aep-relay: {error}"));
         return ExitCode::from(2);
     }
-    let started = Arc::new(Started::new());
+    let started = Arc::new(SignalTargets::new());
     let (ended, reloaded) = (Arc::clone(&started), Arc::clone(&started));
     // A relay that a subcommand runs (`demo`) has nothing to reload, and ends when its terminal closes.
     let reloads = config.command.is_none();
     let on_hangup = move || {
-        let (ending, reloading) = reloaded.wait();
-        if reloads { drop(reloading.reload()) } else { ending.begin(None) }
+        let (shutdown, reloader) = reloaded.wait();
+        if reloads { drop(reloader.reload()) } else { shutdown.begin(None) }
     };
     let stop_requested = Arc::new(AtomicBool::new(false));
     let requested = Arc::clone(&stop_requested);
@@ -79,7 +79,7 @@ fn serve(config: Config, on_ready: impl FnOnce(&ListenAddress) -> Result<String,
 }
 
 /// Prints the startup message and `message`, and serves until the relay has shut down.
-fn announce_and_wait(running: Running, started: &Started, message: &str) -> ExitCode {
+fn announce_and_wait(running: StartedRelay, started: &SignalTargets, message: &str) -> ExitCode {
     // A thread writes the message, so that the relay serves even if standard output is closed or never read.
     let stdout = match Lines::to(io::stdout(), "boot-line") {
         Ok(stdout) => stdout,
@@ -88,8 +88,8 @@ fn announce_and_wait(running: Running, started: &Started, message: &str) -> Exit
             return ExitCode::FAILURE;
         }
     };
-    let boot_line = boot_line(&running.reloading.config(), running.engine.address());
-    stdout.push(format!("{boot_line}\n").as_bytes());
+    let startup = startup_message(&running.reloader.config(), running.engine.address());
+    stdout.push(format!("{startup}\n").as_bytes());
     if let Some(admin) = &running.admin {
         let url = RelayUrl::of_listener(&admin.address().to_string()).with_tls(admin.uses_tls());
         stdout.push(format!("admin on {url}\n").as_bytes());
@@ -97,9 +97,9 @@ fn announce_and_wait(running: Running, started: &Started, message: &str) -> Exit
     if !message.is_empty() {
         stdout.push(message.as_bytes());
     }
-    running.ending.manager.ready(&boot_line);
-    let _only_once = started.set((Arc::clone(&running.ending), Arc::clone(&running.reloading)));
-    let engine = running.ending.engine.clone();
+    running.shutdown.manager.ready(&startup);
+    let _only_once = started.set((Arc::clone(&running.shutdown), Arc::clone(&running.reloader)));
+    let engine = running.shutdown.engine.clone();
     let ShutdownReport { outcome, snapshot } = running.wait();
     stdout.flush();
     match outcome {
@@ -125,7 +125,7 @@ fn announce_and_wait(running: Running, started: &Started, message: &str) -> Exit
 }
 
 /// Returns the startup message.
-fn boot_line(config: &Config, address: &ListenAddress) -> String {
+fn startup_message(config: &Config, address: &ListenAddress) -> String {
     let cores = if config.cores == 1 { "1 core".to_owned() } else { format!("{} cores", config.cores) };
     let control =
         if config.full_access().is_some() { "control enabled" } else { "watch-only: set AEP_TOKEN to enable control" };

@@ -23,14 +23,14 @@ use crate::wire::json::ObjectWriter;
 pub(super) const RELOAD: &str = "reload";
 
 /// The number of reload results in the history.
-const RELOADS_KEPT: usize = 16;
+const HISTORY_MAX: usize = 16;
 
 /// The current configuration, and the handles needed to apply a new one.
 #[derive(Debug)]
-pub struct Reloading {
+pub struct ConfigReloader {
     config: Mutex<Arc<Config>>,
     /// Held during a reload, so that reloads do not overlap.
-    reads: Mutex<()>,
+    reload_lock: Mutex<()>,
     /// The results of recent reloads as JSON, newest first.
     history: Mutex<VecDeque<Vec<u8>>>,
     live: Arc<LiveSettings>,
@@ -50,7 +50,7 @@ impl fmt::Debug for AdminTokenSetter {
     }
 }
 
-impl Reloading {
+impl ConfigReloader {
     pub(super) fn new(
         config: Config,
         live: Arc<LiveSettings>,
@@ -62,7 +62,7 @@ impl Reloading {
         let config = Mutex::new(Arc::new(config));
         Self {
             config,
-            reads: Mutex::default(),
+            reload_lock: Mutex::default(),
             history: Mutex::default(),
             live,
             auth,
@@ -111,11 +111,11 @@ impl Reloading {
             // A file that has changed meanwhile may be half-written.
             if config.stamps_now() == stamps { read.map(Some) } else { Ok(None) }
         });
-        let is_news = match &renewed {
+        let should_report = match &renewed {
             Ok(changed) => !changed.is_empty(),
             Err(error) => Some(error) != known && *error != ReloadError::Draining,
         };
-        if is_news {
+        if should_report {
             tracing::info!("a certificate, key or token file has changed");
             self.report(&renewed);
         }
@@ -126,28 +126,28 @@ impl Reloading {
     fn report(&self, reloaded: &Result<Vec<&'static str>, ReloadError>) {
         let outcome = if reloaded.is_ok() { ReloadOutcome::Applied } else { ReloadOutcome::Refused };
         self.metrics.thread(RELOAD).config_reloads.increment(outcome);
-        let said = match reloaded {
+        let summary = match reloaded {
             Ok(changed) if changed.is_empty() => "no setting has changed".to_owned(),
             Ok(changed) => changed.join(", "),
             Err(error) => error.to_string(),
         };
         match outcome {
-            ReloadOutcome::Applied => tracing::info!("configuration reloaded: {said}"),
+            ReloadOutcome::Applied => tracing::info!("configuration reloaded: {summary}"),
             ReloadOutcome::Refused => {
-                said.lines().for_each(|line| tracing::error!("configuration not reloaded: {line}"))
+                summary.lines().for_each(|line| tracing::error!("configuration not reloaded: {line}"))
             }
         }
-        self.note(outcome, &said);
+        self.add_to_history(outcome, &summary);
     }
 
-    fn note(&self, outcome: ReloadOutcome, said: &str) {
+    fn add_to_history(&self, outcome: ReloadOutcome, summary: &str) {
         let mut members = ObjectWriter::with_capacity(96);
         members.string("at", &date_time(milliseconds(SystemTime::now())));
         members.string("outcome", outcome.word());
-        members.string("said", said);
+        members.string("said", summary);
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         history.push_front(members.finish());
-        history.truncate(RELOADS_KEPT);
+        history.truncate(HISTORY_MAX);
     }
 
     /// Returns the results of recent reloads as JSON, newest first.
@@ -173,7 +173,7 @@ impl Reloading {
         &self,
         read: impl FnOnce(&Config) -> Result<Option<(Config, Vec<&'static str>)>, ReloadError>,
     ) -> Result<Vec<&'static str>, ReloadError> {
-        let _one_at_a_time = self.reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.reload_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if self.cores.is_draining() {
             return Err(ReloadError::Draining);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
-use super::reload::Reloading;
+use super::reload::ConfigReloader;
 use crate::engine::spawn;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -17,16 +17,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SETTLE_POLLS: u32 = 2;
 
 /// Starts the thread if any setting comes from a file. Dropping the result ends the thread.
-pub(super) fn start(reloading: &Arc<Reloading>) -> io::Result<Option<Sender<()>>> {
-    let config = reloading.config();
+pub(super) fn start(reloader: &Arc<ConfigReloader>) -> io::Result<Option<Sender<()>>> {
+    let config = reloader.config();
     if !config.has_files() || config.command.is_some() {
         return Ok(None);
     }
-    let ((stop, stopped), reloading) = (bounded(0), Arc::clone(reloading));
+    let ((stop, stopped), reloader) = (bounded(0), Arc::clone(reloader));
     spawn("renewal", move || {
         let (mut seen, mut quiet_polls, mut refusal) = (Vec::new(), 0, None);
         while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let config = reloading.config();
+            let config = reloader.config();
             let stamps = config.stamps_now();
             if stamps != seen {
                 (seen, quiet_polls, refusal) = (stamps, 0, None);
@@ -34,7 +34,7 @@ pub(super) fn start(reloading: &Arc<Reloading>) -> io::Result<Option<Sender<()>>
                 quiet_polls += 1;
                 if quiet_polls == SETTLE_POLLS {
                     quiet_polls = 0;
-                    refusal = reloading.renew(&stamps, refusal.as_ref()).err();
+                    refusal = reloader.renew(&stamps, refusal.as_ref()).err();
                 }
             }
         }

@@ -28,7 +28,7 @@ const FIRST_LINE: &[u8] = b"{\"aep-relay-snapshot\":2}\n";
 /// Version 1 has no arrival numbers, and is still read.
 const FIRST_LINE_1: &[u8] = b"{\"aep-relay-snapshot\":1}\n";
 /// The last line must fit in this many bytes.
-const LAST_BYTES: u64 = 256;
+const LAST_LINE_BYTES_MAX: u64 = 256;
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Restores the snapshot, if there is one, and leaves an unusable one in place. `preflight.rs` has checked that the
@@ -39,7 +39,7 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
     match loaded {
         Ok(SnapshotCounts { sessions, events }) => {
             info!(sessions, events, "snapshot restored");
-            if let Err(error) = fs::rename(path, beside(path, "read")) {
+            if let Err(error) = fs::rename(path, with_suffix(path, "read")) {
                 warn!(
                     %error,
                     "cannot rename the snapshot to mark it as loaded; if the relay crashes, it will load the same \
@@ -69,16 +69,16 @@ pub(super) fn save(path: &Path, directories: Vec<Directory>, claims: &LapsedClai
 }
 
 fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
-    let unfinished = beside(path, "new");
+    let unfinished = with_suffix(path, "new");
     // A file left by an interrupted write would keep its old mode.
     let _missing = fs::remove_file(&unfinished);
     let file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
-    let mut out = Summing { inner: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Hasher::new() };
+    let mut out = ChecksumWriter { inner: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Hasher::new() };
     out.write_all(FIRST_LINE)?;
     out.write_all(&simd_json::to_vec(&claims.save()).map_err(io::Error::other)?)?;
     out.write_all(b"\n")?;
     let counts = snapshot::write(directories, &mut out)?;
-    let Summing { mut inner, sum } = out;
+    let ChecksumWriter { mut inner, sum } = out;
     let (SnapshotCounts { sessions, events }, crc32) = (counts, sum.finalize());
     writeln!(inner, "{{\"sessions\":{sessions},\"events\":{events},\"crc32\":\"{crc32:08x}\"}}")?;
     inner.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
@@ -88,7 +88,7 @@ fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::R
 
 fn read(mut file: File, owners: &mut [&mut Owner], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
     let len = file.seek(SeekFrom::End(0))?;
-    file.seek(SeekFrom::Start(len.saturating_sub(LAST_BYTES)))?;
+    file.seek(SeekFrom::Start(len.saturating_sub(LAST_LINE_BYTES_MAX)))?;
     let mut last = Vec::new();
     file.read_to_end(&mut last)?;
     let ends = last.pop() == Some(b'\n');
@@ -96,21 +96,21 @@ fn read(mut file: File, owners: &mut [&mut Owner], claims: &LapsedClaims) -> io:
         .rsplit(|byte| *byte == b'\n')
         .next()
         .filter(|_| ends)
-        .ok_or_else(|| fault("the snapshot file is truncated"))?;
+        .ok_or_else(|| invalid_data("the snapshot file is truncated"))?;
     let content = len - 1 - last.len() as u64;
     file.seek(SeekFrom::Start(0))?;
-    let mut sum = Summing { inner: io::sink(), sum: Hasher::new() };
+    let mut sum = ChecksumWriter { inner: io::sink(), sum: Hasher::new() };
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
     let mut first = Vec::new();
     reader.read_until(b'\n', &mut first)?;
     if first != FIRST_LINE && first != FIRST_LINE_1 {
-        return Err(fault("the file is not a snapshot in a known format"));
+        return Err(invalid_data("the file is not a snapshot in a known format"));
     }
     sum.write_all(&first)?;
     io::copy(&mut reader.by_ref().take(content.saturating_sub(first.len() as u64)), &mut sum)?;
     let crc32 = format!("\"crc32\":\"{:08x}\"}}", sum.sum.finalize());
     if !last.ends_with(crc32.as_bytes()) {
-        return Err(fault("the snapshot's checksum does not match its content"));
+        return Err(invalid_data("the snapshot's checksum does not match its content"));
     }
     reader.seek(SeekFrom::Start(first.len() as u64))?;
     let mut rest = reader.take(content - first.len() as u64);
@@ -120,29 +120,29 @@ fn read(mut file: File, owners: &mut [&mut Owner], claims: &LapsedClaims) -> io:
         // The scanner limits the nesting depth, which deserializing does not.
         let is_json = json::scan(&line).is_ok();
         let saved = is_json.then(|| simd_json::from_slice::<Vec<SavedClaims>>(&mut line).ok()).flatten();
-        claims.load(&saved.ok_or_else(|| fault("the snapshot's claims are invalid"))?);
+        claims.load(&saved.ok_or_else(|| invalid_data("the snapshot's claims are invalid"))?);
     }
     snapshot::read(&mut rest, owners, first == FIRST_LINE)
 }
 
-fn fault(what: &str) -> io::Error {
+fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }
 
-fn beside(path: &Path, ending: &str) -> PathBuf {
+fn with_suffix(path: &Path, shutdown: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
-    name.push(ending);
+    name.push(shutdown);
     name.into()
 }
 
 /// A writer that computes the CRC-32 of the bytes written.
-struct Summing<W> {
+struct ChecksumWriter<W> {
     inner: W,
     sum: Hasher,
 }
 
-impl<W: Write> Write for Summing<W> {
+impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.sum.update(bytes.get(..written).unwrap_or_default());

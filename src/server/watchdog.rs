@@ -23,13 +23,13 @@ pub(super) fn start(
     manager: ServiceManager,
 ) -> std::io::Result<Sender<()>> {
     let mut watchdog = Watchdog::new(cores);
-    let mut looks = 0u32;
+    let mut checks = 0u32;
     let (running, stopped) = bounded(0);
     spawn("watchdog", move || {
         while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
             let look = |core| {
-                let lives = engine.rouse(CoreId(u16::try_from(core).unwrap_or(u16::MAX)));
-                lives.then(|| metrics.core(core).turns.value())
+                let is_alive = engine.rouse(CoreId(u16::try_from(core).unwrap_or(u16::MAX)));
+                is_alive.then(|| metrics.core(core).turns.value())
             };
             for core in watchdog.look(&vitals, look) {
                 tracing::error!(
@@ -42,8 +42,8 @@ pub(super) fn start(
             if hanging.is_empty() {
                 manager.alive();
             }
-            looks += 1;
-            if looks.is_multiple_of(STATUS_EVERY) && vitals.phase() == LifePhase::Serving {
+            checks += 1;
+            if checks.is_multiple_of(STATUS_EVERY) && vitals.phase() == LifePhase::Serving {
                 let (connections, sessions) =
                     (metrics.sum(CoreMetrics::open_connections), metrics.sum(|core| core.sessions.value()));
                 manager.set_status(&format!("{connections} connections, {sessions} sessions"));

@@ -21,7 +21,7 @@ pub(super) trait StoreBackend {
     fn query(&mut self, query: &StoreQuery) -> BackendResult<Found>;
 
     /// Does one small step of cleanup. Returns whether more remains.
-    fn tidy(&mut self) -> BackendResult<bool>;
+    fn clean_up(&mut self) -> BackendResult<bool>;
 
     fn dead_letters(&self) -> DeadLetterCount;
 
@@ -61,7 +61,7 @@ pub(super) struct DeadLetterCount {
     /// Currently in the database.
     pub(super) held: u64,
     /// Evicted by the limit since the database was opened.
-    pub(super) pushed_out: u64,
+    pub(super) evictions: u64,
     /// Deleted by a late ack since the database was opened.
     pub(super) acknowledged: u64,
 }

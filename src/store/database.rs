@@ -44,7 +44,7 @@ impl Database {
     pub(super) fn new(connection: Connection, dead_letters_max: u64) -> Result<Self> {
         connection.set_prepared_statement_cache_capacity(64);
         let held = connection.query_row("SELECT count(*) FROM dead_letter", [], |row| row.get::<_, i64>(0))?;
-        let dead_letters = DeadLetterCount { held: unsigned(held), pushed_out: 0, acknowledged: 0 };
+        let dead_letters = DeadLetterCount { held: unsigned(held), evictions: 0, acknowledged: 0 };
         // Reads one index entry per session instead of scanning all events.
         let ended = "WITH RECURSIVE holder (session) AS (
                          SELECT min(session) FROM event
@@ -120,11 +120,11 @@ impl Database {
     /// Applies `edits` and then `extra` in one transaction.
     pub(super) fn edit_with<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &[ExtraEdit]) -> Result<()> {
         let before = self.dead_letters;
-        let done = self.try_edit(edits, extra);
-        if done.is_err() {
+        let result = self.try_edit(edits, extra);
+        if result.is_err() {
             self.dead_letters = before;
         }
-        done
+        result
     }
 
     fn try_edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &[ExtraEdit]) -> Result<()> {
@@ -136,11 +136,11 @@ impl Database {
         let mut cursors =
             settled.map(|((session, subscription), sequence)| Edit::Reach { session, subscription, sequence });
         let applied = applied.and_then(|()| cursors.try_for_each(|edit| self.apply(&edit)));
-        let done = applied.and_then(|()| self.run("COMMIT", &[]));
-        if done.is_err() && !self.connection.is_autocommit() {
+        let result = applied.and_then(|()| self.run("COMMIT", &[]));
+        if result.is_err() && !self.connection.is_autocommit() {
             self.run("ROLLBACK", &[])?;
         }
-        done.map(|_| ())
+        result.map(|_| ())
     }
 
     /// Runs a cached statement, and returns the number of changed rows.
@@ -153,19 +153,19 @@ impl Database {
             Edit::SaveSession(row) => self.save_session(row),
             Edit::EndSession(session) => self.end_session(*session),
             Edit::SaveSubscription(row) => self.save_subscription(row),
-            Edit::Reach { session, subscription, sequence } => self.done(
+            Edit::Reach { session, subscription, sequence } => self.execute(
                 "UPDATE subscription SET last_sequence = ?3 WHERE session = ?1 AND number = ?2 AND last_sequence < ?3",
                 params![signed(*session), subscription, signed(*sequence)],
             ),
             Edit::DropSubscription { session, subscription } => {
                 let key = params![signed(*session), subscription];
-                self.done("DELETE FROM subscription WHERE session = ?1 AND number = ?2", key)?;
-                self.done("DELETE FROM pending WHERE session = ?1 AND subscription = ?2", key)
+                self.execute("DELETE FROM subscription WHERE session = ?1 AND number = ?2", key)?;
+                self.execute("DELETE FROM pending WHERE session = ?1 AND subscription = ?2", key)
             }
             Edit::SaveEvent(row) => self.save_event(row),
             Edit::DropEvents { session, sequences } => self.drop_events(*session, sequences),
             Edit::Track(row) => self.track(row),
-            Edit::Attempt { session, sequence, subscription, attempts, at_ms } => self.done(
+            Edit::Attempt { session, sequence, subscription, attempts, at_ms } => self.execute(
                 "UPDATE pending SET attempts = ?4, last_attempt_at_ms = ?5
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
                 params![signed(*session), signed(*sequence), subscription, attempts, signed(*at_ms)],
@@ -173,7 +173,7 @@ impl Database {
             Edit::Settle { session, sequence, subscription } => {
                 let highest = self.settled.entry((*session, *subscription)).or_default();
                 *highest = (*highest).max(*sequence);
-                self.done(
+                self.execute(
                     "DELETE FROM pending WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
                     params![signed(*session), signed(*sequence), subscription],
                 )
@@ -193,14 +193,14 @@ impl Database {
     }
 
     /// Runs a cached statement, and ignores the number of changed rows.
-    fn done(&self, statement: &str, values: &[&dyn ToSql]) -> Result<()> {
+    fn execute(&self, statement: &str, values: &[&dyn ToSql]) -> Result<()> {
         self.run(statement, values).map(|_| ())
     }
 
     fn save_session(&self, row: &SessionRow) -> Result<()> {
         let SessionRow { name, tenant, .. } = row;
         // Kept edits run after posted ones, so an older row may follow a newer one. It must not undo `replayable`.
-        self.done(
+        self.execute(
             "INSERT INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 1, NULL)
              ON CONFLICT DO UPDATE SET name = ?2, tenant = ?3, heartbeat_ms = ?4, sequence_reserved = ?5,
                  replayable_since = coalesce(?6, replayable_since), created_at_ms = ?7",
@@ -218,16 +218,16 @@ impl Database {
 
     fn end_session(&mut self, session: u64) -> Result<()> {
         let key = params![signed(session)];
-        self.done("DELETE FROM session WHERE incarnation = ?1", key)?;
-        self.done("DELETE FROM subscription WHERE session = ?1", key)?;
+        self.execute("DELETE FROM session WHERE incarnation = ?1", key)?;
+        self.execute("DELETE FROM subscription WHERE session = ?1", key)?;
         self.ended.push(signed(session));
-        self.done("DELETE FROM pending WHERE session = ?1", key)
+        self.execute("DELETE FROM pending WHERE session = ?1", key)
     }
 
     fn save_subscription(&self, row: &SubscriptionRow) -> Result<()> {
         let SubscriptionRow { number, id, source, filter, mode, .. } = row;
         let (created, last) = (signed(row.created_at_ms), signed(row.last_sequence));
-        self.done(
+        self.execute(
             "INSERT OR REPLACE INTO subscription VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
             params![signed(row.session), number, id, source, filter, mode, created, last],
         )
@@ -240,7 +240,7 @@ impl Database {
             row.posted.split_at(split.map_or(row.posted.len(), |text| text.floor_char_boundary(HEAD_BYTES)));
         let mut tail_id = None;
         if !tail.is_empty() {
-            self.done("INSERT INTO event_tail (tail) VALUES (?1)", params![ValueRef::Text(tail)])?;
+            self.execute("INSERT INTO event_tail (tail) VALUES (?1)", params![ValueRef::Text(tail)])?;
             tail_id = Some(self.connection.last_insert_rowid());
         }
         let added = self.run(
@@ -257,7 +257,7 @@ impl Database {
                 ValueRef::Text(head)
             ],
         )?;
-        if added == 0 { self.done("DELETE FROM event_tail WHERE id = ?1", params![tail_id]) } else { Ok(()) }
+        if added == 0 { self.execute("DELETE FROM event_tail WHERE id = ?1", params![tail_id]) } else { Ok(()) }
     }
 
     /// Deletes the events in a range that are not pending, and their tails. A trigger would slow down every ack.
@@ -268,13 +268,13 @@ impl Database {
         if sequences.start + 1 == sequences.end && self.run(one, &range[..2])? == 1 {
             return Ok(());
         }
-        self.done(
+        self.execute(
             "DELETE FROM event_tail WHERE id IN
              (SELECT tail_id FROM event WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 AND NOT EXISTS
               (SELECT 1 FROM pending WHERE pending.session = ?1 AND pending.sequence = event.sequence))",
             range,
         )?;
-        self.done(
+        self.execute(
             "DELETE FROM event WHERE session = ?1 AND sequence >= ?2 AND sequence < ?3 AND NOT EXISTS
              (SELECT 1 FROM pending WHERE pending.session = ?1 AND pending.sequence = event.sequence)",
             range,
@@ -283,7 +283,7 @@ impl Database {
 
     fn track(&self, row: &PendingRow) -> Result<()> {
         let PendingRow { subscription, event_id, attempts, policy, .. } = row;
-        self.done(
+        self.execute(
             "INSERT OR REPLACE INTO pending
              VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, NULL, NULL, NULL, NULL,
                      NULL, NULL, NULL, NULL, NULL)",
@@ -321,16 +321,16 @@ impl Database {
 
     /// Checks for free space by writing and deleting 1 MiB. Then returns free pages and the write-ahead log's space to
     /// the file system, which may be nearly full.
-    pub(super) fn try_room(&self) -> Result<()> {
+    pub(super) fn check_space(&self) -> Result<()> {
         self.connection.execute_batch(
             "CREATE TABLE IF NOT EXISTS room AS SELECT zeroblob(1048576) AS bytes;
              DROP TABLE room;",
         )?;
-        self.give_back("PRAGMA incremental_vacuum(4096)")?;
+        self.run_vacuum("PRAGMA incremental_vacuum(4096)")?;
         self.connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
     }
 
-    fn give_back(&self, pages: &str) -> Result<()> {
+    fn run_vacuum(&self, pages: &str) -> Result<()> {
         // Each step frees one page, and the last one commits.
         let mut statement = self.connection.prepare_cached(pages)?;
         let mut steps = statement.query([])?;
@@ -340,12 +340,12 @@ impl Database {
 
     /// Does one step of cleanup: deletes events of an ended session, or shrinks the file. Returns whether more may
     /// remain.
-    pub(super) fn tidy(&mut self) -> Result<bool> {
+    pub(super) fn clean_up(&mut self) -> Result<bool> {
         if let Some(session) = self.ended.last() {
             // The session still exists if its end was rolled back, and then keeps its events.
             let tails = "DELETE FROM event_tail WHERE ?1 NOT IN (SELECT incarnation FROM session) AND
                          id IN (SELECT tail_id FROM event WHERE session = ?1 ORDER BY sequence LIMIT ?2)";
-            self.done(tails, &[session, &SWEPT_EVENTS])?;
+            self.execute(tails, &[session, &SWEPT_EVENTS])?;
             let some = "DELETE FROM event WHERE session = ?1 AND ?1 NOT IN (SELECT incarnation FROM session) AND
                         sequence IN (SELECT sequence FROM event WHERE session = ?1 ORDER BY sequence LIMIT ?2)";
             if self.run(some, &[session, &SWEPT_EVENTS])? == 0 {
@@ -357,7 +357,7 @@ impl Database {
         let free = count("PRAGMA freelist_count")?;
         let more = free > FREE_PAGES && free > count("PRAGMA page_count")? / 2;
         if more {
-            self.give_back("PRAGMA incremental_vacuum(256)")?;
+            self.run_vacuum("PRAGMA incremental_vacuum(256)")?;
         }
         Ok(more)
     }
@@ -367,7 +367,7 @@ impl Database {
             StoreQuery::Released(question) => self.answer(question),
             StoreQuery::SessionLetters(page) => letters::page(self, page),
             StoreQuery::SessionLetterCount(page) => {
-                Ok(Found::Count(letters::holders(self, page)?.iter().map(|(_, letters)| letters).sum()))
+                Ok(Found::Count(letters::counts_by_tenant(self, page)?.iter().map(|(_, letters)| letters).sum()))
             }
         }
     }

@@ -86,24 +86,24 @@ impl DataDirectory {
     /// Locks the existing file named `lock`, and clears the address in it. If another process holds the lock, the error
     /// has that process's address.
     pub(super) fn lock(path: &Path, lock: &str) -> Result<Self, StoreError> {
-        let refused = |error| StoreError::Directory(path.to_owned(), error);
-        let mut lock = OpenOptions::new().read(true).write(true).open(path.join(lock)).map_err(refused)?;
+        let store_error = |error| StoreError::Directory(path.to_owned(), error);
+        let mut lock = OpenOptions::new().read(true).write(true).open(path.join(lock)).map_err(store_error)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut address = String::new();
-                lock.read_to_string(&mut address).map_err(refused)?;
+                lock.read_to_string(&mut address).map_err(store_error)?;
                 return Err(StoreError::Locked(path.to_owned(), address.trim_end().to_owned()));
             }
-            Err(TryLockError::Error(error)) => return Err(refused(error)),
+            Err(TryLockError::Error(error)) => return Err(store_error(error)),
         }
-        lock.set_len(0).map_err(refused)?;
+        lock.set_len(0).map_err(store_error)?;
         Ok(Self { lock, path: path.to_owned(), watched: Vec::new() })
     }
 
     /// Returns a placeholder for an in-memory store.
     #[cfg(test)]
-    pub(super) fn nowhere() -> Self {
+    pub(super) fn placeholder() -> Self {
         Self { lock: File::open("/dev/null").unwrap(), path: PathBuf::from("/dev/null"), watched: Vec::new() }
     }
 

@@ -43,8 +43,8 @@ impl StoreBackend for FileBackend {
         Ok(self.database.query(query)?)
     }
 
-    fn tidy(&mut self) -> BackendResult<bool> {
-        Ok(self.database.tidy()?)
+    fn clean_up(&mut self) -> BackendResult<bool> {
+        Ok(self.database.clean_up()?)
     }
 
     fn dead_letters(&self) -> DeadLetterCount {
@@ -77,6 +77,6 @@ impl StoreBackend for FileBackend {
     }
 
     fn check_space(&mut self) -> BackendResult<()> {
-        Ok(self.database.try_room()?)
+        Ok(self.database.check_space()?)
     }
 }

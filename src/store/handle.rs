@@ -14,18 +14,18 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A message from a core to the store thread.
 #[derive(Debug)]
-pub(super) enum Asking {
+pub(super) enum StoreRequest {
     /// Edits to commit. `bytes` is their share of the queue limit.
     Commit { core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>, extra: Vec<ExtraEdit>, bytes: usize },
     /// A query, whose response repeats `token`.
-    Ask { core: CoreId, token: u64, query: StoreQuery },
+    Query { core: CoreId, token: u64, query: StoreQuery },
 }
 
 /// The store thread's status, shared with all handles.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct StoreHealth {
     /// The bytes of queued edits.
-    pub(super) waiting_bytes: AtomicUsize,
+    pub(super) queued_bytes: AtomicUsize,
     /// Set from a failed write until a retry succeeds and there is free space.
     pub(super) failing: AtomicBool,
     pub(super) dead_letters: AtomicU64,
@@ -35,16 +35,16 @@ pub(super) struct Health {
 /// ends.
 #[derive(Debug, Clone)]
 pub struct StoreHandle {
-    queue: Sender<Asking>,
-    health: Arc<Health>,
+    queue: Sender<StoreRequest>,
+    health: Arc<StoreHealth>,
 }
 
 impl StoreHandle {
-    pub(super) fn new(queue: Sender<Asking>) -> Self {
+    pub(super) fn new(queue: Sender<StoreRequest>) -> Self {
         Self { queue, health: Arc::default() }
     }
 
-    pub(super) fn health(&self) -> Arc<Health> {
+    pub(super) fn health(&self) -> Arc<StoreHealth> {
         Arc::clone(&self.health)
     }
 
@@ -69,8 +69,8 @@ impl StoreHandle {
         extra: Vec<ExtraEdit>,
     ) {
         let bytes = posted.iter().chain(&kept).map(Edit::weight).chain(extra.iter().map(ExtraEdit::weight)).sum();
-        self.health.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.send(Asking::Commit { core, ticket, posted, kept, extra, bytes });
+        self.health.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.send(StoreRequest::Commit { core, ticket, posted, kept, extra, bytes });
     }
 
     /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreAnswer::Answered).
@@ -80,19 +80,19 @@ impl StoreHandle {
 
     /// Queues a query like [`Self::ask`], including the crate-private kinds.
     pub(crate) fn query(&self, core: CoreId, token: u64, query: StoreQuery) {
-        self.send(Asking::Ask { core, token, query });
+        self.send(StoreRequest::Query { core, token, query });
     }
 
     /// Sending fails only if the thread has panicked or lost its lease, and the relay then stops using this store.
-    fn send(&self, asking: Asking) {
-        let _sent = self.queue.send(asking);
+    fn send(&self, request: StoreRequest) {
+        let _sent = self.queue.send(request);
     }
 
     /// Returns whether new tracked events may be accepted: writes work, and the queue is within [`QUEUE_BYTES_MAX`].
     #[must_use]
     pub fn admits(&self) -> bool {
         !self.health.failing.load(Ordering::Relaxed)
-            && self.health.waiting_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX
+            && self.health.queued_bytes.load(Ordering::Relaxed) <= QUEUE_BYTES_MAX
     }
 
     /// Returns the number of stored dead letters.

@@ -33,8 +33,8 @@ use crossbeam_channel::{Receiver, unbounded};
 use self::database::Database;
 use self::directory::DataDirectory;
 use self::file::FileBackend;
-use self::handle::Asking;
-use self::worker::Worker;
+use self::handle::StoreRequest;
+use self::worker::StoreWorker;
 use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
@@ -59,7 +59,7 @@ const LOCK: &str = "lock";
 pub struct OpenStore {
     directory: DataDirectory,
     database: Database,
-    queue: Receiver<Asking>,
+    queue: Receiver<StoreRequest>,
     handle: StoreHandle,
 }
 
@@ -79,9 +79,9 @@ impl OpenStore {
     /// # Errors
     /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
     pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, Recovered), StoreError> {
-        let store = Self::locked(DataDirectory::make(directory, LOCK)?)?;
+        let store = Self::open_locked(DataDirectory::make(directory, LOCK)?)?;
         let recovered = store.database.recover(sequence_block);
-        let (sessions, subscriptions) = recovered.map_err(|error| store.refused(error))?;
+        let (sessions, subscriptions) = recovered.map_err(|error| store.file_error(error))?;
         Ok((store, Recovered { sessions, subscriptions }))
     }
 
@@ -97,11 +97,11 @@ impl OpenStore {
         }
         match DataDirectory::lock(directory, LOCK) {
             Err(in_use @ StoreError::Locked(..)) => Err(in_use),
-            locked => database.and(locked).and_then(Self::locked),
+            locked => database.and(locked).and_then(Self::open_locked),
         }
     }
 
-    fn locked(mut directory: DataDirectory) -> Result<Self, StoreError> {
+    fn open_locked(mut directory: DataDirectory) -> Result<Self, StoreError> {
         // Frees the reserved space, so that the store opens even on a full disk.
         directory.release();
         let path = directory.database();
@@ -128,17 +128,17 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.database.each_pending(take).map_err(|error| self.refused(error))
+        self.database.each_pending(take).map_err(|error| self.file_error(error))
     }
 
     /// Loads session states, leases, nacks, the age of replayable history, and about `recent_max` recent events.
     pub(crate) fn state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        database::state::load(&self.database, recent_max).map_err(|error| self.refused(error))
+        database::state::load(&self.database, recent_max).map_err(|error| self.file_error(error))
     }
 
     /// Runs a query without the store's thread.
     pub(crate) fn query(&self, query: &StoreQuery) -> Result<Found, StoreError> {
-        self.database.query(query).map_err(|error| self.refused(error))
+        self.database.query(query).map_err(|error| self.file_error(error))
     }
 
     /// Runs a query on the calling thread.
@@ -146,7 +146,7 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn answer(&self, question: &Question) -> Result<Found, StoreError> {
-        self.database.answer(question).map_err(|error| self.refused(error))
+        self.database.answer(question).map_err(|error| self.file_error(error))
     }
 
     /// Commits one change on the calling thread.
@@ -154,10 +154,10 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be written, and is unchanged.
     pub fn edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
-        self.database.edit(std::iter::once(edit)).map_err(|error| self.refused(error))
+        self.database.edit(std::iter::once(edit)).map_err(|error| self.file_error(error))
     }
 
-    fn refused(&self, error: rusqlite::Error) -> StoreError {
+    fn file_error(&self, error: rusqlite::Error) -> StoreError {
         StoreError::File(self.directory.database(), error)
     }
 
@@ -174,7 +174,7 @@ impl OpenStore {
     ) -> Result<JoinHandle<()>, StoreError> {
         let Self { directory, database, queue, handle } = self;
         directory.tell_address(address)?;
-        let worker = Worker::new(FileBackend::new(database, directory), queue, handle.health(), metrics, answer);
+        let worker = StoreWorker::new(FileBackend::new(database, directory), queue, handle.health(), metrics, answer);
         // The thread ends only when all handles are dropped, including this one.
         drop(handle);
         spawn("store", move || worker.run()).map_err(StoreError::Thread)

@@ -146,29 +146,29 @@ const CHECKED_PAGES_MAX: i64 = 64 << 10;
 
 /// Opens or creates the file, checks it, and migrates it to the newest schema.
 pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
-    let refused = |error: rusqlite::Error| match error.sqlite_error_code() {
+    let store_error = |error: rusqlite::Error| match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
             StoreError::Damaged(path.to_owned(), error.to_string())
         }
         _ => StoreError::File(path.to_owned(), error),
     };
-    let connection = Connection::open(path).map_err(refused)?;
+    let connection = Connection::open(path).map_err(store_error)?;
     // Closing must not checkpoint the log into the file until the checks have passed.
-    let untouched = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
-    connection.set_db_config(untouched, true).map_err(refused)?;
-    let version = version(&connection).map_err(refused)?;
+    let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+    connection.set_db_config(no_checkpoint, true).map_err(store_error)?;
+    let version = version(&connection).map_err(store_error)?;
     let newest = MIGRATIONS.len() as i64;
     if version > newest {
         return Err(StoreError::Newer(path.to_owned(), version, newest));
     }
-    let fault = first_fault(&connection).map_err(refused)?;
-    if fault != "ok" {
+    let problem = integrity_error(&connection).map_err(store_error)?;
+    if problem != "ok" {
         // The first line only names the database.
-        let fault = fault.lines().last().unwrap_or_default().to_owned();
-        return Err(StoreError::Damaged(path.to_owned(), fault));
+        let problem = problem.lines().last().unwrap_or_default().to_owned();
+        return Err(StoreError::Damaged(path.to_owned(), problem));
     }
-    set_up(&connection).and_then(|()| migrate(&connection, version)).map_err(refused)?;
-    connection.set_db_config(untouched, false).map_err(refused)?;
+    set_pragmas(&connection).and_then(|()| migrate(&connection, version)).map_err(store_error)?;
+    connection.set_db_config(no_checkpoint, false).map_err(store_error)?;
     Ok(connection)
 }
 
@@ -178,19 +178,22 @@ fn version(connection: &Connection) -> Result<i64> {
 
 /// Returns the first integrity error, or `ok`. In a large file, only three tables that startup loads are checked; a
 /// damaged event or dead letter is detected when it is read.
-fn first_fault(connection: &Connection) -> Result<String> {
+fn integrity_error(connection: &Connection) -> Result<String> {
     let check = |what: &str| connection.query_row(&format!("PRAGMA quick_check({what})"), [], |row| row.get(0));
     let pages: i64 = connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
     if pages <= CHECKED_PAGES_MAX {
         return check("1");
     }
-    let faults = ["session", "subscription", "pending"].into_iter().map(check);
-    faults.into_iter().find(|fault| fault.as_ref().map_or(true, |fault| fault != "ok")).unwrap_or(Ok("ok".to_owned()))
+    let problems = ["session", "subscription", "pending"].into_iter().map(check);
+    problems
+        .into_iter()
+        .find(|problem| problem.as_ref().map_or(true, |problem| problem != "ok"))
+        .unwrap_or(Ok("ok".to_owned()))
 }
 
 /// Sets the pragmas. The write-ahead log exceeds a few megabytes only while another process reads, which prevents
 /// complete checkpoints. `journal_size_limit` truncates it afterwards.
-fn set_up(connection: &Connection) -> Result<()> {
+fn set_pragmas(connection: &Connection) -> Result<()> {
     connection.execute_batch(
         "PRAGMA auto_vacuum = INCREMENTAL;
          PRAGMA journal_mode = WAL;

@@ -90,7 +90,7 @@ impl Drop for ScratchSchema {
 }
 
 /// A running store thread and its responses.
-struct Running {
+struct RunningStore {
     handle: StoreHandle,
     answers: Receiver<(CoreId, StoreAnswer)>,
     thread: JoinHandle<()>,
@@ -98,7 +98,7 @@ struct Running {
 
 const CORE: CoreId = CoreId(0);
 
-impl Running {
+impl RunningStore {
     fn start(store: OpenStore) -> Self {
         let (sender, answers) = unbounded();
         let answer = move |core, answer| sender.send((core, answer)).unwrap();
@@ -111,7 +111,7 @@ impl Running {
         let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
         let handle = StoreHandle::new(requests);
         let answer = move |core, answer| sender.send((core, answer)).unwrap();
-        let worker = Worker::new(backend, queue, handle.health(), Arc::default(), answer);
+        let worker = StoreWorker::new(backend, queue, handle.health(), Arc::default(), answer);
         Self { handle, answers, thread: std::thread::spawn(move || worker.run()) }
     }
 
@@ -227,10 +227,10 @@ fn all_pending(store: &OpenStore) -> Vec<PendingRow> {
 }
 
 #[test]
-fn what_was_answered_is_in_the_files_whatever_becomes_of_the_process() {
+fn a_confirmed_commit_survives_a_crash() {
     let (scratch, other) = (Scratch::new(), Scratch::new());
     fs::create_dir(other.path()).unwrap();
-    let running = Running::start(scratch.open().0);
+    let running = RunningStore::start(scratch.open().0);
     assert_eq!(
         running.commit(1, vec![Edit::SaveSession(session(7)), Edit::Track(pending(7, 1))], Vec::new()),
         committed(1)
@@ -243,7 +243,7 @@ fn what_was_answered_is_in_the_files_whatever_becomes_of_the_process() {
 }
 
 #[test]
-fn a_core_has_one_answer_for_all_that_came_while_the_last_commit_ran() {
+fn commits_queued_during_a_transaction_get_one_response_per_core() {
     let scratch = Scratch::new();
     let (sender, answers) = unbounded();
     let (go_on, wait) = unbounded();
@@ -268,13 +268,13 @@ fn a_core_has_one_answer_for_all_that_came_while_the_last_commit_ran() {
 }
 
 #[test]
-fn a_full_disk_refuses_what_is_new_keeps_what_must_be_and_heals_by_acks() {
+fn a_full_database_refuses_events_retries_kept_edits_and_recovers_after_acks() {
     let scratch = Scratch::new();
     let directory = DataDirectory::make(scratch.path(), LOCK).unwrap();
     let connection = schema::open(&directory.database()).unwrap();
     connection.query_row("PRAGMA max_page_count = 1000", [], |_| Ok(())).unwrap();
     let database = Database::new(connection, 10).unwrap();
-    let running = Running::start(OpenStore::new(directory, database));
+    let running = RunningStore::start(OpenStore::new(directory, database));
     let posted = [b'x'; 100_000];
     let save = |sequence| vec![Edit::SaveEvent(event(7, sequence, &posted)), Edit::Track(pending(7, sequence))];
     assert_eq!(running.commit(0, vec![Edit::SaveSession(session(7))], Vec::new()), committed(0));
@@ -306,9 +306,9 @@ fn a_full_disk_refuses_what_is_new_keeps_what_must_be_and_heals_by_acks() {
 }
 
 #[test]
-fn a_commit_that_fails_leaves_nothing_of_what_was_posted() {
+fn a_failed_commit_drops_posted_edits_and_retries_kept_ones() {
     let scratch = Scratch::new();
-    let running = Running::start(scratch.open().0);
+    let running = RunningStore::start(scratch.open().0);
     let operator = Connection::open(scratch.database()).unwrap();
     let refuse = "CREATE TRIGGER refuse BEFORE INSERT ON event BEGIN SELECT RAISE(ABORT, 'no'); END";
     operator.execute_batch(refuse).unwrap();
@@ -327,7 +327,7 @@ fn a_commit_that_fails_leaves_nothing_of_what_was_posted() {
 }
 
 #[test]
-fn a_session_that_ended_leaves_nothing_and_its_room_is_given_back() {
+fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
     let scratch = Scratch::new();
     fs::create_dir(scratch.path()).unwrap();
     let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();
@@ -344,10 +344,10 @@ fn a_session_that_ended_leaves_nothing_and_its_room_is_given_back() {
     };
     let edits: Vec<_> = of(1, 10).chain(of(u64::MAX, 2500)).chain(of(3, 10)).collect();
     database.edit(edits.iter()).unwrap();
-    while database.tidy().unwrap() {}
+    while database.clean_up().unwrap() {}
     assert_eq!(scratch.count("event"), 2520);
     database.edit([Edit::EndSession(u64::MAX)].iter()).unwrap();
-    let slices = iter::from_fn(|| database.tidy().unwrap().then_some(())).count();
+    let slices = iter::from_fn(|| database.clean_up().unwrap().then_some(())).count();
     assert!((3..50).contains(&slices), "{slices}");
     for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
         assert_eq!(scratch.count(table), rows, "{table}");
@@ -358,7 +358,7 @@ fn a_session_that_ended_leaves_nothing_and_its_room_is_given_back() {
 }
 
 #[test]
-fn edits_done_twice_change_nothing_more() {
+fn edits_are_idempotent() {
     let scratch = Scratch::new();
     fs::create_dir(scratch.path()).unwrap();
     let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 10).unwrap();
@@ -404,7 +404,7 @@ fn edits_done_twice_change_nothing_more() {
 }
 
 /// Returns the error from opening the store, and asserts that the file is unchanged.
-fn refusal(scratch: &Scratch) -> String {
+fn open_error(scratch: &Scratch) -> String {
     let before = fs::read(scratch.database()).unwrap();
     let error = OpenStore::open(scratch.path(), 100).unwrap_err();
     assert!(fs::read(scratch.database()).unwrap() == before, "the file was changed");
@@ -412,9 +412,9 @@ fn refusal(scratch: &Scratch) -> String {
 }
 
 #[test]
-fn a_damaged_file_is_left_as_it_is() {
+fn a_damaged_file_is_refused_and_left_unchanged() {
     let scratch = Scratch::new();
-    let running = Running::start(scratch.open().0);
+    let running = RunningStore::start(scratch.open().0);
     let edits = (1..1000).map(|n| Edit::SaveEvent(event(7, n, b"{}"))).collect();
     running.commit(1, edits, Vec::new());
     running.end();
@@ -424,20 +424,20 @@ fn a_damaged_file_is_left_as_it_is() {
     let middle = bytes.len() / 2;
     bytes[middle..middle + 4096].fill(0xa5);
     fs::write(scratch.database(), &bytes).unwrap();
-    let said = refusal(&scratch);
-    assert!(said.starts_with("DIR/delivery.db is damaged and was left as it is: "), "{said}");
-    assert!(!said.contains('\n'), "{said}");
+    let message = open_error(&scratch);
+    assert!(message.starts_with("DIR/delivery.db is damaged and was left as it is: "), "{message}");
+    assert!(!message.contains('\n'), "{message}");
 
     fs::write(scratch.database(), &sound[..sound.len() / 2]).unwrap();
-    assert!(refusal(&scratch).contains("is damaged"));
+    assert!(open_error(&scratch).contains("is damaged"));
     fs::write(scratch.database(), "no database, but long enough for a header".repeat(9)).unwrap();
-    assert!(refusal(&scratch).contains("is damaged"));
+    assert!(open_error(&scratch).contains("is damaged"));
     fs::write(scratch.database(), &sound).unwrap();
     scratch.open();
 }
 
 #[test]
-fn an_older_schema_is_brought_up_and_a_newer_one_refused() {
+fn an_older_schema_is_migrated_and_a_newer_one_refused() {
     let scratch = Scratch::new();
     fs::create_dir(scratch.path()).unwrap();
     let connection = Connection::open(scratch.database()).unwrap();
@@ -449,18 +449,18 @@ fn an_older_schema_is_brought_up_and_a_newer_one_refused() {
     connection.pragma_update(None, "user_version", 99).unwrap();
     drop(connection);
     assert_eq!(
-        refusal(&scratch),
+        open_error(&scratch),
         "DIR/delivery.db was written by a newer version (schema 99, this version supports up to 3); upgrade aep-relay"
     );
 }
 
 #[test]
-fn a_directory_has_one_process_which_others_can_name() {
+fn a_locked_directory_is_refused_with_the_address_of_its_holder() {
     let scratch = Scratch::new();
     let (store, _) = scratch.open();
     let refused = |scratch: &Scratch| OpenStore::open(scratch.path(), 100).unwrap_err().to_string();
     assert!(refused(&scratch).contains("is in use by another process that is starting"));
-    let running = Running::start(store);
+    let running = RunningStore::start(store);
     assert!(refused(&scratch).contains("is in use by the process that serves on 127.0.0.1:8787"));
     assert_eq!(fs::read_to_string(scratch.path().join("lock")).unwrap(), "127.0.0.1:8787\n");
     running.end();
@@ -468,7 +468,7 @@ fn a_directory_has_one_process_which_others_can_name() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_made_is_named() {
+fn opening_fails_if_the_directory_cannot_be_created() {
     let scratch = Scratch::new();
     fs::write(scratch.path(), "a file").unwrap();
     let error = OpenStore::open(&scratch.path().join("data"), 100).unwrap_err();

@@ -17,7 +17,7 @@ use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
 use crate::store::extra::{ExtraEdit, StoreQuery};
-use crate::store::handle::{Asking, Health};
+use crate::store::handle::{StoreHealth, StoreRequest};
 use crate::store::rows::{Edit, StoreAnswer};
 
 #[cfg(test)]
@@ -30,19 +30,19 @@ const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1
 const EVICTION_LOG_TIME: Duration = Duration::from_secs(60);
 
 /// The state of the store thread. `A` sends a response to a core.
-pub(super) struct Worker<B, A> {
+pub(super) struct StoreWorker<B, A> {
     backend: B,
-    queue: Receiver<Asking>,
-    health: Arc<Health>,
+    queue: Receiver<StoreRequest>,
+    health: Arc<StoreHealth>,
     metrics: Arc<CoreMetrics>,
     answer: A,
     group: CommitGroup,
     /// The kept edits that wait for a retry.
     kept: Vec<Edit>,
-    questions: VecDeque<(CoreId, u64, StoreQuery)>,
+    queries: VecDeque<(CoreId, u64, StoreQuery)>,
     /// When to retry, or `None` while writes work.
     retry_at: Option<Instant>,
-    untidy: bool,
+    needs_cleanup: bool,
     /// When evicted dead letters were last logged, and how many had been evicted by then.
     evictions_logged: Option<(Instant, u64)>,
     /// The counts that the metrics already include. The counters outlive a worker that loses its lease.
@@ -60,11 +60,11 @@ struct CommitGroup {
     bytes: usize,
 }
 
-impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
+impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
     pub(super) fn new(
         backend: B,
-        queue: Receiver<Asking>,
-        health: Arc<Health>,
+        queue: Receiver<StoreRequest>,
+        health: Arc<StoreHealth>,
         metrics: Arc<CoreMetrics>,
         answer: A,
     ) -> Self {
@@ -76,13 +76,13 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
             answer,
             group: CommitGroup::default(),
             kept: Vec::new(),
-            questions: VecDeque::new(),
+            queries: VecDeque::new(),
             retry_at: None,
-            untidy: true,
+            needs_cleanup: true,
             evictions_logged: None,
             reported: DeadLetterCount::default(),
         };
-        worker.tell_dead_letters();
+        worker.report_dead_letters();
         if let Err(error) = worker.backend.reserve_space() {
             worker.fail(&error);
         }
@@ -91,14 +91,14 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
 
     /// Runs until all handles are dropped and everything is written, or until the backend closes.
     pub(super) fn run(mut self) {
-        while self.gather() {
+        while self.receive_requests() {
             self.commit();
             if self.backend.has_closed() {
                 return;
             }
             self.retry();
-            self.answer_questions();
-            self.tidy();
+            self.run_queries();
+            self.clean_up();
         }
         if self.retry_at.is_some() {
             self.retry_at = Some(Instant::now());
@@ -115,28 +115,28 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
 
     /// Receives all queued requests, and blocks first if there is no other work. Returns false once all handles are
     /// dropped and the queue is empty.
-    fn gather(&mut self) -> bool {
+    fn receive_requests(&mut self) -> bool {
         let first = match self.retry_at {
-            _ if !self.questions.is_empty() => self.queue.recv_timeout(Duration::ZERO),
+            _ if !self.queries.is_empty() => self.queue.recv_timeout(Duration::ZERO),
             Some(time) => self.queue.recv_deadline(time),
-            None if self.untidy => self.queue.recv_timeout(Duration::ZERO),
+            None if self.needs_cleanup => self.queue.recv_timeout(Duration::ZERO),
             None => self.queue.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         match first {
-            Ok(asking) => self.take(asking),
+            Ok(request) => self.take(request),
             Err(RecvTimeoutError::Timeout) => return true,
             Err(RecvTimeoutError::Disconnected) => return false,
         }
-        while let Ok(asking) = self.queue.try_recv() {
-            self.take(asking);
+        while let Ok(request) = self.queue.try_recv() {
+            self.take(request);
         }
         true
     }
 
-    fn take(&mut self, asking: Asking) {
-        match asking {
-            Asking::Ask { core, token, query } => self.questions.push_back((core, token, query)),
-            Asking::Commit { core, ticket, posted, kept, extra, bytes } => {
+    fn take(&mut self, request: StoreRequest) {
+        match request {
+            StoreRequest::Query { core, token, query } => self.queries.push_back((core, token, query)),
+            StoreRequest::Commit { core, ticket, posted, kept, extra, bytes } => {
                 self.group.extra.extend(extra);
                 self.group.posted.extend(posted);
                 self.group.kept.extend(kept);
@@ -155,12 +155,12 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
             self.keep(&mut kept);
         }
         let began = Instant::now();
-        let done = self.backend.write(posted.iter().chain(&kept), &extra);
-        match &done {
+        let result = self.backend.write(posted.iter().chain(&kept), &extra);
+        match &result {
             Ok(()) => {
                 self.metrics.store_commit_seconds.observe(began.elapsed());
                 self.metrics.store_changes.add((posted.len() + kept.len() + extra.len()) as u64);
-                self.untidy = true;
+                self.needs_cleanup = true;
             }
             // The commit may have been applied, so the cores must not be told that it failed.
             Err(_) if self.backend.has_closed() => return,
@@ -169,26 +169,27 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
                 self.fail(&**error);
             }
         }
-        let waiting = self.health.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed).saturating_sub(bytes);
+        let waiting = self.health.queued_bytes.fetch_sub(bytes, Ordering::Relaxed).saturating_sub(bytes);
         self.metrics.store_queue_bytes.set(waiting as u64);
-        self.tell_dead_letters();
+        self.report_dead_letters();
         for (core, ticket) in tickets {
-            let answer = if done.is_ok() { StoreAnswer::Committed { ticket } } else { StoreAnswer::Failed { ticket } };
+            let answer =
+                if result.is_ok() { StoreAnswer::Committed { ticket } } else { StoreAnswer::Failed { ticket } };
             (self.answer)(core, answer);
         }
     }
 
     /// Publishes the number of dead letters, and logs evictions.
-    fn tell_dead_letters(&mut self) {
-        let count @ DeadLetterCount { held, pushed_out, acknowledged } = self.backend.dead_letters();
+    fn report_dead_letters(&mut self) {
+        let count @ DeadLetterCount { held, evictions, acknowledged } = self.backend.dead_letters();
         let reported = std::mem::replace(&mut self.reported, count);
         self.health.dead_letters.store(held, Ordering::Relaxed);
         self.metrics.dead_letters.set(held);
-        self.metrics.dead_letters_pushed_out.add(pushed_out - reported.pushed_out);
+        self.metrics.dead_letters_pushed_out.add(evictions - reported.evictions);
         self.metrics.session_acknowledged.add(acknowledged - reported.acknowledged);
-        let evicted = pushed_out.saturating_sub(self.evictions_logged.map_or(0, |(_, count)| count));
+        let evicted = evictions.saturating_sub(self.evictions_logged.map_or(0, |(_, count)| count));
         if evicted > 0 && self.evictions_logged.is_none_or(|(at, _)| at.elapsed() >= EVICTION_LOG_TIME) {
-            self.evictions_logged = Some((Instant::now(), pushed_out));
+            self.evictions_logged = Some((Instant::now(), evictions));
             warn!(
                 "the dead letter queue is full at {held} entries: deleted the {evicted} oldest of the sessions that \
                  hold the most, last from session {:?}; resend or drop them with aep-relay dlq",
@@ -226,10 +227,10 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
         let written = self.backend.write(self.kept.iter(), &[]);
         if written.is_ok() {
             self.kept.clear();
-            self.tell_dead_letters();
+            self.report_dead_letters();
         }
-        let room = written.is_ok() && self.backend.check_space().is_ok() && self.backend.reserve_space().is_ok();
-        if room {
+        let has_space = written.is_ok() && self.backend.check_space().is_ok() && self.backend.reserve_space().is_ok();
+        if has_space {
             self.retry_at = None;
             self.health.failing.store(false, Ordering::Relaxed);
             info!("{} is writable again; tracked events are accepted", B::NAME);
@@ -237,8 +238,8 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
     }
 
     /// Runs the oldest query, and further ones until a new request arrives.
-    fn answer_questions(&mut self) {
-        while let Some((core, token, question)) = self.questions.pop_front() {
+    fn run_queries(&mut self) {
+        while let Some((core, token, question)) = self.queries.pop_front() {
             let found = self.backend.query(&question);
             let found = found.inspect_err(|error| error!("cannot read {}: {error}", B::NAME)).ok();
             (self.answer)(core, StoreAnswer::Answered { token, found });
@@ -249,10 +250,10 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> Worker<B, A> {
     }
 
     /// Does one step of cleanup, unless writes are failing.
-    fn tidy(&mut self) {
-        if self.untidy && self.retry_at.is_none() {
-            match self.backend.tidy() {
-                Ok(more) => self.untidy = more,
+    fn clean_up(&mut self) {
+        if self.needs_cleanup && self.retry_at.is_none() {
+            match self.backend.clean_up() {
+                Ok(more) => self.needs_cleanup = more,
                 Err(error) => self.fail(&error),
             }
         }

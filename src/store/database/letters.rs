@@ -19,7 +19,7 @@ pub(super) fn evict(database: &mut Database) -> Result<()> {
                   WHERE id = (SELECT id FROM dead_letter WHERE session = ?1 AND tenant IS ?2 ORDER BY id LIMIT 1)";
     let evicted = database.run(oldest, params![session, tenant])? as u64;
     database.dead_letters.held -= evicted;
-    database.dead_letters.pushed_out += evicted;
+    database.dead_letters.evictions += evicted;
     database.last_evicted = session;
     Ok(())
 }
@@ -46,7 +46,7 @@ pub(super) fn acknowledge(
 }
 
 /// Returns the tenant and the number of dead letters of each session that `wanted` selects.
-pub(super) fn holders(database: &Database, wanted: &SessionLetters) -> Result<Vec<(Option<String>, u64)>> {
+pub(super) fn counts_by_tenant(database: &Database, wanted: &SessionLetters) -> Result<Vec<(Option<String>, u64)>> {
     let query = "SELECT tenant, letters FROM dead_letter_count WHERE session = ?1 AND (?2 IS NULL OR tenant = ?2)";
     let read = |row: &Row<'_>| Ok((row.get("tenant")?, row.number("letters")?));
     database.connection.prepare_cached(query)?.query_map(params![wanted.session, wanted.tenant], read)?.collect()
@@ -56,7 +56,7 @@ pub(super) fn holders(database: &Database, wanted: &SessionLetters) -> Result<Ve
 pub(super) fn page(database: &Database, wanted: &SessionLetters) -> Result<Found> {
     let SessionLetters { session, after, limit, bytes_max, .. } = wanted;
     let read = |query, values| database.page(query, values, DeadLetterRow::weight, *limit, *bytes_max);
-    let holders = holders(database, wanted)?;
+    let holders = counts_by_tenant(database, wanted)?;
     let tenant = holders.first().and_then(|(tenant, _)| tenant.as_deref());
     let count = i64::try_from(*limit).unwrap_or(i64::MAX).saturating_add(1);
     let (of_one, of_several) = (params![session, after, tenant], params![session, after, count]);

@@ -43,7 +43,7 @@ fn load_recent(database: &Database, most: usize) -> Result<Vec<RecentEventsRow>>
 
 pub(super) fn apply_extra(database: &mut Database, edit: &ExtraEdit) -> Result<()> {
     match edit {
-        ExtraEdit::SaveLease(row) => database.done(
+        ExtraEdit::SaveLease(row) => database.execute(
             "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
              WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
             params![
@@ -56,7 +56,7 @@ pub(super) fn apply_extra(database: &mut Database, edit: &ExtraEdit) -> Result<(
                 signed(row.timeout_ms)
             ],
         ),
-        ExtraEdit::ReleaseLease(row) => database.done(
+        ExtraEdit::ReleaseLease(row) => database.execute(
             "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
              WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
             params![signed(row.session), signed(row.sequence), row.subscription, row.worker_failures],
@@ -66,9 +66,9 @@ pub(super) fn apply_extra(database: &mut Database, edit: &ExtraEdit) -> Result<(
         }
         ExtraEdit::SaveRecentEvents(row) => {
             let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
-            database.done(insert, params![signed(row.accepted_at_ms()), row.records()])?;
+            database.execute(insert, params![signed(row.accepted_at_ms()), row.records()])?;
             // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.
-            database.done(
+            database.execute(
                 "DELETE FROM recent_events WHERE id IN (SELECT id FROM recent_events ORDER BY id LIMIT 8)
                  AND (accepted_at_ms < ?1 - ?2 OR accepted_at_ms > ?1 + ?2)",
                 params![signed(row.accepted_at_ms()), signed(row.window_ms())],
@@ -78,7 +78,7 @@ pub(super) fn apply_extra(database: &mut Database, edit: &ExtraEdit) -> Result<(
 }
 
 pub(super) fn save_session(database: &Database, row: &SessionStateRow) -> Result<()> {
-    database.done(
+    database.execute(
         "UPDATE session SET is_ready = ?2, dormant_since_ms = ?3 WHERE incarnation = ?1",
         params![signed(row.session), row.is_ready, row.dormant_since_ms.map(signed)],
     )
@@ -86,15 +86,15 @@ pub(super) fn save_session(database: &Database, row: &SessionStateRow) -> Result
 
 pub(super) fn save_ended(database: &Database, row: &EndedSessionRow) -> Result<()> {
     let oldest = signed(row.ended_at_ms.saturating_sub(ENDED_KEPT_MS));
-    database.done("DELETE FROM ended_session WHERE ended_at_ms < ?1", params![oldest])?;
-    database.done(
+    database.execute("DELETE FROM ended_session WHERE ended_at_ms < ?1", params![oldest])?;
+    database.execute(
         "INSERT OR REPLACE INTO ended_session VALUES (?1, ?2, ?3)",
         params![row.name, row.is_closed, signed(row.ended_at_ms)],
     )
 }
 
 pub(super) fn save_rejection(database: &Database, row: &RejectionRow) -> Result<()> {
-    database.done(
+    database.execute(
         "UPDATE pending SET rejected_attempt = ?4, rejected_at_ms = ?5, rejection = ?6, retryable = ?7
          WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
         params![

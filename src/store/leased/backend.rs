@@ -184,7 +184,7 @@ impl StoreBackend for PostgresBackend {
         Ok(read::query(&mut self.connection, query)?)
     }
 
-    fn tidy(&mut self) -> BackendResult<bool> {
+    fn clean_up(&mut self) -> BackendResult<bool> {
         let first = self.ended.len().saturating_sub(SWEPT_EVENTS);
         let sessions: Vec<_> = self.ended[first..].iter().map(|session| cells![*session]).collect();
         if sessions.is_empty() {

@@ -72,7 +72,7 @@ impl LetterTally {
         let ids: SqlResult<Vec<_>> = rows.iter().map(|row| Ok(cells![row.bytes("id")?])).collect();
         let deleted = delete(connection, &ids?)?;
         self.count.held -= deleted;
-        self.count.pushed_out += deleted;
+        self.count.evictions += deleted;
         if let Some(row) = rows.last() {
             self.last_evicted = row.text("session")?;
         }

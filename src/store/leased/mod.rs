@@ -30,9 +30,9 @@ use crossbeam_channel::{Receiver, unbounded};
 
 use super::backend::StoreBackend;
 use super::extra::RecoveredState;
-use super::handle::{Asking, StoreHandle};
+use super::handle::{StoreHandle, StoreRequest};
 use super::rows::{PendingRow, StoreAnswer};
-use super::worker::Worker;
+use super::worker::StoreWorker;
 use super::{DEAD_LETTERS_MAX, Recovered};
 use crate::base::lease_term::LeaseTerm;
 use crate::engine::service::CoreId;
@@ -47,7 +47,7 @@ pub(crate) use offline::OfflineStore;
 /// A store that this relay may write for one term of the lease.
 pub(crate) struct LeasedStore {
     backend: PostgresBackend,
-    queue: Receiver<Asking>,
+    queue: Receiver<StoreRequest>,
     handle: StoreHandle,
 }
 
@@ -88,7 +88,7 @@ impl LeasedStore {
         on_ready: impl FnOnce(),
     ) {
         let Self { backend, queue, handle } = self;
-        let worker = Worker::new(backend, queue, handle.health(), metrics, answer);
+        let worker = StoreWorker::new(backend, queue, handle.health(), metrics, answer);
         drop(handle);
         on_ready();
         worker.run();

@@ -77,7 +77,7 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
     let mut store = place.open(DEAD_LETTERS_MAX);
     let recovered = store.recover(100).unwrap();
     assert!(recovered.sessions.is_empty() && recovered.subscriptions.is_empty());
-    let running = Running::on(store);
+    let running = RunningStore::on(store);
     let (first, second) = (session(3), SessionRow { replayable_since: Some(5), ..session(u64::MAX) });
     let policy =
         PolicyRow { max_attempts: 7, backoff_ms: 1, backoff_multiplier: 1.5, max_backoff_ms: 2, ack_timeout_ms: 10 };
@@ -111,7 +111,7 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
 }
 
 fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
-    let running = Running::on(place.open(DEAD_LETTERS_MAX));
+    let running = RunningStore::on(place.open(DEAD_LETTERS_MAX));
     let named = |sequence, id: &str| EventRow {
         event_id: id.to_owned(),
         replayable: true,
@@ -154,7 +154,7 @@ fn queries_see_earlier_commits_and_return_pages(place: &impl TestStore) {
 }
 
 fn an_event_stays_while_a_delivery_of_it_is_pending(place: &impl TestStore) {
-    let running = Running::on(place.open(DEAD_LETTERS_MAX));
+    let running = RunningStore::on(place.open(DEAD_LETTERS_MAX));
     let mut edits: Vec<_> = (1..=4).map(|n| Edit::SaveEvent(event(7, n, b"{}"))).collect();
     edits.extend([Edit::Track(pending(7, 2)), Edit::DropEvents { session: 7, sequences: 1..4 }]);
     assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
@@ -170,7 +170,7 @@ fn the_oldest_dead_letters_are_evicted_above_the_limit(place: &impl TestStore) {
     let mut database = place.open(2);
     let letters = ["2", "1", "3", "3", "4"].map(|id| Edit::SaveDeadLetter(dead_letter(id, None, b"{}")));
     database.write(letters.iter(), &[]).unwrap();
-    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, pushed_out: 2, acknowledged: 0 });
+    assert_eq!(database.dead_letters(), DeadLetterCount { held: 2, evictions: 2, acknowledged: 0 });
     assert_eq!(ids(ask(&mut database, dead_letters(None, 9, 99))).0, ["3", "4"]);
 }
 
@@ -232,12 +232,12 @@ fn cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart(place: &imp
     };
     let edits: Vec<_> = rows(1, 2500).chain(rows(2, 3)).chain(rows(u64::MAX, 3)).collect();
     store.write(edits.iter().chain(&[Edit::EndSession(1)]), &[]).unwrap();
-    while store.tidy().unwrap() {}
+    while store.clean_up().unwrap() {}
     assert_eq!([1, 2, u64::MAX].map(|id| events(&mut store, id).len()), [0, 3, 3]);
     store.write([Edit::EndSession(u64::MAX)].iter(), &[]).unwrap();
     drop(store);
     let mut store = place.open(9);
-    while store.tidy().unwrap() {}
+    while store.clean_up().unwrap() {}
     assert_eq!([1, 2, u64::MAX].map(|id| events(&mut store, id).len()), [0, 3, 0]);
 }
 

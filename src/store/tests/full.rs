@@ -3,10 +3,10 @@
 use super::*;
 
 #[test]
-#[ignore = "wants a small file system"]
-fn a_full_disk_takes_acks_until_it_has_room_again() {
+#[ignore = "needs a small file system"]
+fn a_full_disk_commits_acks_and_then_accepts_events_again() {
     let scratch = Scratch::new();
-    let running = Running::start(scratch.open().0);
+    let running = RunningStore::start(scratch.open().0);
     assert_eq!(running.commit(0, vec![Edit::SaveSession(session(7))], Vec::new()), committed(0));
     let mut tickets = 1..;
     for _ in 0..5 {

@@ -13,7 +13,7 @@ const POSTED: &str = match std::str::from_utf8(&[b'x'; 500]) {
 
 #[test]
 #[ignore = "a measurement"]
-fn tracked_events_beside_bare_sqlite() {
+fn tracked_event_throughput_compared_with_bare_sqlite() {
     for (batch, batches) in [(1, 300), (50, 100), (1000, 20)] {
         for settled in [false, true] {
             let mut ratios: Vec<f64> = Vec::new();
@@ -37,7 +37,7 @@ fn sequences(ticket: u64, batch: u64) -> impl Iterator<Item = u64> {
 /// Returns the events per second when each commit is awaited. With `settled`, a second commit acknowledges each batch.
 fn through_the_store(batch: u64, batches: u64, settled: bool) -> f64 {
     let scratch = Scratch::new();
-    let running = Running::start(scratch.open().0);
+    let running = RunningStore::start(scratch.open().0);
     let began = Instant::now();
     for ticket in 0..batches {
         let saved = |n| [Edit::SaveEvent(event(7, n, POSTED.as_bytes())), Edit::Track(pending(7, n))];
@@ -92,7 +92,7 @@ fn bare(batch: u64, batches: u64, settled: bool) -> f64 {
 
 #[test]
 #[ignore = "a measurement"]
-fn a_start_with_a_million_pending_deliveries() {
+fn startup_time_with_a_million_pending_deliveries() {
     let scratch = Scratch::new();
     fs::create_dir(scratch.path()).unwrap();
     let mut database = Database::new(schema::open(&scratch.database()).unwrap(), 2).unwrap();

@@ -8,14 +8,14 @@ use std::sync::atomic::Ordering;
 use crossbeam_channel::{Receiver, unbounded};
 use rusqlite::Connection;
 
-use super::{CommitGroup, Worker};
+use super::{CommitGroup, StoreWorker};
 use crate::engine::service::CoreId;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
 use crate::store::database::{Database, state};
 use crate::store::directory::DataDirectory;
 use crate::store::extra::{ExtraEdit, RecoveredState};
 use crate::store::file::FileBackend;
-use crate::store::handle::{Asking, StoreHandle};
+use crate::store::handle::{StoreHandle, StoreRequest};
 use crate::store::rows::{Edit, PendingRow, StoreAnswer};
 use crate::store::{DEAD_LETTERS_MAX, Recovered, StoreError, schema};
 
@@ -23,7 +23,7 @@ type AnswerSink = Box<dyn FnMut(CoreId, StoreAnswer)>;
 
 /// A store that works only when stepped, and that fails or crashes on request.
 pub(crate) struct SteppedStore {
-    worker: Worker<FileBackend, AnswerSink>,
+    worker: StoreWorker<FileBackend, AnswerSink>,
     handle: StoreHandle,
     answers: Receiver<(CoreId, StoreAnswer)>,
     edits: Vec<Edit>,
@@ -33,13 +33,13 @@ pub(crate) struct SteppedStore {
 impl SteppedStore {
     pub(crate) fn new() -> Self {
         let database = Database::new(schema::open(Path::new(":memory:")).unwrap(), DEAD_LETTERS_MAX).unwrap();
-        Self::serving(FileBackend::new(database, DataDirectory::nowhere()))
+        Self::serving(FileBackend::new(database, DataDirectory::placeholder()))
     }
 
     fn serving(backend: FileBackend) -> Self {
         let ((sender, queue), (answered, answers)) = (unbounded(), unbounded());
         let handle = StoreHandle::new(sender);
-        let worker = Worker {
+        let worker = StoreWorker {
             backend,
             queue,
             health: handle.health(),
@@ -47,9 +47,9 @@ impl SteppedStore {
             answer: Box::new(move |core, answer| answered.send((core, answer)).unwrap()) as AnswerSink,
             group: CommitGroup::default(),
             kept: Vec::new(),
-            questions: Default::default(),
+            queries: Default::default(),
             retry_at: None,
-            untidy: true,
+            needs_cleanup: true,
             evictions_logged: None,
             reported: DeadLetterCount::default(),
         };
@@ -71,14 +71,14 @@ impl SteppedStore {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        let Worker { queue, questions, kept, retry_at, untidy, .. } = &self.worker;
-        queue.is_empty() && questions.is_empty() && kept.is_empty() && retry_at.is_none() && !untidy
+        let StoreWorker { queue, queries, kept, retry_at, needs_cleanup, .. } = &self.worker;
+        queue.is_empty() && queries.is_empty() && kept.is_empty() && retry_at.is_none() && !needs_cleanup
     }
 
-    /// Processes up to `askings` queued requests, and returns the responses.
-    pub(crate) fn step(&mut self, askings: usize) -> Vec<(CoreId, StoreAnswer)> {
-        for asking in self.worker.queue.clone().try_iter().take(askings) {
-            if let Asking::Commit { posted, kept, extra, .. } = &asking {
+    /// Processes up to `requests` queued requests, and returns the responses.
+    pub(crate) fn step(&mut self, requests: usize) -> Vec<(CoreId, StoreAnswer)> {
+        for request in self.worker.queue.clone().try_iter().take(requests) {
+            if let StoreRequest::Commit { posted, kept, extra, .. } = &request {
                 self.edits.extend(posted.iter().chain(kept).cloned());
                 for edit in extra {
                     if let ExtraEdit::AcknowledgeDeadLetter { session, tenant, event_id, .. } = edit {
@@ -87,18 +87,18 @@ impl SteppedStore {
                     }
                 }
             }
-            self.worker.take(asking);
+            self.worker.take(request);
         }
         self.worker.commit();
         self.retry();
-        self.worker.answer_questions();
-        self.worker.tidy();
+        self.worker.run_queries();
+        self.worker.clean_up();
         self.answers.try_iter().collect()
     }
 
     /// Retries without a delay and without a disk reserve.
     fn retry(&mut self) {
-        let Worker { backend, kept, retry_at, health, .. } = &mut self.worker;
+        let StoreWorker { backend, kept, retry_at, health, .. } = &mut self.worker;
         if retry_at.is_some() && backend.write(kept.iter(), &[]).is_ok() && backend.check_space().is_ok() {
             kept.clear();
             *retry_at = None;
@@ -118,7 +118,7 @@ impl SteppedStore {
     /// Simulates a crash and a restart. Queued requests and unwritten edits are lost.
     pub(crate) fn crash(self, sequence_block: u64) -> (Self, Recovered) {
         self.fail(false);
-        let Self { worker: Worker { backend, kept, .. }, mut edits, mut lost, .. } = self;
+        let Self { worker: StoreWorker { backend, kept, .. }, mut edits, mut lost, .. } = self;
         edits.retain(|edit| !kept.contains(edit));
         lost.extend(kept);
         let mut backend = backend.reopen();

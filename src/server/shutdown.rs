@@ -22,28 +22,28 @@ use crate::ops::vitals::{LifePhase, Vitals};
 /// How long requests in flight may delay the release of the lease.
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
 /// The interval between the steps of a gradual shutdown.
-const STEP: Duration = Duration::from_millis(100);
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a core to report which connections it has closed.
-const ANSWER_TIME: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The handles that a shutdown needs.
 #[derive(Debug)]
-pub(super) struct Ending {
+pub(super) struct ShutdownControl {
     pub(super) engine: EngineHandle,
     pub(super) vitals: Arc<Vitals>,
     pub(super) manager: ServiceManager,
     metrics: Metrics,
     /// One channel per core. Empty if neither the admin listener nor `AEP_DRAIN_SPREAD` is set.
-    pub(super) questions: Vec<Sender<Inquiry>>,
+    pub(super) inquiries: Vec<Sender<Inquiry>>,
     /// The default duration of a gradual shutdown.
     spread: Duration,
     /// Tells the lease thread, if there is one, to hand the lease over.
     handover: Option<Sender<Duration>>,
 }
 
-impl Ending {
+impl ShutdownControl {
     /// Also returns each core's receiver for inquiries from the admin listener and from a gradual shutdown.
-    pub(super) fn of(
+    pub(super) fn new(
         engine: EngineHandle,
         config: &Config,
         metrics: &Metrics,
@@ -51,25 +51,25 @@ impl Ending {
         handover: Option<Sender<Duration>>,
     ) -> (Arc<Self>, Vec<Receiver<Inquiry>>) {
         let spread = config.limits.drain_spread;
-        let is_asked = config.admin.is_some() || !spread.is_zero();
-        let (questions, receivers) = (0..config.cores).filter(|_| is_asked).map(|_| unbounded()).unzip();
+        let needs_inquiries = config.admin.is_some() || !spread.is_zero();
+        let (inquiries, receivers) = (0..config.cores).filter(|_| needs_inquiries).map(|_| unbounded()).unzip();
         let metrics = metrics.clone();
-        (Arc::new(Self { engine, vitals: Arc::default(), manager, metrics, questions, spread, handover }), receivers)
+        (Arc::new(Self { engine, vitals: Arc::default(), manager, metrics, inquiries, spread, handover }), receivers)
     }
 
     /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
     pub(super) fn begin(self: &Arc<Self>, spread: Option<Duration>) {
         let spread = if self.vitals.enter(LifePhase::Draining) { spread } else { Some(Duration::ZERO) };
-        let (ending, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
+        let (shutdown, spread) = (Arc::clone(self), spread.unwrap_or(self.spread));
         if let Some(handover) = &self.handover {
             // A gradual shutdown closes the port long before the cores stop, so the standby must take over now.
             let _has_ended = handover.send(if spread.is_zero() { HANDOVER_TIME } else { Duration::ZERO });
         }
-        let goodbyes = move || {
-            ending.say_goodbyes(spread);
-            ending.stop();
+        let gradual_shutdown = move || {
+            shutdown.close_gradually(spread);
+            shutdown.stop();
         };
-        if spread.is_zero() || spawn("goodbyes", goodbyes).is_err() {
+        if spread.is_zero() || spawn("goodbyes", gradual_shutdown).is_err() {
             self.stop();
         }
     }
@@ -87,42 +87,42 @@ impl Ending {
     }
 
     /// Closes the port, and then all streams and WebSockets at an even rate over `spread`.
-    fn say_goodbyes(&self, spread: Duration) {
+    fn close_gradually(&self, spread: Duration) {
         self.engine.close_port();
-        let steps = spread.as_millis().div_ceil(STEP.as_millis());
+        let steps = spread.as_millis().div_ceil(STEP_INTERVAL.as_millis());
         for left in (1..=u64::try_from(steps).unwrap_or(u64::MAX)).rev() {
-            let mut were_there = 0;
-            for (core, questions) in (0..).map(CoreId).zip(&self.questions) {
+            let mut open_total = 0;
+            for (core, inquiries) in (0..).map(CoreId).zip(&self.inquiries) {
                 for kind in [ConnectionKind::EventStream, ConnectionKind::WebSocket] {
-                    let there_are = self.metrics.core(usize::from(core.0)).connections.value(kind);
+                    let open = self.metrics.core(usize::from(core.0)).connections.value(kind);
                     // Rounds randomly in proportion to the remainder, so that even a few connections are spread over
                     // all steps.
-                    let most = (there_are + RandomState::new().hash_one(left) % left) / left;
-                    self.end(core, questions, kind, usize::try_from(most).unwrap_or(usize::MAX));
-                    were_there += there_are;
+                    let quota = (open + RandomState::new().hash_one(left) % left) / left;
+                    self.close_connections(core, inquiries, kind, usize::try_from(quota).unwrap_or(usize::MAX));
+                    open_total += open;
                 }
             }
-            if were_there == 0 || self.engine.is_draining() {
+            if open_total == 0 || self.engine.is_draining() {
                 break;
             }
-            thread::sleep(STEP);
+            thread::sleep(STEP_INTERVAL);
         }
     }
 
     /// Makes a core close up to `left` connections of `kind`, starting at a random slot.
-    fn end(&self, core: CoreId, questions: &Sender<Inquiry>, kind: ConnectionKind, mut left: usize) {
+    fn close_connections(&self, core: CoreId, inquiries: &Sender<Inquiry>, kind: ConnectionKind, mut left: usize) {
         let which = Selection { kind: Some(kind), ..Selection::default() };
         let slots = self.metrics.core(usize::from(core.0)).accepted.value().max(1);
         let mut from = u32::try_from(RandomState::new().hash_one(core) % slots).unwrap_or(0);
         // The second pass wraps around to the first slot.
         for _ in 0..2 {
             while left > 0 {
-                let (tell, answer) = mpsc::channel();
+                let (sender, answer) = mpsc::channel();
                 let about = About::Connections { which: which.clone(), from, limit: left, end: true };
-                let reply = Box::new(move |answer| drop(tell.send(answer)));
-                let _gone = questions.send(Inquiry { about, reply });
+                let reply = Box::new(move |answer| drop(sender.send(answer)));
+                let _gone = inquiries.send(Inquiry { about, reply });
                 self.engine.rouse(core);
-                let Ok(answer) = answer.recv_timeout(ANSWER_TIME) else { return };
+                let Ok(answer) = answer.recv_timeout(RESPONSE_TIMEOUT) else { return };
                 left = left.saturating_sub(answer.rows.len());
                 match answer.next {
                     Some(next) => from = next,
