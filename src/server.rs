@@ -82,7 +82,7 @@ struct StartedRelay {
     cluster: cluster::ClusterMembership,
     admin: Option<AdminEngine>,
     shutdown: Arc<ShutdownControl>,
-    left: Left,
+    snapshot: Option<SnapshotTarget>,
     /// Dropping this ends the watchdog thread.
     watchdog: Option<Sender<()>>,
     /// Dropping this ends the thread that watches files.
@@ -140,7 +140,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         None => builder.build().map(Leased::Always).collect(),
     });
     // This process has bound the port by now, so no other relay can load the same snapshot.
-    let (mut relays, left) = create_relays(&config, &metrics);
+    let (mut relays, snapshot) = create_relays(&config, &metrics);
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
     let (mut relays, mut inquiries) = (relays.into_iter(), inquiries.into_iter());
@@ -160,7 +160,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     cluster.await_refill();
     shutdown.vitals.enter(LifePhase::Serving);
     log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
-    Ok(StartedRelay { engine, cluster, reloader, store, lease, devices, admin, shutdown, left, watchdog, _renewal })
+    Ok(StartedRelay { engine, cluster, reloader, store, lease, devices, admin, shutdown, snapshot, watchdog, _renewal })
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
@@ -222,12 +222,16 @@ fn gateway_config(config: &Config, metrics: &Metrics) -> GatewayConfig {
 }
 
 /// The snapshot to write at shutdown. Each core sends its sessions when it ends.
-type Left = Option<(PathBuf, Receiver<Directory>, Arc<Shared>)>;
+struct SnapshotTarget {
+    path: PathBuf,
+    directories: Receiver<Directory>,
+    shared: Arc<Shared>,
+}
 
 /// Creates each core's activity relay, and restores the snapshot if there is one.
-fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
+fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Option<SnapshotTarget>) {
     let shared = Arc::new(Shared::new(config.limits.clone(), config.cores, config.full_access().is_some()));
-    let (sender, left) = unbounded();
+    let (sender, directories) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));
         if config.snapshot.is_some() {
@@ -239,7 +243,7 @@ fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Left) {
     if let Some(path) = &config.snapshot {
         snapshot::load(path, &mut relays, &shared.counts.lapsed_claims);
     }
-    (relays, config.snapshot.clone().map(|path| (path, left, shared)))
+    (relays, config.snapshot.clone().map(|path| SnapshotTarget { path, directories, shared }))
 }
 
 /// Logs the version, address, main limits and enabled features.
@@ -286,12 +290,12 @@ impl StartedRelay {
     /// Blocks until the cores have been told to stop and have drained. Then writes the snapshot, closes the databases
     /// and stops the other threads.
     fn wait(self) -> ShutdownReport {
-        let Self { engine, cluster, store, lease, devices, admin, left, watchdog, .. } = self;
+        let Self { engine, cluster, store, lease, devices, admin, snapshot, watchdog, .. } = self;
         let outcome = engine.join();
         drop(lease);
         cluster.leave();
-        let snapshot = left.map_or(Ok(()), |(path, left, shared)| {
-            snapshot::save(&path, left.try_iter().collect(), &shared.counts.lapsed_claims)
+        let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
+            snapshot::save(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });
         drop(admin);
         // A panic of the store has already been reported.

@@ -27,7 +27,7 @@ const HISTORY_MAX: usize = 16;
 
 /// The current configuration, and the handles needed to apply a new one.
 #[derive(Debug)]
-pub struct ConfigReloader {
+pub(super) struct ConfigReloader {
     config: Mutex<Arc<Config>>,
     /// Held during a reload, so that reloads do not overlap.
     reload_lock: Mutex<()>,
@@ -85,7 +85,7 @@ impl ConfigReloader {
 
     /// Returns the current configuration, without waiting for a reload in progress.
     #[must_use]
-    pub fn config(&self) -> Arc<Config> {
+    pub(super) fn config(&self) -> Arc<Config> {
         Arc::clone(&self.config.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -94,7 +94,7 @@ impl ConfigReloader {
     ///
     /// # Errors
     /// The new configuration was refused, or the relay is draining. No setting has changed.
-    pub fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
+    pub(super) fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
         let manager = ServiceManager::of(&self.config());
         manager.reloading();
         let reloaded = self.try_reload(|config| config.read_anew().map(Some));

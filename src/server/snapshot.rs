@@ -129,10 +129,10 @@ fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }
 
-fn with_suffix(path: &Path, shutdown: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
-    name.push(shutdown);
+    name.push(suffix);
     name.into()
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: a failed transaction changes neither the file nor the dead letter counters.
 
 mod letters;
-pub(super) mod state;
+mod state;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -130,7 +130,7 @@ impl Database {
     fn try_edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &[ExtraEdit]) -> Result<()> {
         self.run("BEGIN IMMEDIATE", &[])?;
         let applied = edits.into_iter().try_for_each(|edit| self.apply(edit));
-        let applied = applied.and_then(|()| extra.iter().try_for_each(|edit| state::apply_extra(self, edit)));
+        let applied = applied.and_then(|()| extra.iter().try_for_each(|edit| self.apply_extra(edit)));
         // A subscription's cursor must outlive its last pending row.
         let settled = std::mem::take(&mut self.settled).into_iter();
         let mut cursors =
@@ -178,11 +178,11 @@ impl Database {
                     params![signed(*session), signed(*sequence), subscription],
                 )
             }
-            Edit::SaveSessionState(row) => state::save_session(self, row),
-            Edit::SaveEndedSession(row) => state::save_ended(self, row),
-            Edit::Reject(row) => state::save_rejection(self, row),
+            Edit::SaveSessionState(row) => self.save_session_state(row),
+            Edit::SaveEndedSession(row) => self.save_ended_session(row),
+            Edit::Reject(row) => self.save_rejection(row),
             Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
-                letters::acknowledge(self, session, tenant.as_deref(), event_id, None)
+                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, None)
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => {
@@ -314,7 +314,7 @@ impl Database {
         )?;
         self.dead_letters.held += added as u64;
         if self.dead_letters.held > self.dead_letters_max {
-            letters::evict(self)?;
+            self.evict_dead_letter()?;
         }
         Ok(())
     }
@@ -365,9 +365,9 @@ impl Database {
     pub(super) fn query(&self, query: &StoreQuery) -> Result<Found> {
         match query {
             StoreQuery::Released(question) => self.answer(question),
-            StoreQuery::SessionLetters(page) => letters::page(self, page),
+            StoreQuery::SessionLetters(page) => self.dead_letter_page(page),
             StoreQuery::SessionLetterCount(page) => {
-                Ok(Found::Count(letters::counts_by_tenant(self, page)?.iter().map(|(_, letters)| letters).sum()))
+                Ok(Found::Count(self.counts_by_tenant(page)?.iter().map(|(_, letters)| letters).sum()))
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use super::Recovered;
 use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
-use super::database::{Database, state};
+use super::database::Database;
 use super::directory::DataDirectory;
 use super::extra::{ExtraEdit, RecoveredState, StoreQuery};
 use super::rows::{Edit, Found, PendingRow};
@@ -65,7 +65,7 @@ impl StoreBackend for FileBackend {
     }
 
     fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
-        Ok(state::load(&self.database, recent_max)?)
+        Ok(self.database.load_state(recent_max)?)
     }
 
     fn reserve_space(&mut self) -> BackendResult<()> {

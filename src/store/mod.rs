@@ -133,7 +133,7 @@ impl OpenStore {
 
     /// Loads session states, leases, nacks, the age of replayable history, and about `recent_max` recent events.
     pub(crate) fn state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        database::state::load(&self.database, recent_max).map_err(|error| self.file_error(error))
+        self.database.load_state(recent_max).map_err(|error| self.file_error(error))
     }
 
     /// Runs a query without the store's thread.

@@ -3,108 +3,110 @@
 
 use rusqlite::{Result, params};
 
-use super::{Database, letters, signed};
+use super::{Database, signed};
 use crate::store::decode::FromRow;
 use crate::store::extra::{ExtraEdit, RecentEventsRow, RecoveredState};
 use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
 
-/// Loads the state, with about `recent_max` recent events.
-pub(in crate::store) fn load(database: &Database, recent_max: usize) -> Result<RecoveredState> {
-    // The index has all these columns, so the events themselves are not read.
-    let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
-                 FROM event INDEXED BY event_by_id WHERE replayable
-                 GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
-    let leases = "SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence";
-    Ok(RecoveredState {
-        sessions: database.all("SELECT * FROM session")?,
-        ended: database.all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
-        rejections: database.all("SELECT * FROM pending WHERE rejected_attempt = attempts")?,
-        leases: database.all(leases)?,
-        suspects: database.all("SELECT * FROM pending WHERE worker_failures > 0")?,
-        recent: load_recent(database, recent_max)?,
-        history: database.all(spans)?,
-    })
-}
-
-/// Loads the newest rows of recent events, until they hold at least `most` events.
-fn load_recent(database: &Database, most: usize) -> Result<Vec<RecentEventsRow>> {
-    let mut statement = database.connection.prepare("SELECT * FROM recent_events ORDER BY id DESC")?;
-    let (mut found, mut rows, mut events) = (statement.query([])?, Vec::new(), 0);
-    while events < most
-        && let Some(row) = found.next()?
-    {
-        let row = RecentEventsRow::from_row(row)?;
-        events += row.events().len();
-        rows.push(row);
+impl Database {
+    /// Loads the state, with about `recent_max` recent events.
+    pub(in crate::store) fn load_state(&self, recent_max: usize) -> Result<RecoveredState> {
+        // The index has all these columns, so the events themselves are not read.
+        let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
+                     FROM event INDEXED BY event_by_id WHERE replayable
+                     GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
+        let leases = "SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence";
+        Ok(RecoveredState {
+            sessions: self.all("SELECT * FROM session")?,
+            ended: self.all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
+            rejections: self.all("SELECT * FROM pending WHERE rejected_attempt = attempts")?,
+            leases: self.all(leases)?,
+            suspects: self.all("SELECT * FROM pending WHERE worker_failures > 0")?,
+            recent: self.load_recent(recent_max)?,
+            history: self.all(spans)?,
+        })
     }
-    rows.reverse();
-    Ok(rows)
-}
 
-pub(super) fn apply_extra(database: &mut Database, edit: &ExtraEdit) -> Result<()> {
-    match edit {
-        ExtraEdit::SaveLease(row) => database.execute(
-            "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
+    /// Loads the newest rows of recent events, until they hold at least `most` events.
+    fn load_recent(&self, most: usize) -> Result<Vec<RecentEventsRow>> {
+        let mut statement = self.connection.prepare("SELECT * FROM recent_events ORDER BY id DESC")?;
+        let (mut found, mut rows, mut events) = (statement.query([])?, Vec::new(), 0);
+        while events < most
+            && let Some(row) = found.next()?
+        {
+            let row = RecentEventsRow::from_row(row)?;
+            events += row.events().len();
+            rows.push(row);
+        }
+        rows.reverse();
+        Ok(rows)
+    }
+
+    pub(super) fn apply_extra(&mut self, edit: &ExtraEdit) -> Result<()> {
+        match edit {
+            ExtraEdit::SaveLease(row) => self.execute(
+                "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
+                 WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
+                params![
+                    signed(row.session),
+                    signed(row.sequence),
+                    row.subscription,
+                    row.attempt,
+                    &*row.worker,
+                    row.task_hash,
+                    signed(row.timeout_ms)
+                ],
+            ),
+            ExtraEdit::ReleaseLease(row) => self.execute(
+                "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
+                 WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
+                params![signed(row.session), signed(row.sequence), row.subscription, row.worker_failures],
+            ),
+            ExtraEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
+                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, Some(*sequence))
+            }
+            ExtraEdit::SaveRecentEvents(row) => {
+                let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
+                self.execute(insert, params![signed(row.accepted_at_ms()), row.records()])?;
+                // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.
+                self.execute(
+                    "DELETE FROM recent_events WHERE id IN (SELECT id FROM recent_events ORDER BY id LIMIT 8)
+                     AND (accepted_at_ms < ?1 - ?2 OR accepted_at_ms > ?1 + ?2)",
+                    params![signed(row.accepted_at_ms()), signed(row.window_ms())],
+                )
+            }
+        }
+    }
+
+    pub(super) fn save_session_state(&self, row: &SessionStateRow) -> Result<()> {
+        self.execute(
+            "UPDATE session SET is_ready = ?2, dormant_since_ms = ?3 WHERE incarnation = ?1",
+            params![signed(row.session), row.is_ready, row.dormant_since_ms.map(signed)],
+        )
+    }
+
+    pub(super) fn save_ended_session(&self, row: &EndedSessionRow) -> Result<()> {
+        let oldest = signed(row.ended_at_ms.saturating_sub(ENDED_KEPT_MS));
+        self.execute("DELETE FROM ended_session WHERE ended_at_ms < ?1", params![oldest])?;
+        self.execute(
+            "INSERT OR REPLACE INTO ended_session VALUES (?1, ?2, ?3)",
+            params![row.name, row.is_closed, signed(row.ended_at_ms)],
+        )
+    }
+
+    pub(super) fn save_rejection(&self, row: &RejectionRow) -> Result<()> {
+        self.execute(
+            "UPDATE pending SET rejected_attempt = ?4, rejected_at_ms = ?5, rejection = ?6, retryable = ?7
              WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
             params![
                 signed(row.session),
                 signed(row.sequence),
                 row.subscription,
                 row.attempt,
-                &*row.worker,
-                row.task_hash,
-                signed(row.timeout_ms)
+                signed(row.at_ms),
+                row.error,
+                row.retryable
             ],
-        ),
-        ExtraEdit::ReleaseLease(row) => database.execute(
-            "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
-             WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-            params![signed(row.session), signed(row.sequence), row.subscription, row.worker_failures],
-        ),
-        ExtraEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
-            letters::acknowledge(database, session, tenant.as_deref(), event_id, Some(*sequence))
-        }
-        ExtraEdit::SaveRecentEvents(row) => {
-            let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
-            database.execute(insert, params![signed(row.accepted_at_ms()), row.records()])?;
-            // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.
-            database.execute(
-                "DELETE FROM recent_events WHERE id IN (SELECT id FROM recent_events ORDER BY id LIMIT 8)
-                 AND (accepted_at_ms < ?1 - ?2 OR accepted_at_ms > ?1 + ?2)",
-                params![signed(row.accepted_at_ms()), signed(row.window_ms())],
-            )
-        }
+        )
     }
-}
-
-pub(super) fn save_session(database: &Database, row: &SessionStateRow) -> Result<()> {
-    database.execute(
-        "UPDATE session SET is_ready = ?2, dormant_since_ms = ?3 WHERE incarnation = ?1",
-        params![signed(row.session), row.is_ready, row.dormant_since_ms.map(signed)],
-    )
-}
-
-pub(super) fn save_ended(database: &Database, row: &EndedSessionRow) -> Result<()> {
-    let oldest = signed(row.ended_at_ms.saturating_sub(ENDED_KEPT_MS));
-    database.execute("DELETE FROM ended_session WHERE ended_at_ms < ?1", params![oldest])?;
-    database.execute(
-        "INSERT OR REPLACE INTO ended_session VALUES (?1, ?2, ?3)",
-        params![row.name, row.is_closed, signed(row.ended_at_ms)],
-    )
-}
-
-pub(super) fn save_rejection(database: &Database, row: &RejectionRow) -> Result<()> {
-    database.execute(
-        "UPDATE pending SET rejected_attempt = ?4, rejected_at_ms = ?5, rejection = ?6, retryable = ?7
-         WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
-        params![
-            signed(row.session),
-            signed(row.sequence),
-            row.subscription,
-            row.attempt,
-            signed(row.at_ms),
-            row.error,
-            row.retryable
-        ],
-    )
 }

@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use super::{CommitGroup, StoreWorker};
 use crate::engine::service::CoreId;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
-use crate::store::database::{Database, state};
+use crate::store::database::Database;
 use crate::store::directory::DataDirectory;
 use crate::store::extra::{ExtraEdit, RecoveredState};
 use crate::store::file::FileBackend;
@@ -132,7 +132,7 @@ impl SteppedStore {
     }
 
     pub(crate) fn state(&self) -> RecoveredState {
-        state::load(self.worker.backend.database(), usize::MAX).unwrap()
+        self.worker.backend.database().load_state(usize::MAX).unwrap()
     }
 
     /// Returns the first column of a query's rows.
