@@ -139,7 +139,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         Some(failover) => failover.add_devices(builder, config.cores),
         None => builder.build().map(Leased::Always).collect(),
     });
-    // This process has bound the port by now, so no other relay can load the same snapshot.
+    // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, snapshot) = create_relays(&config, &metrics);
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;

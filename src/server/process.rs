@@ -24,8 +24,9 @@ const LOG_TARGET: &str = "aep_relay::server";
 /// What the signal handlers act on. They wait until startup has set it.
 type SignalTargets = OnceLock<(Arc<ShutdownControl>, Arc<ConfigReloader>)>;
 
-/// Serves until a signal or an operator stops the relay. Returns exit status 0 after a clean shutdown, and 1 if startup
-/// failed, the drain timed out or the snapshot could not be written.
+/// Serves until a signal or an operator stops the relay. Returns exit status 0 after a clean shutdown, 2 if the scoped
+/// tokens are misconfigured, and 1 if startup otherwise failed, the drain timed out or the snapshot could not be
+/// written.
 #[must_use]
 pub fn run(config: Config) -> ExitCode {
     serve(config, |_| Ok(String::new()))

@@ -73,7 +73,7 @@ impl ConfigReloader {
         }
     }
 
-    /// Makes reloads pass a changed admin token to `set`.
+    /// Makes each reload that changes a setting pass the admin token to `set`.
     pub(super) fn on_admin_token(&self, set: impl Fn(Token) + Send + Sync + 'static) {
         self.admin_token.get_or_init(|| AdminTokenSetter(Box::new(set)));
     }

@@ -42,7 +42,7 @@ pub(super) struct ShutdownControl {
 }
 
 impl ShutdownControl {
-    /// Also returns each core's receiver for inquiries from the admin listener and from a gradual shutdown.
+    /// Creates the control, and each core's receiver for inquiries from the admin listener and a gradual shutdown.
     pub(super) fn new(
         engine: EngineHandle,
         config: &Config,

@@ -28,7 +28,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let names = databases_in(source)?;
     check_unused(target)?;
-    // The lock keeps relays and other backups out of the target. Offline commands also expect its file.
+    // The lock keeps relays and other backups out of the target.
     let _lock = DataDirectory::make(target, LOCK)?;
     check_unused(target)?;
     let partial = |name: &str| target.join(format!("{name}.partial"));

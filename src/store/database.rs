@@ -30,7 +30,7 @@ pub(super) struct Database {
     settled: BTreeMap<(u64, u32), u64>,
 }
 
-/// The most events of an ended session that one cleanup step deletes. A session may have millions.
+/// The most events of an ended session that one cleanup step deletes. A session may have a million.
 const SWEPT_EVENTS: i64 = 1000;
 /// Cleanup shrinks the file when its free pages exceed both this number and half of all pages.
 const FREE_PAGES: i64 = 4096;
@@ -199,7 +199,8 @@ impl Database {
 
     fn save_session(&self, row: &SessionRow) -> Result<()> {
         let SessionRow { name, tenant, .. } = row;
-        // Kept edits run after posted ones, so an older row may follow a newer one. It must not undo `replayable`.
+        // Kept edits run after posted ones, so an older row may follow a newer one. It must not clear
+        // `replayable_since`.
         self.execute(
             "INSERT INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 1, NULL)
              ON CONFLICT DO UPDATE SET name = ?2, tenant = ?3, heartbeat_ms = ?4, sequence_reserved = ?5,

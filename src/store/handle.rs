@@ -52,9 +52,9 @@ impl StoreHandle {
     /// [`Failed`](super::StoreAnswer::Failed), with the core's newest ticket in that transaction. A core's tickets must
     /// increase.
     ///
-    /// If the commit fails, the `posted` edits are dropped. The `kept` edits are applied after them, and are retried
-    /// until they succeed, except for [`Edit::Attempt`]. A kept edit must therefore be safe to apply after later posted
-    /// edits.
+    /// The `kept` edits are applied after the `posted` ones. If the commit fails, the posted edits are dropped, and the
+    /// kept edits, except for [`Edit::Attempt`], are retried until they succeed. A kept edit must therefore be safe to
+    /// apply after later posted edits.
     pub fn commit(&self, core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>) {
         self.commit_with(core, ticket, posted, kept, Vec::new());
     }

@@ -1,9 +1,9 @@
 //! Durable storage. One thread writes the session transport's data to a SQLite file, `delivery.db`, or to a store in
 //! PostgreSQL that several relays share (`leased/`).
 //!
-//! Cores send writes ([`Edit`]) and queries ([`Question`]) to the database thread through a [`StoreHandle`], without
-//! blocking. The database thread commits all waiting writes in one transaction, then reports the result to each core in
-//! a [`StoreAnswer`]. A query sees every write that the same core sent before it.
+//! Cores send writes ([`Edit`]) and queries ([`Question`]) to the store thread through a [`StoreHandle`], without
+//! blocking. The store thread commits all queued writes in one transaction, then reports the result to each core in a
+//! [`StoreAnswer`]. Unless writes are failing, a query sees every write that the same core sent before it.
 //!
 //! The device relay has separate threads: [`accounts`] for its database and [`push`] for push notifications.
 
@@ -92,7 +92,7 @@ impl OpenStore {
     pub fn existing(directory: &Path) -> Result<Self, StoreError> {
         let database = directory::require(&directory.join(directory::DATABASE));
         if database.is_ok() {
-            // A backup has no lock file.
+            // A database that was copied by hand has no lock file.
             directory::create_private(&directory.join(LOCK))?;
         }
         match DataDirectory::lock(directory, LOCK) {

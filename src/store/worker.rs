@@ -1,8 +1,8 @@
 //! The store thread. It uses group commit: all edits that arrived during one transaction form the next.
 //!
-//! When a commit fails, its posted edits are dropped. Its kept edits, and all later ones, are retried every second
-//! until they are written and there is free space. Meanwhile, posted edits are still tried on their own, because an ack
-//! may free space; the disk reserve is released for them. Cleanup runs in small steps between commits.
+//! When a commit fails, its posted edits are dropped. Its kept edits, and those of later commits, are retried every
+//! second until they are written and there is free space. Meanwhile, posted edits are still tried on their own, because
+//! an ack may free space; the disk reserve is released for them. Cleanup runs in small steps between commits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;

@@ -65,7 +65,8 @@ impl Database {
         let (rows, more) = match holders.len() {
             0 => (Vec::new(), false),
             1 => read("SELECT * FROM dead_letter WHERE session = ?1 AND id > ?2 AND tenant IS ?3 ORDER BY id", of_one)?,
-            // The index does not have the ids of several tenants in one order, so they are sorted before any row is read.
+            // The index does not have the ids of several tenants in one order, so they are sorted before any row is
+            // read.
             _ => read(
                 "SELECT * FROM dead_letter
                  WHERE id IN (SELECT id FROM dead_letter WHERE session = ?1 AND id > ?2 ORDER BY id LIMIT ?3)
