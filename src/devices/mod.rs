@@ -130,10 +130,11 @@ impl Devices {
         }
     }
 
-    /// Makes the tokens of database queries unique to a term of the lease, so that late answers to an earlier term's
+    /// Prepares for one term of the lease. Its query tokens are unique, so that late answers to an earlier term's
     /// queries are ignored.
     pub(crate) fn in_term(mut self, term: u64) -> Self {
         self.questions.skip_tokens_below(term << 40);
+        self.owner.expect_successor();
         self
     }
 

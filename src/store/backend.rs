@@ -14,6 +14,10 @@ pub(super) trait StoreBackend {
     /// Names the database in log lines.
     const NAME: &str;
 
+    /// Whether each commit begins with the kept edits of failed commits. An ack can then not be confirmed ahead of an
+    /// earlier change that a takeover would lose. SQLite commits acks alone, because they free space on a full disk.
+    const RETRIES_WITH_EACH_COMMIT: bool = false;
+
     /// Applies `edits` and then `extra` in one transaction. After an error nothing was applied, unless the backend
     /// [has closed](Self::has_closed).
     fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()>;

@@ -29,9 +29,9 @@ use crate::ops::renewable::RenewableFile;
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// Default connect timeout per host if the URL lists several.
 const HOST_TIME: Duration = Duration::from_secs(2);
-/// SQLSTATE prefixes that call for a new connection: connection failure, lack of resources, operator intervention,
-/// and a write on a read-only server.
-const UNREACHABLE: [&str; 4] = ["08", "53", "57", "25006"];
+/// SQLSTATE prefixes that call for a retry on a new connection: connection failure, lack of resources, operator
+/// intervention, a write on a read-only server, and a conflict under a server's stricter default isolation level.
+const UNREACHABLE: [&str; 5] = ["08", "53", "57", "25006", "40001"];
 
 /// The value and type of a statement's parameter.
 pub(super) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
@@ -198,7 +198,8 @@ impl PostgresEngine {
         // The server gives up, and releases its locks, even if a cancel request cannot reach it.
         let ms = self.time.as_millis().min(i32::MAX as u128);
         self.execute(&format!(
-            "BEGIN; SET LOCAL statement_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}; {setup}"
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {ms};
+             SET LOCAL idle_in_transaction_session_timeout = {ms}; {setup}"
         ))
         .inspect_err(|_| self.disconnect())?;
         self.is_in_transaction = true;

@@ -151,16 +151,18 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         if tickets.is_empty() {
             return;
         }
-        if self.retry_at.is_some() {
+        let earlier = if B::RETRIES_WITH_EACH_COMMIT { self.kept.len() } else { 0 };
+        if self.retry_at.is_some() && !B::RETRIES_WITH_EACH_COMMIT {
             self.keep(&mut kept);
         }
         let began = Instant::now();
-        let result = self.backend.write(posted.iter().chain(&kept), &extra);
+        let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &extra);
         match &result {
             Ok(()) => {
                 self.metrics.store_commit_seconds.observe(began.elapsed());
                 self.metrics.store_changes.add((posted.len() + kept.len() + extra.len()) as u64);
                 self.needs_cleanup = true;
+                self.kept.drain(..earlier);
             }
             // The commit may have been applied, so the cores must not be told that it failed.
             Err(_) if self.backend.has_closed() => return,

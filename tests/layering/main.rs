@@ -84,6 +84,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/",
             "store/worker.rs",
             "store/accounts/handle.rs",
+            "store/leased/backend.rs",
             "store/postgres.rs",
             "store/accounts/worker.rs",
             "store/push/worker.rs",
@@ -163,7 +164,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/",
         ],
     ),
-    (&["thread::sleep"], &["ops/log/", "server/ending.rs", "commands/client/"]),
+    (&["thread::sleep"], &["ops/log/", "server/shutdown.rs", "commands/client/"]),
     (
         &["std::process"],
         &[

@@ -62,9 +62,15 @@ pub struct AccountOwner {
     sweep: Option<(Deadline, UserId)>,
     /// During shutdown, disconnects do not change presence.
     is_draining: bool,
+    /// Whether the relay that takes over marks the devices offline. Doing so here could overwrite its newer writes.
+    has_successor: bool,
 }
 
 impl AccountOwner {
+    pub(super) const fn expect_successor(&mut self) {
+        self.has_successor = true;
+    }
+
     fn account(&mut self, user: UserId) -> &mut Account {
         self.accounts.entry(user).or_insert_with(|| Account::new(user))
     }
@@ -244,7 +250,7 @@ impl AccountOwner {
             }
             presence::retry_saves(context, account, usize::MAX);
         }
-        if !self.accounts.is_empty() {
+        if !self.accounts.is_empty() && !self.has_successor {
             context.ask(PendingQuestion::AllOffline, AccountQuestion::AllOffline);
         }
     }

@@ -141,7 +141,7 @@ pub fn named(session: &OpenSession, id: &str) -> Option<u32> {
     alive.find(|(_, subscription)| *subscription.id == *id).map(|(number, _)| *number)
 }
 
-struct SubscriptionSpec {
+struct SessionSubscriptionSpec {
     filter: SessionFilter,
     mode: DeliveryMode,
     /// The sequence that `from_cursor` names.
@@ -154,7 +154,7 @@ struct SubscriptionSpec {
 }
 
 /// Parses a `subscription.requested`. A session may have at most `most` subscriptions.
-fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<SubscriptionSpec, SessionFault> {
+fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<SessionSubscriptionSpec, SessionFault> {
     let payload = event.payload();
     if payload.text.len() > FILTER_BYTES_MAX {
         return Err(rejected(format!("the filter is larger than {FILTER_BYTES_MAX} bytes").into()));
@@ -177,7 +177,7 @@ fn read(session: &OpenSession, event: &SessionEvent, most: usize) -> Result<Subs
     if existing.is_none() && session.subscriptions.len() >= most {
         return Err(rejected(format!("the session has reached its limit of {most} subscriptions; cancel one").into()));
     }
-    Ok(SubscriptionSpec { filter, mode, after, options, existing, is_unchanged })
+    Ok(SessionSubscriptionSpec { filter, mode, after, options, existing, is_unchanged })
 }
 
 pub(crate) fn stored_options(posted: &str, mode: DeliveryMode) -> DeliveryOptions {

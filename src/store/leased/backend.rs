@@ -10,7 +10,7 @@
 //!   term and loads the store again, so that its memory never differs from the database.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tracing::{debug, info, warn};
 
@@ -29,7 +29,7 @@ use crate::store::rows::{Edit, Found, PendingRow};
 /// The timeout of a statement is the lease time, but at least this.
 const STATEMENT_TIME_MIN: Duration = Duration::from_secs(5);
 /// The timeout of the statements that load a whole store.
-const LOAD_TIME: Duration = Duration::from_secs(60);
+const LOAD_TIME: Duration = Duration::from_secs(30);
 /// How often a transaction may fail on a working connection before the relay gives up.
 const ATTEMPTS_MAX: u32 = 3;
 /// The most events of ended sessions that one cleanup step deletes.
@@ -44,6 +44,7 @@ pub(in crate::store) struct PostgresBackend {
     connection: StoreConnection,
     term: Arc<LeaseTerm>,
     holder: u64,
+    lease_time: Duration,
     /// The number of the last commit that is known to be applied.
     committed: u64,
     letters: LetterTally,
@@ -70,15 +71,24 @@ impl PostgresBackend {
         let letters = LetterTally::load(&mut connection, dead_letters_max)?;
         let ended =
             connection.with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_event"))?;
-        Ok(Self { connection, term, holder: grant.holder, committed: 0, letters, ended, may_be_blocked: false })
+        Ok(Self {
+            connection,
+            term,
+            holder: grant.holder,
+            lease_time: grant.lease_time,
+            committed: 0,
+            letters,
+            ended,
+            may_be_blocked: false,
+        })
     }
 
-    /// Applies `work` exactly once or not at all, and reconnects for as long as the term lasts. If the outcome cannot
-    /// be learned, ends the term.
+    /// Applies `work` exactly once or not at all. Ends the term if it cannot learn the outcome, or cannot connect for a
+    /// whole lease time: the lease's own connection may still work, and another relay may be able to write.
     fn transaction<T>(&mut self, mut work: impl FnMut(&mut StoreConnection) -> SqlResult<T>) -> SqlResult<T> {
         // The result of an attempt whose COMMIT has not been confirmed.
         let mut unconfirmed = None;
-        let mut failures = 0;
+        let (began, mut failures) = (Instant::now(), 0);
         while !self.term.has_ended() {
             let mut was_connected = false;
             let error = match self.attempt(&mut work, &mut unconfirmed, &mut was_connected) {
@@ -88,14 +98,12 @@ impl PostgresBackend {
             debug!("a transaction of the session store failed: {error}");
             let is_refused = matches!(error, SqlError::Failed(_));
             self.may_be_blocked |= was_connected && !is_refused;
-            failures += u32::from(was_connected || is_refused);
-            if unconfirmed.is_none() && (is_refused || failures >= ATTEMPTS_MAX) {
+            failures += u32::from(was_connected);
+            if was_connected && unconfirmed.is_none() && (is_refused || failures >= ATTEMPTS_MAX) {
                 return Err(error);
             }
-            if failures > 2 * ATTEMPTS_MAX {
-                warn!(
-                    "cannot find out whether the last commit was applied, so the store will be loaded again: {error}"
-                );
+            if failures > 2 * ATTEMPTS_MAX || (!was_connected && began.elapsed() >= self.lease_time) {
+                warn!("cannot commit to the session database, so this relay gives up the lease: {error}");
                 self.term.end();
             }
             self.connection.pause();
@@ -169,6 +177,7 @@ fn lost() -> SqlError {
 
 impl StoreBackend for PostgresBackend {
     const NAME: &str = "the session database";
+    const RETRIES_WITH_EACH_COMMIT: bool = true;
 
     fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()> {
         let (batch, before) = (EditBatch::of(edits, extra), self.letters.clone());
@@ -229,7 +238,9 @@ impl StoreBackend for PostgresBackend {
     }
 
     fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
-        Ok(self.connection.with_timeout(LOAD_TIME, |connection| read::each_pending(connection, take))?)
+        // The transaction only supplies the planner settings.
+        self.connection.begin_with(|connection| read::each_pending(connection, take))?;
+        Ok(self.connection.commit()?)
     }
 
     fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {

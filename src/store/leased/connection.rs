@@ -16,8 +16,10 @@ const RECONNECT_TIME: Duration = Duration::from_millis(100);
 const STATEMENT_ROWS_MAX: usize = 8192;
 
 /// Starts every transaction. Rows are only reached by key, but a queue's statistics are always stale, so the planner
-/// must not choose sequential scans. An accepted task must be on disk even if the server's default is not to wait.
-const TRANSACTION_SETUP: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off;
+/// must not choose to scan or sort a table. An accepted task must be on disk even if the server's default is not to
+/// wait.
+const TRANSACTION_SETUP: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
+    SET LOCAL enable_sort = off; SET LOCAL jit = off;
     SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// A database and the name of a store in it.

@@ -1,5 +1,7 @@
 //! Counts a store's dead letters, and deletes those that were acknowledged late or exceed the limit.
 
+use std::collections::BinaryHeap;
+
 use tokio_postgres::Row;
 
 use super::changes::ChangeKind;
@@ -58,26 +60,38 @@ impl LetterTally {
         if excess == 0 {
             return Ok(());
         }
-        // `remaining` is how many dead letters the session has when this one is its oldest.
-        let oldest = "SELECT id, session FROM (
-                          SELECT * FROM delivery_dead_letter_count WHERE store = $1 ORDER BY letters DESC LIMIT $2
-                      ) owner, LATERAL (
-                          SELECT id, owner.letters + 1 - row_number() OVER (ORDER BY id) AS remaining
-                          FROM delivery_dead_letter t
-                          WHERE t.session = owner.session AND t.store = $1 AND coalesce(t.tenant, '') = owner.tenant
-                          ORDER BY id LIMIT $2
-                      ) candidates
-                      ORDER BY remaining DESC, id LIMIT $2";
-        let rows = connection.run(oldest, cells![excess])?;
-        let ids: SqlResult<Vec<_>> = rows.iter().map(|row| Ok(cells![row.bytes("id")?])).collect();
-        let deleted = delete(connection, &ids?)?;
+        let largest = "SELECT * FROM delivery_dead_letter_count WHERE store = $1 ORDER BY letters DESC LIMIT $2";
+        let owners = connection.run(largest, cells![excess])?;
+        let counts: Vec<u64> = owners.iter().map(|owner| owner.number("letters")).collect::<SqlResult<_>>()?;
+        let mut quotas = Vec::new();
+        for (owner, quota) in owners.iter().zip(eviction_quotas(&counts, excess)).filter(|(_, quota)| *quota > 0) {
+            quotas.push(cells![owner.bytes("session")?, owner.bytes("tenant")?, quota]);
+            self.last_evicted = owner.text("session")?;
+        }
+        let oldest = "DELETE FROM delivery_dead_letter WHERE ctid = ANY (ARRAY (
+                          SELECT found FROM unnest($2, $3, $4) e (session, tenant, quota), LATERAL (
+                              SELECT ctid AS found FROM delivery_dead_letter t
+                              WHERE t.session = e.session AND t.store = $1 AND coalesce(t.tenant, '') = e.tenant
+                              ORDER BY id LIMIT e.quota
+                          ) oldest
+                      )) RETURNING store";
+        let deleted = connection.run_for_rows(oldest, &quotas)?.len() as u64;
         self.count.held -= deleted;
         self.count.evictions += deleted;
-        if let Some(row) = rows.last() {
-            self.last_evicted = row.text("session")?;
-        }
         Ok(())
     }
+}
+
+/// Returns how many dead letters each session loses if `excess` are taken, one at a time, from whichever has the most.
+fn eviction_quotas(counts: &[u64], excess: u64) -> Vec<u64> {
+    let mut quotas = vec![0; counts.len()];
+    let mut remaining: BinaryHeap<(u64, usize)> = counts.iter().copied().zip(0..).collect();
+    for _ in 0..excess {
+        let Some((count @ 1.., index)) = remaining.pop() else { break };
+        quotas[index] += 1;
+        remaining.push((count - 1, index));
+    }
+    quotas
 }
 
 /// Deletes dead letters by id, and returns how many there were.
@@ -87,4 +101,16 @@ pub(super) fn delete(connection: &mut StoreConnection, ids: &[Vec<SqlCell<'_>>])
         deleted += connection.run_for_rows(&statement, ids)?.len() as u64;
     }
     Ok(deleted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_levels_the_largest_sessions() {
+        assert_eq!(eviction_quotas(&[10, 7, 2], 3), [3, 0, 0]);
+        assert_eq!(eviction_quotas(&[10, 7, 2], 7), [5, 2, 0]);
+        assert_eq!(eviction_quotas(&[2, 1], 9), [2, 1]);
+    }
 }

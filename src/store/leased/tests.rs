@@ -3,13 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crossbeam_channel::unbounded;
+
 use super::backend::PostgresBackend;
 use super::{LeaseGrant, StoreLease, StoreLocation};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::Deadline;
+use crate::engine::service::CoreId;
 use crate::store::backend::StoreBackend;
-use crate::store::rows::Edit;
+use crate::store::handle::StoreHandle;
+use crate::store::rows::{Edit, StoreAnswer};
 use crate::store::tests::{ScratchSchema, session};
+use crate::store::worker::StoreWorker;
 
 /// Long enough that a lease never expires by itself.
 const LEASE_TIME: Duration = Duration::from_secs(300);
@@ -23,7 +28,9 @@ impl ScratchStore {
     }
 
     pub(in crate::store) fn location(&self, name: &str) -> StoreLocation {
-        StoreLocation { url: self.0.url(), variable: "AEP_TEST_POSTGRES", name: name.to_owned() }
+        // The store must not depend on the server's defaults.
+        let defaults = "%20-cdefault_transaction_isolation%3Dserializable%20-csynchronous_commit%3Doff";
+        StoreLocation { url: self.0.url() + defaults, variable: "AEP_TEST_POSTGRES", name: name.to_owned() }
     }
 
     /// Opens the default store as a new process does once the lease has expired.
@@ -145,6 +152,44 @@ fn a_refused_commit_leaves_nothing_and_keeps_the_term() {
     assert!(backend.write(edits.iter(), &[]).is_err() && !backend.has_closed());
     save(&mut backend, 3).unwrap();
     assert_eq!(sessions(&mut backend), [3]);
+}
+
+#[test]
+fn a_holder_that_cannot_reconnect_gives_up_its_term() {
+    let Some(store) = ScratchStore::new() else { return };
+    let role = format!("aep_{}", uuid::Uuid::new_v4().simple());
+    store.run(&format!("CREATE ROLE {role} LOGIN SUPERUSER PASSWORD '{role}'"));
+    let mut grant = store.lease("default", false).acquire("a").unwrap().unwrap();
+    grant.location.url += &format!("&user={role}&password={role}");
+    grant.lease_time = Duration::from_millis(300);
+    let mut backend = open(&grant, 9);
+    save(&mut backend, 1).unwrap();
+    store.run(&format!("ALTER ROLE {role} NOLOGIN"));
+    store.run(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'"));
+    // The server process may commit once more before it handles the signal.
+    assert!((2..1000).any(|incarnation| save(&mut backend, incarnation).is_err()) && backend.has_closed());
+    store.run(&format!("DROP ROLE {role}"));
+}
+
+#[test]
+fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
+    let Some(store) = ScratchStore::new() else { return };
+    let ((requests, queue), (sender, answers)) = (unbounded(), unbounded());
+    let handle = StoreHandle::new(requests);
+    let answer = move |_, answer| sender.send(answer).unwrap();
+    let worker = StoreWorker::new(store.take_over(9), queue, handle.health(), Arc::default(), answer);
+    let thread = std::thread::spawn(move || worker.run());
+    store.run("ALTER TABLE delivery_session ADD CONSTRAINT refuse CHECK (incarnation <> 1)");
+    handle.commit(CoreId(0), 1, Vec::new(), vec![Edit::SaveSession(session(1))]);
+    assert_eq!(answers.recv().unwrap(), StoreAnswer::Failed { ticket: 1 });
+    handle.commit(CoreId(0), 2, Vec::new(), Vec::new());
+    assert_eq!(answers.recv().unwrap(), StoreAnswer::Failed { ticket: 2 });
+    store.run("ALTER TABLE delivery_session DROP CONSTRAINT refuse");
+    handle.commit(CoreId(0), 3, Vec::new(), Vec::new());
+    assert_eq!(answers.recv().unwrap(), StoreAnswer::Committed { ticket: 3 });
+    assert_eq!(sessions(&mut store.take_over(9)), [1]);
+    drop(handle);
+    thread.join().unwrap();
 }
 
 #[test]
