@@ -36,6 +36,9 @@ const UNREACHABLE: [&str; 5] = ["08", "53", "57", "25006", "40001"];
 /// The value and type of a statement's parameter.
 pub(super) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
+/// A statement with its parameters.
+pub(super) type SqlStatement<'a> = (&'a str, Vec<SqlParameter<'a>>);
+
 /// Runs SQL on the first writable host of a database URL.
 pub(super) struct PostgresEngine {
     runtime: Runtime,
@@ -193,17 +196,30 @@ impl PostgresEngine {
         if self.is_in_transaction { self.run_connected(run) } else { self.start(run) }
     }
 
-    /// Begins a transaction, and runs the statements in `setup` in the same round trip.
-    pub(super) fn begin_transaction(&mut self, setup: &str) -> SqlResult<()> {
+    /// Begins a transaction, and runs the statements in `setup` in the same round trip. Returns the first column of the
+    /// last row that they return.
+    pub(super) fn begin_transaction(&mut self, setup: &str) -> SqlResult<Option<String>> {
         // The server gives up, and releases its locks, even if a cancel request cannot reach it.
         let ms = self.time.as_millis().min(i32::MAX as u128);
-        self.execute(&format!(
+        let begin = format!(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {ms};
              SET LOCAL idle_in_transaction_session_timeout = {ms}; {setup}"
-        ))
-        .inspect_err(|_| self.disconnect())?;
+        );
+        let value =
+            self.start(async |connection| connection.last_value(&begin).await).inspect_err(|_| self.disconnect())?;
         self.is_in_transaction = true;
-        Ok(())
+        Ok(value)
+    }
+
+    /// Runs `statements` and commits the transaction, in one round trip. After [`SqlError::Failed`], the server has
+    /// refused a statement and nothing was applied. After [`SqlError::Unreachable`], the outcome is unknown.
+    pub(super) fn finish_transaction(&mut self, statements: &[SqlStatement<'_>]) -> SqlResult<()> {
+        let prepare = self.prepared_statements;
+        let result = self.run_connected(async |connection| connection.run_and_commit(statements, prepare).await);
+        self.is_in_transaction = false;
+        // Some errors of COMMIT itself, such as a PANIC, can follow the write of the commit record.
+        let result = result.and_then(|commit| commit.map_err(|error| SqlError::Unreachable(describe(&error))));
+        result.inspect_err(|_| self.roll_back_transaction())
     }
 
     /// Commits the transaction. After an error, it may or may not have been applied.

@@ -30,7 +30,7 @@ impl SqlEngine for PostgresAccounts {
     }
 
     fn begin(&mut self) -> SqlResult<()> {
-        self.0.begin_transaction("")
+        self.0.begin_transaction("").map(drop)
     }
 
     fn commit(&mut self) -> SqlResult<()> {

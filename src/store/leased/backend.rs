@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
 use super::batch::EditBatch;
-use super::connection::{StoreConnection, cells};
+use super::connection::{RowStatement, StoreConnection, cells};
 use super::lease::LeaseGrant;
 use super::letters::LetterTally;
 use super::read;
@@ -83,21 +83,26 @@ impl PostgresBackend {
         })
     }
 
-    /// Applies `work` exactly once or not at all. Ends the term if it cannot learn the outcome, or cannot connect for a
-    /// whole lease time: the lease's own connection may still work, and another relay may be able to write.
-    fn transaction<T>(&mut self, mut work: impl FnMut(&mut StoreConnection) -> SqlResult<T>) -> SqlResult<T> {
+    /// Applies `work` and then `last` exactly once or not at all. Ends the term if it cannot learn the outcome, or
+    /// cannot connect for a whole lease time: the lease's own connection may still work, and another relay may be able
+    /// to write.
+    fn transaction<T>(
+        &mut self,
+        last: &[RowStatement<'_>],
+        mut work: impl FnMut(&mut StoreConnection) -> SqlResult<T>,
+    ) -> SqlResult<T> {
         // The result of an attempt whose COMMIT has not been confirmed.
         let mut unconfirmed = None;
         let (began, mut failures) = (Instant::now(), 0);
         while !self.term.has_ended() {
             let mut was_connected = false;
-            let error = match self.attempt(&mut work, &mut unconfirmed, &mut was_connected) {
+            let error = match self.attempt(&mut work, last, &mut unconfirmed, &mut was_connected) {
                 Ok(result) => return Ok(result),
                 Err(error) => error,
             };
             debug!("a transaction of the session store failed: {error}");
             let is_refused = matches!(error, SqlError::Failed(_));
-            self.may_be_blocked |= was_connected && !is_refused;
+            self.may_be_blocked |= !is_refused;
             failures += u32::from(was_connected);
             if was_connected && unconfirmed.is_none() && (is_refused || failures >= ATTEMPTS_MAX) {
                 return Err(error);
@@ -114,6 +119,7 @@ impl PostgresBackend {
     fn attempt<T>(
         &mut self,
         work: &mut impl FnMut(&mut StoreConnection) -> SqlResult<T>,
+        last: &[RowStatement<'_>],
         unconfirmed: &mut Option<T>,
         was_connected: &mut bool,
     ) -> SqlResult<T> {
@@ -121,36 +127,42 @@ impl PostgresBackend {
             end_open_transaction(&mut self.connection, self.holder)?;
             self.may_be_blocked = false;
         }
-        let (holder, next, term) = (self.holder, self.committed + 1, &self.term);
+        let next = self.committed + 1;
         // The row lock waits for an earlier attempt to end, so the number that this reads is final.
         let advance = format!(
-            "UPDATE delivery_commit SET previous = number, number = $3
-             WHERE store = $1 AND holder = $2 AND number IN ($3 - 1, $3) AND {HOLDS_LEASE} RETURNING previous AS value"
+            "WITH advanced AS (
+                 UPDATE delivery_commit SET previous = number, number = $3
+                 WHERE store = $1 AND holder = $2 AND number IN ($3 - 1, $3) AND {HOLDS_LEASE} RETURNING previous
+             ) SELECT max(previous) FROM advanced"
         );
-        self.connection.begin_with(|connection| {
-            *was_connected = true;
-            let previous = connection.value(&advance, cells![holder, next])?;
-            let Some(previous) = previous.filter(|previous| *previous < next || unconfirmed.is_some()) else {
+        let previous = self.connection.begin_selecting(&advance, &[self.holder, next])?;
+        *was_connected = true;
+        match previous {
+            Some(previous) if previous < next => {
+                if unconfirmed.take().is_some() {
+                    info!(
+                        "the connection to the session database broke, and the last commit was not applied; repeating it"
+                    );
+                }
+                *unconfirmed = Some(work(&mut self.connection).inspect_err(|_| self.connection.roll_back())?);
+                self.connection
+                    .commit(last)
+                    .inspect_err(|error| _ = unconfirmed.take_if(|_| matches!(error, SqlError::Failed(_))))?;
+            }
+            Some(_) if unconfirmed.is_some() => {
+                info!("the connection to the session database broke, but the last commit was applied");
+                // This commit waits until the earlier one has been replicated too.
+                self.connection.commit(&[])?;
+            }
+            _ => {
                 warn!(
                     "the database refused a commit, because this relay's lease has ended or earlier commits are missing"
                 );
-                term.end();
+                self.term.end();
+                self.connection.roll_back();
                 return Err(lost());
-            };
-            if previous == next {
-                // The transaction is still committed, because that waits for the earlier one to be replicated.
-                info!("the connection to the session database broke, but the last commit was applied");
-                return Ok(());
             }
-            if unconfirmed.take().is_some() {
-                info!(
-                    "the connection to the session database broke, and the last commit was not applied; repeating it"
-                );
-            }
-            *unconfirmed = Some(work(connection)?);
-            Ok(())
-        })?;
-        self.connection.commit()?;
+        }
         self.committed = next;
         unconfirmed.take().ok_or_else(lost)
     }
@@ -181,7 +193,10 @@ impl StoreBackend for PostgresBackend {
 
     fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()> {
         let (batch, before) = (EditBatch::of(edits, extra), self.letters.clone());
-        self.letters = self.transaction(|connection| batch.apply(connection, before.clone()))?;
+        match batch.pipelined() {
+            Some(statements) => self.transaction(&statements, |_| Ok(()))?,
+            None => self.letters = self.transaction(&[], |connection| batch.apply(connection, before.clone()))?,
+        }
         self.ended.extend(batch.ended_sessions());
         Ok(())
     }
@@ -208,7 +223,7 @@ impl StoreBackend for PostgresBackend {
                  LIMIT {SWEPT_EVENTS}
              )) RETURNING sequence"
         );
-        if self.transaction(|connection| connection.run_for_rows(&sweep, &sessions))?.len() < SWEPT_EVENTS {
+        if self.transaction(&[], |connection| connection.run_for_rows(&sweep, &sessions))?.len() < SWEPT_EVENTS {
             self.ended.truncate(first);
         }
         Ok(!self.ended.is_empty())
@@ -230,7 +245,7 @@ impl StoreBackend for PostgresBackend {
             .connection
             .with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_pending"))?;
         let holders: Vec<_> = holders.into_iter().map(|session| cells![session]).collect();
-        self.transaction(|connection| {
+        self.transaction(&[], |connection| {
             connection.run_for_rows(orphans, &holders)?;
             connection.run(reserve, cells![sequence_block])
         })?;
@@ -240,7 +255,7 @@ impl StoreBackend for PostgresBackend {
     fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
         // The transaction only supplies the planner settings.
         self.connection.begin_with(|connection| read::each_pending(connection, take))?;
-        Ok(self.connection.commit()?)
+        Ok(self.connection.commit(&[])?)
     }
 
     fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {

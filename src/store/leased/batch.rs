@@ -8,7 +8,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
 use super::changes::ChangeKind;
-use super::connection::{SqlCell, StoreConnection, cells};
+use super::connection::{RowStatement, STATEMENT_ROWS_MAX, SqlCell, StoreConnection, cells};
 use super::letters::LetterTally;
 use crate::store::error::SqlResult;
 use crate::store::extra::ExtraEdit;
@@ -70,6 +70,18 @@ impl<'a> EditBatch<'a> {
 
     pub(super) fn ended_sessions(&self) -> &[u64] {
         &self.ended_sessions
+    }
+
+    /// Returns the statements if they can be sent together with the commit: they are small, and no result is needed.
+    pub(super) fn pipelined(&self) -> Option<Vec<RowStatement<'_>>> {
+        let rows: usize = self.groups.values().map(|group| group.rows.len()).sum();
+        if rows > STATEMENT_ROWS_MAX || self.last_by_scope.contains_key(&EditScope::DeadLetters) {
+            return None;
+        }
+        let statements = self.groups.iter().flat_map(|((_, kind), group)| {
+            kind.statements().into_iter().map(|statement| (statement, group.rows.as_slice()))
+        });
+        Some(statements.collect())
     }
 
     /// Runs the statements in the current transaction, and returns the new numbers of dead letters.

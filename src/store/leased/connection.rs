@@ -13,7 +13,7 @@ use crate::store::postgres::{PostgresEngine, SqlParameter};
 /// The pause before connecting again. It must be short compared with the lease time.
 const RECONNECT_TIME: Duration = Duration::from_millis(100);
 /// The most rows in one statement, so that each statement ends well within the timeout.
-const STATEMENT_ROWS_MAX: usize = 8192;
+pub(super) const STATEMENT_ROWS_MAX: usize = 8192;
 
 /// Starts every transaction. Rows are only reached by key, but a queue's statistics are always stale, so the planner
 /// must not choose to scan or sort a table. An accepted task must be on disk even if the server's default is not to
@@ -80,7 +80,21 @@ enum SqlColumn<'a> {
     Bytes(Vec<Option<&'a [u8]>>),
 }
 
+/// [`SqlColumn::array`] or [`SqlColumn::first`].
+type ParameterForm<'a> = for<'c> fn(&'c SqlColumn<'a>) -> SqlParameter<'c>;
+
+/// A statement, and the rows that it receives as arrays from `$2` on.
+pub(super) type RowStatement<'a> = (String, &'a [Vec<SqlCell<'a>>]);
+
+fn parameters<'a, 'c>(store: &'c i64, columns: &'c [SqlColumn<'a>], form: ParameterForm<'a>) -> Vec<SqlParameter<'c>> {
+    std::iter::once((store as _, Type::INT8)).chain(columns.iter().map(form)).collect()
+}
+
 impl<'a> SqlColumn<'a> {
+    fn all(rows: &[Vec<SqlCell<'a>>]) -> Vec<Self> {
+        (0..rows[0].len()).map(|index| Self::of(rows, index)).collect()
+    }
+
     /// Collects the cells at `index`, which must all have the same variant.
     fn of(rows: &[Vec<SqlCell<'a>>], index: usize) -> Self {
         let (mut numbers, mut reals, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
@@ -167,17 +181,9 @@ impl StoreConnection {
         Ok(returned)
     }
 
-    fn send<'a>(
-        &mut self,
-        statement: &str,
-        rows: &[Vec<SqlCell<'a>>],
-        parameter: for<'c> fn(&'c SqlColumn<'a>) -> SqlParameter<'c>,
-    ) -> SqlResult<Vec<Row>> {
-        let columns: Vec<_> = (0..rows[0].len()).map(|index| SqlColumn::of(rows, index)).collect();
-        let mut parameters: Vec<SqlParameter<'_>> = vec![(&self.id, Type::INT8)];
-        parameters.extend(columns.iter().map(parameter));
+    fn send<'a>(&mut self, statement: &str, rows: &[Vec<SqlCell<'a>>], form: ParameterForm<'a>) -> SqlResult<Vec<Row>> {
         self.sql.restart_timeout();
-        self.sql.query(statement, &parameters)
+        self.sql.query(statement, &parameters(&self.id, &SqlColumn::all(rows), form))
     }
 
     /// Runs a query and converts its rows.
@@ -196,10 +202,28 @@ impl StoreConnection {
         work(self).inspect_err(|_| self.sql.roll_back_transaction())
     }
 
-    /// Commits. After an error, the transaction may or may not have been applied.
-    pub(super) fn commit(&mut self) -> SqlResult<()> {
+    /// Begins a transaction with `query`, in one round trip, and returns the number that it selects. The query must
+    /// return one row, and have no parameters other than `$1` and `numbers`.
+    pub(super) fn begin_selecting(&mut self, query: &str, numbers: &[u64]) -> SqlResult<Option<u64>> {
+        let values = std::iter::once(self.id).chain(numbers.iter().map(|number| number.cast_signed()));
+        let inline = |query: String, (value, index)| query.replace(&format!("${index}"), &format!("'{value}'::bigint"));
+        let query = values.zip(1..).fold(query.to_owned(), inline);
+        Ok(self.sql.begin_transaction(&format!("{TRANSACTION_SETUP}; {query}"))?.and_then(|value| value.parse().ok()))
+    }
+
+    /// Runs `last` and commits, in one round trip. After [`SqlError::Failed`], nothing was applied. After
+    /// [`SqlError::Unreachable`], the outcome is unknown.
+    pub(super) fn commit(&mut self, last: &[RowStatement<'_>]) -> SqlResult<()> {
+        let columns: Vec<_> = last.iter().map(|(_, rows)| SqlColumn::all(rows)).collect();
+        let statements = last.iter().zip(&columns);
+        let statements: Vec<_> =
+            statements.map(|((text, _), columns)| (&**text, parameters(&self.id, columns, SqlColumn::array))).collect();
         self.sql.restart_timeout();
-        self.sql.commit_transaction().inspect_err(|_| self.sql.roll_back_transaction())
+        self.sql.finish_transaction(&statements)
+    }
+
+    pub(super) fn roll_back(&mut self) {
+        self.sql.roll_back_transaction();
     }
 
     /// Runs `work` with another timeout.

@@ -64,7 +64,7 @@ impl OfflineStore {
             }
             work(connection)
         })?;
-        self.0.commit().map_err(|error| format!("the change may or may not have been made: {error}"))?;
+        self.0.commit(&[]).map_err(|error| format!("the change may or may not have been made: {error}"))?;
         Ok(result)
     }
 }

@@ -4,17 +4,20 @@
 //! PgBouncer may therefore run each transaction on a different server connection.
 
 use std::collections::hash_map::{Entry, HashMap};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Config, Error, Row, Statement};
+use tokio_postgres::{Client, Config, Error, Row, SimpleQueryMessage, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::tls::PostgresTls;
-use super::{SqlParameter, combined, sql_error};
+use super::{SqlParameter, SqlStatement, combined, sql_error};
 use crate::store::error::{SqlError, SqlResult};
 
 /// Timeout for delivering a cancel request.
@@ -67,18 +70,77 @@ impl PostgresConnection {
         parameters: &[SqlParameter<'_>],
         prepare: bool,
     ) -> Result<Vec<Row>, Error> {
-        if !prepare {
-            return self.client.query_typed(statement, parameters).await;
+        let prepared = self.prepared(statement, parameters, prepare).await?;
+        self.send(statement, parameters, prepared).await
+    }
+
+    /// Sends `statements` and `COMMIT` without waiting in between. Returns the outcome of the commit, unless a
+    /// statement has failed.
+    pub(super) async fn run_and_commit(
+        &mut self,
+        statements: &[SqlStatement<'_>],
+        prepare: bool,
+    ) -> Result<Result<(), Error>, Error> {
+        let mut plans = Vec::new();
+        for (statement, parameters) in statements {
+            plans.push(self.prepared(statement, parameters, prepare).await?);
         }
-        let (values, types): (Vec<_>, Vec<_>) = parameters.iter().cloned().unzip();
-        let prepared = match self.prepared.entry((statement.to_owned(), types)) {
-            Entry::Occupied(known) => known.into_mut(),
+        // The driver queues a request when its future is first polled. A statement that cannot even be encoded fails at
+        // that moment, and then COMMIT must not be queued.
+        let mut replies = Vec::new();
+        for ((statement, parameters), plan) in statements.iter().zip(plans) {
+            let mut reply = Box::pin(self.send(statement, parameters, plan));
+            match poll_fn(|context| Poll::Ready(reply.as_mut().poll(context))).await {
+                Poll::Ready(result) => _ = result?,
+                Poll::Pending => replies.push(reply),
+            }
+        }
+        let mut commit = pin!(self.run_all("COMMIT"));
+        let early = poll_fn(|context| Poll::Ready(commit.as_mut().poll(context))).await;
+        for reply in replies {
+            reply.await?;
+        }
+        Ok(if let Poll::Ready(result) = early { result } else { commit.await })
+    }
+
+    async fn prepared(
+        &mut self,
+        statement: &str,
+        parameters: &[SqlParameter<'_>],
+        prepare: bool,
+    ) -> Result<Option<Statement>, Error> {
+        if !prepare {
+            return Ok(None);
+        }
+        let types = parameters.iter().map(|(_, kind)| kind.clone()).collect();
+        Ok(Some(match self.prepared.entry((statement.to_owned(), types)) {
+            Entry::Occupied(known) => known.get().clone(),
             Entry::Vacant(new) => {
                 let prepared = self.client.prepare_typed(statement, &new.key().1).await?;
-                new.insert(prepared)
+                new.insert(prepared).clone()
             }
-        };
-        self.client.query(&*prepared, &values).await
+        }))
+    }
+
+    async fn send(
+        &self,
+        statement: &str,
+        parameters: &[SqlParameter<'_>],
+        plan: Option<Statement>,
+    ) -> Result<Vec<Row>, Error> {
+        let Some(plan) = plan else { return self.client.query_typed(statement, parameters).await };
+        let values: Vec<_> = parameters.iter().map(|(value, _)| *value).collect();
+        self.client.query(&plan, &values).await
+    }
+
+    /// Runs statements that have no parameters. Returns the first column of the last row, as text.
+    pub(super) async fn last_value(&self, statements: &str) -> Result<Option<String>, Error> {
+        let messages = self.client.simple_query(statements).await?;
+        let row = messages.iter().rev().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => Some(row),
+            _ => None,
+        });
+        Ok(row.and_then(|row| row.try_get(0).ok()?.map(str::to_owned)))
     }
 
     /// Runs statements that have no parameters.

@@ -399,7 +399,12 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
     let (mut sqlite, mut postgres) = (TestStore::open(&file, 99), database.open(99));
     let mut random = seeded(1);
     for commit in 0..150 {
-        let (edits, extra) = random_commit(&mut random);
+        let (mut edits, mut extra) = random_commit(&mut random);
+        if commit % 2 == 0 {
+            // Commits without dead letters take another path.
+            edits.retain(|edit| !format!("{edit:?}").contains("DeadLetter"));
+            extra.retain(|edit| !matches!(edit, ExtraEdit::AcknowledgeDeadLetter { .. }));
+        }
         sqlite.write(edits.iter(), &extra).unwrap();
         postgres.write(edits.iter(), &extra).unwrap();
         assert_eq!(contents(&mut postgres), contents(&mut sqlite), "commit {commit}: {edits:?} {extra:?}");
