@@ -29,7 +29,7 @@ pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn
     let names = databases_in(source)?;
     check_unused(target)?;
     // The lock keeps relays and other backups out of the target.
-    let _lock = DataDirectory::make(target, LOCK)?;
+    let _lock = DataDirectory::create_and_lock(target, LOCK)?;
     check_unused(target)?;
     let partial = |name: &str| target.join(format!("{name}.partial"));
     let remove_partial = || names.iter().for_each(|name| drop(fs::remove_file(partial(name))));

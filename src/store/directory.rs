@@ -77,7 +77,7 @@ impl DataDirectory {
 
     /// Creates the directory and the lock file named `lock` if they are missing, and takes the lock. Each database has
     /// its own lock file.
-    pub(super) fn make(path: &Path, lock: &str) -> Result<Self, StoreError> {
+    pub(super) fn create_and_lock(path: &Path, lock: &str) -> Result<Self, StoreError> {
         Self::create(path)?;
         create_private(&path.join(lock))?;
         Self::lock(path, lock)
@@ -112,7 +112,7 @@ impl DataDirectory {
     }
 
     /// Writes the relay's address to the lock file, where other processes read it.
-    pub(super) fn tell_address(&self, address: &str) -> Result<(), StoreError> {
+    pub(super) fn write_address(&self, address: &str) -> Result<(), StoreError> {
         let written: io::Result<()> = writeln!(&self.lock, "{address}");
         written.map_err(|error| StoreError::Directory(self.path.clone(), error))
     }

@@ -79,7 +79,7 @@ impl OpenStore {
     /// # Errors
     /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
     pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, Recovered), StoreError> {
-        let store = Self::open_locked(DataDirectory::make(directory, LOCK)?)?;
+        let store = Self::open_locked(DataDirectory::create_and_lock(directory, LOCK)?)?;
         let recovered = store.database.recover(sequence_block);
         let (sessions, subscriptions) = recovered.map_err(|error| store.file_error(error))?;
         Ok((store, Recovered { sessions, subscriptions }))
@@ -173,7 +173,7 @@ impl OpenStore {
         answer: impl FnMut(CoreId, StoreAnswer) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         let Self { directory, database, queue, handle } = self;
-        directory.tell_address(address)?;
+        directory.write_address(address)?;
         let worker = StoreWorker::new(FileBackend::new(database, directory), queue, handle.health(), metrics, answer);
         // The thread ends only when all handles are dropped, including this one.
         drop(handle);

@@ -270,7 +270,7 @@ fn commits_queued_during_a_transaction_get_one_response_per_core() {
 #[test]
 fn a_full_database_refuses_events_retries_kept_edits_and_recovers_after_acks() {
     let scratch = Scratch::new();
-    let directory = DataDirectory::make(scratch.path(), LOCK).unwrap();
+    let directory = DataDirectory::create_and_lock(scratch.path(), LOCK).unwrap();
     let connection = schema::open(&directory.database()).unwrap();
     connection.query_row("PRAGMA max_page_count = 1000", [], |_| Ok(())).unwrap();
     let database = Database::new(connection, 10).unwrap();

@@ -184,7 +184,7 @@ impl OpenAccounts {
     pub fn open(config: &AccountsConfig) -> Result<Self, StoreError> {
         let directory = match config.database_url {
             Some(_) => None,
-            None => Some(DataDirectory::make(&config.data_dir, LOCK)?),
+            None => Some(DataDirectory::create_and_lock(&config.data_dir, LOCK)?),
         };
         let mut accounts = Self::begin(config.database()?, directory, config.limits)?;
         if let Some(directory) = &mut accounts.directory {
@@ -239,7 +239,7 @@ impl OpenAccounts {
         tell: impl FnMut(AccountsTold) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         if let Some(directory) = &self.directory {
-            directory.tell_address(address)?;
+            directory.write_address(address)?;
         }
         let worker = AccountsWorker::new(self, metrics, tell);
         spawn("accounts", move || worker.run()).map_err(StoreError::Thread)

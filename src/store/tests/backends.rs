@@ -15,7 +15,7 @@ trait TestStore {
 
 impl TestStore for Scratch {
     fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static {
-        let directory = DataDirectory::make(self.path(), LOCK).unwrap();
+        let directory = DataDirectory::create_and_lock(self.path(), LOCK).unwrap();
         let database = Database::new(schema::open(&directory.database()).unwrap(), dead_letters_max).unwrap();
         FileBackend::new(database, directory)
     }

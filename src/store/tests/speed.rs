@@ -62,7 +62,8 @@ fn bare(batch: u64, batches: u64, settled: bool) -> f64 {
     let prepare = |statement| connection.prepare(statement).unwrap();
     let mut save = prepare("INSERT INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, 0, NULL, ?7)");
     let mut track = prepare(
-        "INSERT INTO pending VALUES (?1, ?2, 1, ?3, ?4, 1, ?5, ?6, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)",
+        "INSERT INTO pending VALUES (?1, ?2, 1, ?3, ?4, 1, ?5, ?6, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+                                     NULL, NULL, NULL, NULL, NULL)",
     );
     let mut settle = prepare("DELETE FROM pending WHERE session = ?1 AND sequence = ?2 AND subscription = 1");
     let mut drop = prepare("DELETE FROM event WHERE session = ?1 AND sequence = ?2");
