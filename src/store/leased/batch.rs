@@ -252,6 +252,15 @@ impl<'a> EditBatch<'a> {
     fn push(&mut self, kind: ChangeKind, scope: EditScope, row: Vec<SqlCell<'a>>) {
         let step = self.schedule(kind, scope);
         let group = self.groups.entry(step).or_default();
+        // Tasks are mostly acknowledged in order, and one range needs one index lookup.
+        if let (ChangeKind::DropEvents, Some(last)) = (kind, group.rows.last_mut())
+            && (last[0], last[2]) == (row[0], row[1])
+            && last[1] <= last[2]
+            && row[1] <= row[2]
+        {
+            last[2] = row[2];
+            return;
+        }
         if let Some(columns) = kind.key_columns() {
             match group.keys.entry(row[..columns].to_vec()) {
                 Entry::Occupied(index) => return merge(kind, &mut group.rows[*index.get()], row),
@@ -338,6 +347,6 @@ mod tests {
         let edits: Vec<_> = (1..=50).flat_map(task).collect();
         let batch = EditBatch::of(edits.iter(), &[]);
         let rows: Vec<_> = batch.groups.values().map(|group| group.rows.len()).collect();
-        assert_eq!(rows, [1, 50, 50, 50, 1, 50]);
+        assert_eq!(rows, [1, 50, 50, 50, 1, 1]);
     }
 }
