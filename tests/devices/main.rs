@@ -25,7 +25,6 @@ mod gorush;
 mod jwt;
 mod leases;
 mod postgres;
-mod postgres_servers;
 mod presence;
 mod push;
 mod rate;

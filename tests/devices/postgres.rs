@@ -6,8 +6,8 @@ use std::net::TcpListener;
 use crate::access::{self, add_phone};
 use crate::gorush::PushServer;
 use crate::jwt::{self, JwtRelay};
-use crate::postgres_servers::{Postgres, find, psql, url};
 use crate::server::{Server, new_id, scratch};
+use crate::support::postgres::{Postgres, find, psql, url};
 use crate::support::{Options, wait_until};
 use crate::{account_api, storage};
 

@@ -8,8 +8,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use crate::gorush::{Behaviour, NO_RESPONSE, PushServer, apns_payload_bytes};
-use crate::postgres_servers::Certificates;
 use crate::server::{Account, Route, Server, expect_quiet, register};
+use crate::support::postgres::Certificates;
 use crate::support::wait_until;
 
 fn with_pushes(url: &str) -> Server {

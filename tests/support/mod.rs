@@ -7,6 +7,7 @@ mod certificate;
 mod event;
 mod flock;
 pub mod http;
+pub mod postgres;
 mod relay;
 mod skip;
 mod sse;

@@ -1,0 +1,182 @@
+//! Starts PostgreSQL, standbys and PgBouncer from Debian's packages, on loopback, with test certificates.
+
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use super::wait_until;
+
+/// The password of the role `app`, and its encoding in a URL.
+const PASSWORD: &str = "p@ss/word";
+const LOGIN: &str = "app:p%40ss%2Fword";
+
+/// Finds a program. If it is missing, the test is skipped, or fails with `AEP_INTEROP=require`.
+pub fn find(program: &str) -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().map(|entry| entry.unwrap().path());
+    let directories =
+        versions.max().map(|newest| newest.join("bin")).into_iter().chain(["/usr/bin".into(), "/usr/sbin".into()]);
+    let found = directories.map(|directory| directory.join(program)).find(|file| file.is_file());
+    if found.is_none() {
+        let package =
+            if matches!(program, "pgbouncer" | "openssl" | "haproxy" | "nginx") { program } else { "postgresql" };
+        super::skip(package, &format!("apt install {package}"));
+    }
+    found
+}
+
+#[track_caller]
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+fn is_root() -> bool {
+    fs::metadata("/proc/self").unwrap().uid() == 0
+}
+
+/// Finds an unused port below the ephemeral range, where other tests' sockets cannot take it meanwhile.
+pub fn free_port() -> u16 {
+    let mut ports = std::iter::repeat_with(|| 12_000 + (uuid::Uuid::new_v4().as_u128() % 20_000) as u16);
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
+}
+
+/// A temporary directory with `ca.crt`, a `server.crt` signed by it, and a self-signed `other.crt`, all for 127.0.0.1.
+pub struct Certificates(PathBuf);
+
+impl Certificates {
+    pub fn new() -> Option<Self> {
+        let openssl = find("openssl")?;
+        let files = Self(std::env::temp_dir().join(format!("aep-servers-{}", uuid::Uuid::new_v4())));
+        fs::create_dir(&files.0).unwrap();
+        let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
+        for (name, more) in [("ca", ""), ("other", ""), ("server", signed)] {
+            let arguments = format!(
+                "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN={name} \
+                 -keyout {name}.key -out {name}.crt -addext subjectAltName=IP:127.0.0.1 {more}"
+            );
+            run(Command::new(&openssl).args(arguments.split_whitespace()).current_dir(&files.0));
+        }
+        Some(files)
+    }
+
+    pub fn path(&self, name: &str) -> String {
+        self.0.join(name).display().to_string()
+    }
+}
+
+impl Drop for Certificates {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// A primary server and what was started beside it. The role `app` owns two databases: `secure` accepts only TLS, and
+/// `plain` accepts only unencrypted connections.
+pub struct Postgres {
+    pub port: u16,
+    pub files: Certificates,
+    bouncer: Option<Child>,
+}
+
+/// Returns the URL for the role `app` on these ports. `rest` is the database and the query.
+pub fn url(ports: &[u16], rest: &str) -> String {
+    let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    format!("postgres://{LOGIN}@{}/{rest}", hosts.join(","))
+}
+
+/// Runs SQL with `psql` and returns its output.
+#[track_caller]
+pub fn psql(url: &str, sql: &str) -> String {
+    run(Command::new(find("psql").unwrap()).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]))
+}
+
+impl Postgres {
+    pub fn start() -> Option<Self> {
+        find("initdb")?;
+        let servers = Self { port: free_port(), files: Certificates::new()?, bouncer: None };
+        if is_root() {
+            run(Command::new("chown").args(["-R", "postgres"]).arg(&servers.files.0));
+        }
+        run(&mut servers.command("initdb -D primary -U admin -A trust -E UTF8 --locale=C --no-sync"));
+        let rules = "host all,replication admin 127.0.0.1/32 trust\nlocal all all trust\n\
+                     hostssl secure app 127.0.0.1/32 scram-sha-256\nhostnossl plain app 127.0.0.1/32 scram-sha-256\n";
+        fs::write(servers.files.path("primary/pg_hba.conf"), rules).unwrap();
+        let settings = format!(
+            "listen_addresses='127.0.0.1'\nunix_socket_directories='{}'\nfsync=off\nshared_buffers=16MB\n\
+             ssl=on\nssl_cert_file='../server.crt'\nssl_key_file='../server.key'\n",
+            servers.files.0.display()
+        );
+        fs::write(servers.files.path("primary/postgresql.conf"), settings).unwrap();
+        servers.control(&format!("start -D primary -o -p{}", servers.port));
+        servers.admin("postgres", &format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
+        for database in ["secure", "plain"] {
+            servers.admin("postgres", &format!("CREATE DATABASE {database} OWNER app"));
+        }
+        Some(servers)
+    }
+
+    /// The servers refuse to run as root.
+    fn command(&self, line: &str) -> Command {
+        let (program, arguments) = line.split_once(' ').unwrap();
+        let mut command = Command::new("setpriv");
+        if is_root() {
+            command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
+        }
+        command.arg(find(program).unwrap()).args(arguments.split(' ')).current_dir(&self.files.0);
+        command
+    }
+
+    /// Runs `pg_ctl`.
+    #[track_caller]
+    pub fn control(&self, arguments: &str) {
+        run(&mut self.command(&format!("pg_ctl --wait --log=log {arguments}")));
+    }
+
+    pub fn admin_url(&self, database: &str) -> String {
+        format!("postgres://admin@127.0.0.1:{}/{database}", self.port)
+    }
+
+    /// Runs SQL on the primary as a superuser.
+    #[track_caller]
+    pub fn admin(&self, database: &str, sql: &str) -> String {
+        psql(&self.admin_url(database), sql)
+    }
+
+    /// Starts a streaming standby and returns its port.
+    pub fn standby(&self) -> u16 {
+        let port = free_port();
+        run(&mut self.command(&format!("pg_basebackup -D standby -R -N -c fast -d {}", self.admin_url("postgres"))));
+        self.control(&format!("start -D standby -o -p{port}"));
+        port
+    }
+
+    /// Starts PgBouncer in transaction mode, with one server connection that all clients share. Returns its port.
+    pub fn bouncer(&mut self) -> u16 {
+        let port = free_port();
+        let settings = format!(
+            "[databases]\nplain = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+             unix_socket_dir =\nauth_type = md5\nauth_file = users\nadmin_users = app\npool_mode = transaction\n\
+             default_pool_size = 1\nserver_tls_sslmode = disable\n",
+            self.port
+        );
+        fs::write(self.files.path("pgbouncer.ini"), settings).unwrap();
+        fs::write(self.files.path("users"), format!("\"app\" \"{PASSWORD}\"\n")).unwrap();
+        self.bouncer = Some(self.command("pgbouncer pgbouncer.ini").stderr(Stdio::null()).spawn().unwrap());
+        wait_until("PgBouncer listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        port
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        if let Some(bouncer) = &mut self.bouncer {
+            let _ = (bouncer.kill(), bouncer.wait());
+        }
+        for data in ["standby", "primary"].into_iter().filter(|data| Path::new(&self.files.path(data)).exists()) {
+            let _ = self.command(&format!("pg_ctl stop -m immediate -D {data}")).output();
+        }
+    }
+}
