@@ -20,6 +20,7 @@ mod client;
 mod commands;
 mod drain;
 mod events;
+mod failover;
 mod frames;
 mod gorush;
 mod jwt;

@@ -96,3 +96,26 @@ fn disconnect_buttons_do_not_move_under_the_pointer() {
     page.wait("the row goes once the pointer has left", "!clicked.isConnected");
     assert_eq!(relay.count("subscribers"), 1);
 }
+
+#[test]
+fn the_page_shows_the_role_before_and_after_a_takeover() {
+    let Some(program) = Chromium::find() else { return };
+    let Some(database) = postgres::Postgres::start() else { return };
+    let start = || {
+        Relay::start(|options| {
+            options.env("AEP_SESSIONS", "on").env("AEP_SESSION_DATABASE_URL", postgres::url(&[database.port], "plain"));
+            options.env("AEP_ADMIN", 0).env("AEP_LEASE_TIME", 120);
+        })
+    };
+    let mut first = start();
+    wait_until("the first relay is active", || first.get("/healthz/active").status == 200);
+    let standby = start();
+    wait_until("the admin address is printed", || standby.stdout().ends_with('\n'));
+    let mut page = Page::open(&program, &standby, standby.stdout().trim_end().strip_prefix("admin on ").unwrap());
+    page.wait_for("#lease-role", "standby");
+    page.wait_for("#lease", &first.address().to_string());
+    page.inspect("admin-standby");
+    assert!(first.term().success());
+    page.wait_for("#lease-role", "active");
+    assert_eq!(page.complaints(), Vec::<String>::new());
+}

@@ -24,6 +24,7 @@ mod delivery;
 mod disk;
 mod envelope;
 mod example_worker;
+mod failover;
 mod fixtures;
 mod leases;
 mod past;

@@ -60,7 +60,7 @@ fn the_replay_window_holds_across_a_restart_and_spares_pending_events() {
 }
 
 /// Returns a stopped relay whose data directory is a copy of the fixture of that release.
-fn stopped_with(release: &str) -> Server {
+pub fn stopped_with(release: &str) -> Server {
     let mut server = Server::plain();
     server.kill();
     fs::remove_dir_all(server.directory()).unwrap();

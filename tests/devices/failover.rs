@@ -1,0 +1,98 @@
+//! `--device-failover`: only the relay that holds the lease routes devices.
+
+use serde_json::Value;
+
+use crate::server::{Server, expect_quiet, register, register_phone, scratch, upgrade};
+use crate::support::postgres::{Postgres, url};
+use crate::support::{Http, Options, wait_until};
+
+/// Starts a relay whose lease outlasts the test.
+#[track_caller]
+fn relay(url: &str, configure: impl FnOnce(&mut Options)) -> Server {
+    Server::on(scratch("failover"), url, |options| {
+        configure(options.env("AEP_DEVICE_FAILOVER", "on").env("AEP_LEASE_TIME", 120));
+    })
+}
+
+#[track_caller]
+fn await_active(server: &Server) {
+    wait_until("the relay becomes active", || server.get("/healthz/active").status == 200);
+}
+
+#[track_caller]
+fn expect_standby(server: &Server, secret: &str) {
+    let listed = server.bearer(secret).ask("GET", "/api/devices", &Value::Null);
+    let upgraded = Http::exchange(server, upgrade(secret, &[("X-Client-Type", "desktop")])).1;
+    for response in [listed, upgraded, server.get("/healthz/active")] {
+        assert!(response.status == 503 && response.field("retry-after").is_some(), "{response:?}");
+    }
+    assert_eq!(server.get("/healthz").status, 200);
+}
+
+/// Connects an existing desktop and phone to `server`, and makes a call between them.
+#[track_caller]
+fn expect_routing(server: &Server, secret: &str, desktop: &str, phone: &str) {
+    let account = server.bearer(secret);
+    let mut desktop = account.register("desktop", &register(desktop));
+    let mut phone = account.register("mobile", &register_phone(phone, &desktop.id));
+    expect_quiet(&mut phone, &mut desktop);
+}
+
+#[test]
+fn devices_move_to_the_standby_after_sigterm() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = url(&[postgres.port], "plain");
+    let mut first = relay(&url, |_| {});
+    await_active(&first);
+    let second = relay(&url, |_| {});
+    let ann = first.account("ann");
+    let (secret, mut desktop) = (ann.secret.clone(), ann.desktop());
+    let mut phone = ann.phone(&desktop.id);
+    expect_standby(&second, &secret);
+    expect_quiet(&mut phone, &mut desktop);
+
+    first.signal("TERM");
+    desktop.expect_close(1012);
+    phone.expect_close(1012);
+    assert!(first.exit_status().success());
+    await_active(&second);
+    expect_routing(&second, &secret, &desktop.id, &phone.id);
+}
+
+#[test]
+fn a_paused_relay_closes_its_devices_and_routes_again_when_it_regains_the_lease() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = url(&[postgres.port], "plain");
+    // The sessions are in another database, which then holds the lease.
+    let with_sessions = |options: &mut Options| {
+        options.env("AEP_SESSIONS", "on").env("AEP_SESSION_DATABASE_URL", url.replace("/plain", "/secure"));
+    };
+    let first = relay(&url, |options| with_sessions(options.env("AEP_LEASE_TIME", 4)));
+    await_active(&first);
+    let mut second = relay(&url, with_sessions);
+    assert_eq!(postgres.admin("secure", "SELECT count(*) FROM delivery_store WHERE expires_at > now()"), "1");
+    let ann = first.account("ann");
+    let (mut desktop, phone) = (ann.desktop(), ann.add("mobile"));
+
+    first.signal("STOP");
+    await_active(&second);
+    expect_routing(&second, &ann.secret, &desktop.id, &phone);
+    first.signal("CONT");
+    desktop.expect_close(1012);
+    expect_standby(&first, &ann.secret);
+
+    assert!(second.term().success());
+    await_active(&first);
+    expect_routing(&first, &ann.secret, &desktop.id, &phone);
+}
+
+#[test]
+fn a_second_store_in_the_same_database_cannot_route_devices() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = url(&[postgres.port], "plain");
+    let first = relay(&url, |_| {});
+    await_active(&first);
+    let other = relay(&url, |options| _ = options.env("AEP_STORE_NAME", "other"));
+    wait_until("the conflict is logged", || other.stderr().contains("already routes the devices"));
+    expect_standby(&other, &first.account("ann").secret);
+}

@@ -1,0 +1,188 @@
+//! The nginx and HAProxy recipes in `docs/failover.md`, applied to the generated files and run.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use ureq::Agent;
+
+use super::{TOKEN, active, await_active, database, ids, relay, stored};
+use crate::client::{ack, event, lines, task, tracked, with};
+use crate::support::postgres::{Certificates, Postgres, find, free_port};
+use crate::support::{self, DEADLINE, Options, Sse, wait_until};
+
+const MANUAL: &str = include_str!("../../../docs/failover.md");
+
+/// Returns the generated configuration for `program`, edited as the manual's code block in that language says.
+fn recipe(program: &str) -> String {
+    let generated = Options::default().command().args(["generate", program]).output().unwrap();
+    let mut site = String::from_utf8(generated.stdout).unwrap();
+    let block = MANUAL.split("```").find_map(|block| block.strip_prefix(&format!("{program}\n"))).unwrap();
+    for edit in block.split("# Replace \"").skip(1) {
+        let (old, new) = edit.split_once("\" with:\n").unwrap();
+        assert_eq!(site.matches(old).count(), 1, "{old}");
+        site = site.replace(old, new.trim());
+    }
+    site
+}
+
+/// A running nginx or HAProxy, killed when dropped.
+pub struct Balancer {
+    child: Child,
+    files: Certificates,
+    pub address: SocketAddr,
+}
+
+impl Balancer {
+    /// Runs the recipe for two relays, without TLS and with the given replacements.
+    pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Option<Self> {
+        let (mut command, files) = (Command::new(find(program)?), Certificates::new()?);
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let (mut site, directory, path) = (recipe(program), files.path(""), files.path("site.conf"));
+        let mut edits = vec![("10.0.0.1:8787", relays[0].to_string()), ("10.0.0.2:8787", relays[1].to_string())];
+        edits.extend(changes.iter().map(|(old, new)| (*old, (*new).to_owned())));
+        if program == "nginx" {
+            edits.extend([
+                ("listen 443 ssl http2;", format!("listen {address};")),
+                ("listen [::]:443 ssl http2;", String::new()),
+                ("/etc/ssl/certs/relay.example.pem", files.path("server.crt")),
+                ("/etc/ssl/private/relay.example.key", files.path("server.key")),
+                ("/var/log/nginx/", directory.clone()),
+            ]);
+            let spools = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of};"));
+            site =
+                format!("daemon off; master_process off; pid pid; events {{}} http {{ {}\n{site} }}", spools.concat());
+            command.args(["-p", &directory, "-c", &path, "-e", "stderr"]);
+        } else {
+            edits.push((":443 ssl crt /etc/haproxy/relay.example.pem alpn h2,http/1.1", address.to_string()));
+            command.args(["-db", "-f", &path]);
+        }
+        for (old, new) in edits {
+            assert!(site.contains(old), "{old} is not in\n{site}");
+            site = site.replace(old, &new);
+        }
+        fs::write(&path, site).unwrap();
+        let log = File::create(files.path("log")).unwrap();
+        let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        let balancer = Self { child, files, address };
+        wait_until("the balancer listens", || TcpStream::connect(address).is_ok());
+        Some(balancer)
+    }
+}
+
+impl Drop for Balancer {
+    fn drop(&mut self) {
+        let _ = (self.child.kill(), self.child.wait());
+        if std::thread::panicking() {
+            eprintln!("── balancer ──\n{}", fs::read_to_string(self.files.path("log")).unwrap_or_default());
+        }
+    }
+}
+
+/// An HTTP client that returns `None` where the strict clients would fail the test.
+#[derive(Clone)]
+pub struct Client {
+    agent: Agent,
+    base: String,
+}
+
+impl Client {
+    /// `timeout` limits the wait for the head of each response.
+    pub fn new(address: SocketAddr, timeout: Duration) -> Self {
+        let config = Agent::config_builder().proxy(None).http_status_as_error(false).max_idle_connections(0);
+        let config = config.timeout_connect(Some(timeout)).timeout_recv_response(Some(timeout));
+        Self { agent: config.build().new_agent(), base: format!("http://{address}") }
+    }
+
+    pub fn get(&self, target: &str) -> Option<ureq::http::Response<ureq::Body>> {
+        self.agent.get(format!("{}{target}", self.base)).header("Authorization", format!("Bearer {TOKEN}")).call().ok()
+    }
+
+    /// Returns the body of a 202 response.
+    fn post(&self, target: &str, body: &str) -> Option<Value> {
+        let request = self.agent.post(format!("{}{target}", self.base)).content_type("application/x-ndjson");
+        let mut response = request.header("Authorization", format!("Bearer {TOKEN}")).send(body).ok()?;
+        let body = response.body_mut().read_to_string().ok().filter(|_| response.status() == 202)?;
+        serde_json::from_str(&body).ok()
+    }
+
+    /// Posts `session.opened` and `events`. Returns whether the response was 202, which must then accept all of them.
+    pub fn submit(&self, session: &str, events: &[Value]) -> bool {
+        let body = lines(&[&[event("session.opened", json!({}))], events].concat());
+        let outcome = self.post(&format!("/aep/events?session_id={session}"), &body);
+        outcome.inspect(|outcome| assert_eq!(outcome["accepted"], events.len() + 1, "{outcome}")).is_some()
+    }
+
+    /// Opens a session's stream and returns its tasks until it ends.
+    pub fn tasks(&self, parameters: &str) -> Option<impl Iterator<Item = Value> + use<>> {
+        let response = self.get(&format!("/aep/events?{parameters}")).filter(|response| response.status() == 200)?;
+        let lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
+        let events = lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+        Some(events.filter(|event| event["delivery"]["attempt"].is_u64()))
+    }
+}
+
+fn expect_recipe_follows_the_lease(program: &str) {
+    let Some(postgres) = find(program).and_then(|_| Postgres::start()) else { return };
+    // A quiet stream ends soon, so that a missing task fails the test instead of hanging it.
+    let configure = |options: &mut Options| _ = options.env("AEP_SESSION_IDLE_TIME", DEADLINE.as_secs());
+    let mut first = active(&database(postgres.port), configure);
+    let second = relay(&database(postgres.port), configure);
+    // The standby is listed first, so it gets the activity events.
+    let balancer = Balancer::start(program, [second.address(), first.address()], &[]).unwrap();
+    let client = Client::new(balancer.address, DEADLINE);
+    let await_routing = || {
+        let is_served = |_| client.get("/aep/api/stats").is_some_and(|response| response.status() == 200);
+        wait_until("the balancer finds the active relay", || (0..4).all(is_served));
+    };
+    await_routing();
+    assert!(client.submit("s", &[event("subscription.requested", tracked())]));
+    let mut stream = client.tasks("session_id=s").unwrap();
+    // nginx must be able to resend a body that does not fit in its memory buffers.
+    let tasks = [(); 4].map(|()| with(task(), "payload", "x".repeat(100_000)));
+    for task in &tasks {
+        assert!(client.submit("boss", std::slice::from_ref(task)));
+        assert_eq!(stream.next().unwrap()["id"], task["id"]);
+    }
+    let mut consumer = Sse::open(&second, "/stream");
+    for activity in [1, 2].map(|seq| support::event("agent", seq).build()) {
+        assert_eq!(client.post("/events", &activity), Some(json!({"accepted": 1})));
+        consumer.expect(&[activity]);
+    }
+
+    assert!(first.term().success());
+    assert_eq!(stream.next(), None);
+    await_active(&second);
+    await_routing();
+    assert_eq!(ids(&client.tasks("session_id=s").unwrap().take(4).collect::<Vec<_>>()), ids(&tasks));
+    assert!(client.submit("s", &tasks.each_ref().map(ack)));
+    assert!(stored(&postgres).is_empty());
+}
+
+#[test]
+fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
+    expect_recipe_follows_the_lease("haproxy");
+}
+
+#[test]
+fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
+    expect_recipe_follows_the_lease("nginx");
+}
+
+#[test]
+fn both_recipes_answer_503_with_retry_after_while_no_relay_is_active() {
+    let relays = [(); 2].map(|()| relay(&database(free_port()), |_| {}));
+    for program in ["haproxy", "nginx"] {
+        let addresses = relays.each_ref().map(|server| server.address());
+        let Some(balancer) = Balancer::start(program, addresses, &[]) else { return };
+        if program == "haproxy" {
+            let log = || fs::read_to_string(balancer.files.path("log")).unwrap();
+            wait_until("both checks have failed", || log().contains("'aep_active' has no server available"));
+        }
+        let response = Client::new(balancer.address, DEADLINE).get("/aep/events").unwrap();
+        assert!(response.status() == 503 && response.headers()["retry-after"] == "1", "{program}: {response:?}");
+    }
+}

@@ -1,0 +1,201 @@
+//! What an active relay and a standby answer and report, and how a relay starts.
+
+use std::net::SocketAddr;
+use std::slice::from_ref;
+
+use serde_json::{Value, json};
+
+use super::{TOKEN, active, await_active, await_log, database, is_active, relay, stored};
+use crate::client::{Server, Stream, lines, nack, refused, task, tracked};
+use crate::support::postgres::{Postgres, free_port};
+use crate::support::{self, Http, Options, Sse, request, wait_until};
+
+fn with_admin(options: &mut Options) {
+    options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test");
+}
+
+#[track_caller]
+fn admin_get(server: &Server, target: &str) -> support::Response {
+    wait_until("the admin address is printed", || server.stdout().ends_with('\n'));
+    let address: SocketAddr = server.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap();
+    let mut http = Http::to(address);
+    http.send(request("GET", target, &[], b""));
+    http.response()
+}
+
+#[track_caller]
+fn lease(server: &Server) -> Value {
+    admin_get(server, "/state").json()["lease"].clone()
+}
+
+/// Returns the role gauges: active, then standby.
+#[track_caller]
+fn role_gauges(server: &Server) -> [u64; 2] {
+    ["\"active\"", "\"standby\""].map(|role| server.metric("lease_role", role))
+}
+
+#[track_caller]
+fn remaining_seconds(server: &Server) -> f64 {
+    let metrics = server.metrics();
+    metrics.lines().find_map(|line| line.strip_prefix("aep_relay_lease_remaining_seconds ")).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_standby_refuses_session_requests_and_serves_the_activity_relay() {
+    let Some(postgres) = Postgres::start() else { return };
+    let first = active(&database(postgres.port), |_| {});
+    let standby = relay(&database(postgres.port), with_admin);
+    first.enrol("s", tracked());
+    await_log(&first, "took the lease");
+    await_log(&standby, "is a standby");
+
+    for (server, status, role) in [(&first, 200, "active"), (&standby, 503, "standby")] {
+        let health = Http::exchange(server, request("GET", "/healthz/active", &[], b"")).1;
+        assert_eq!((health.status, health.json()), (status, json!({"role": role})));
+        assert_eq!(health.field("retry-after").is_some(), status == 503);
+        assert_eq!(server.request("HEAD", "/healthz/active", &[], b"").status, status);
+        assert_eq!(server.get("/healthz").status, 200);
+        assert!(!server.directory().join("delivery.db").exists());
+    }
+    assert_eq!(admin_get(&standby, "/readyz").status, 200);
+
+    let reads = ["events?session_id=s", "api/stats", "api/pending", "api/subscriptions", "api/dlq"];
+    let reads = reads.map(|path| standby.get(&format!("/aep/{path}")));
+    let writes = [
+        standby.post_to("s", lines(&[task()])),
+        standby.request("POST", "/aep/api/dlq/dl_0/redrive", &[], b""),
+        standby.request("DELETE", "/aep/api/subscriptions/sub_0", &[], b""),
+    ];
+    for response in reads.iter().chain(&writes) {
+        assert!(refused(response, 503, "internal_error").contains("standby"));
+        assert_eq!((response.field("retry-after"), &response.json()["error"]["retryable"]), (Some("1"), &json!(true)));
+    }
+    refused(&Http::exchange(&standby, request("GET", "/aep/events", &[], b"")).1, 401, "unauthorized");
+    assert!(stored(&postgres).is_empty());
+
+    let mut stream = Sse::open(&standby, "/stream");
+    let activity = [support::event("agent", 1).build()];
+    standby.publish(&activity);
+    stream.expect(&activity);
+}
+
+#[test]
+fn a_relay_on_sqlite_has_no_role() {
+    let server = Server::plain();
+    assert_eq!((server.get("/healthz/active").status, role_gauges(&server)), (404, [0, 0]));
+}
+
+#[test]
+fn metrics_and_state_follow_a_handover() {
+    let Some(postgres) = Postgres::start() else { return };
+    let mut first = active(&database(postgres.port), with_admin);
+    let second = relay(&database(postgres.port), with_admin);
+    wait_until("both report the lease", || lease(&first)["role"] == "active" && remaining_seconds(&second) > 0.0);
+    let term = lease(&first)["term"].as_u64().unwrap();
+    for (server, role, gauges) in [(&first, "active", [1, 0]), (&second, "standby", [0, 1])] {
+        let lease = lease(server);
+        let remaining_ms = &lease["remaining_ms"];
+        let expected = json!({
+            "store": "default", "role": role, "term": term, "holder": first.address().to_string(),
+            "remaining_ms": remaining_ms, "error": null
+        });
+        assert_eq!(lease, expected);
+        assert!((60_000..=120_000).contains(&remaining_ms.as_u64().unwrap()), "{lease}");
+        assert!((60.0..=120.0).contains(&remaining_seconds(server)));
+        assert_eq!((role_gauges(server), server.metric("lease_takeovers", "")), (gauges, gauges[0]));
+    }
+
+    assert!(first.term().success());
+    wait_until("the standby reports its new role", || lease(&second)["role"] == "active");
+    let lease = lease(&second);
+    assert_eq!(lease["holder"], second.address().to_string());
+    assert!(lease["term"].as_u64().unwrap() > term, "{lease}");
+    assert_eq!(role_gauges(&second), [1, 0]);
+    assert_eq!(["lease_takeovers", "lease_losses"].map(|name| second.metric(name, "")), [1, 0]);
+}
+
+#[test]
+fn a_relay_starts_as_a_standby_while_the_database_is_down() {
+    let Some(postgres) = Postgres::start() else { return };
+    postgres.control("stop -D primary");
+    let server = relay(&database(postgres.port), with_admin);
+    wait_until("the error is reported", || lease(&server)["error"].is_string());
+    assert!(!is_active(&server) && server.metric("lease_errors", "") > 0 && remaining_seconds(&server) == 0.0);
+    postgres.control(&format!("start -D primary -o -p{}", postgres.port));
+    await_active(&server);
+    assert_eq!(lease(&server)["error"], Value::Null);
+    server.enrol("s", tracked());
+    server.submit(&[task()]);
+    assert_eq!(stored(&postgres).len(), 1);
+}
+
+/// Starts a relay that must exit with `status` and print `reason`, but no password.
+#[track_caller]
+fn expect_no_start(settings: &[(&str, &str)], status: i32, reason: &str) {
+    let mut options = Options::default();
+    for (name, value) in settings {
+        options.token(TOKEN).env(name, value);
+    }
+    let mut child = options.command().spawn().unwrap();
+    let began = std::time::Instant::now();
+    wait_until("the relay exits", || {
+        if began.elapsed() > support::DEADLINE / 2 {
+            child.kill().unwrap();
+        }
+        child.try_wait().unwrap().is_some()
+    });
+    let output = child.wait_with_output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(status) && errors.contains(reason), "{settings:?}: {output:?}");
+    assert!(!errors.contains("p@ss") && !errors.contains("p%40ss"), "{errors}");
+}
+
+#[test]
+fn a_refused_login_or_a_newer_schema_stops_startup() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    let expect = |url: &str, reason: &str| {
+        expect_no_start(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", url)], 1, reason);
+    };
+    expect(&url.replace("word@", "wrong@"), "password authentication failed");
+    drop(active(&url, |_| {}));
+    postgres.admin("plain", "UPDATE delivery_schema SET version = version + 1");
+    expect(&url, "upgrade aep-relay");
+}
+
+#[test]
+fn invalid_failover_settings_are_usage_errors() {
+    let url = database(free_port());
+    for (name, value) in [("AEP_STORE_NAME", "Eu West"), ("AEP_LEASE_TIME", "0.5"), ("AEP_LEASE_TIME", "301")] {
+        expect_no_start(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", &url), (name, value)], 2, name);
+    }
+    expect_no_start(&[("AEP_DEVICES", "on"), ("AEP_DEVICE_FAILOVER", "on")], 2, "needs AEP_DATABASE_URL");
+}
+
+#[test]
+fn named_stores_in_one_database_have_their_own_lease_and_data() {
+    let Some(postgres) = Postgres::start() else { return };
+    let start = |store: &str| relay(&database(postgres.port), |options| _ = options.env("AEP_STORE_NAME", store));
+    let mut relays = ["east", "west"].map(start);
+    // The stores use the same session names and events, so their rows differ only in the store.
+    let tasks = [task(), task(), task()];
+    for server in &relays {
+        await_active(server);
+        server.enrol("s", tracked());
+        server.submit(&tasks);
+    }
+    let east_standby = start("east");
+    Stream::open(&relays[0], "s").expect_tasks(&tasks);
+    relays[0].accept("s", &[crate::client::ack(&tasks[0]), nack(&tasks[1], false)]);
+
+    assert!(relays[1].term().success());
+    let west = start("west");
+    await_active(&west);
+    assert!(is_active(&relays[0]) && !is_active(&east_standby));
+    assert_eq!((west.subscriptions().len(), west.stat("pending"), west.stat("deadLettered")), (1, 3, 0));
+
+    assert!(relays[0].term().success());
+    await_active(&east_standby);
+    assert_eq!((east_standby.stat("pending"), east_standby.stat("deadLettered")), (1, 1));
+    Stream::open(&east_standby, "s").expect_tasks(from_ref(&tasks[2]));
+}

@@ -1,0 +1,194 @@
+//! A standby takes over after SIGTERM, a crash, a pause or a partition.
+
+use std::slice::from_ref;
+
+use serde_json::{Value, json};
+
+use super::link::{Link, Trap};
+use super::{EXPIRE_LEASES, active, await_active, await_end, await_log, database, ids, is_active, relay, stored};
+use crate::client::{Server, Stream, ack, event, lines, nack, refused, task, task_with, tracked, with};
+use crate::support::postgres::{Postgres, find, psql, url};
+use crate::support::{Http, Sse, request, wait_until};
+
+fn worker(server: &Server, name: &str) -> Stream {
+    Stream::with(server, &[("session_id", "queue"), ("worker_id", name)], &[])
+}
+
+#[track_caller]
+fn expect_first_attempt(stream: &mut Stream, task: &Value) {
+    let received = stream.skip_to("task.submitted");
+    assert_eq!((&received["id"], &received["delivery"]["attempt"]), (&task["id"], &json!(1)));
+}
+
+/// Gives `first` tasks in every state, calls `stop` with one of its streams, and checks that a standby continues.
+fn expect_takeover(postgres: &Postgres, url: &str, mut first: Server, stop: impl FnOnce(&mut Server, &mut Stream)) {
+    let second = relay(url, |_| {});
+    first.enrol("queue", with(tracked(), "prefetch", 1));
+    first.enrol("unanswered", tracked());
+    first.enrol("audit", with(tracked(), "delivery_mode", "replayable"));
+    let mut holder = worker(&first, "holder");
+    // A takeover that used an attempt would make these dead letters.
+    let tasks = [(); 4].map(|()| task_with(json!({"max_attempts": 1, "ack_timeout_ms": 600_000})));
+    let [done, failed, held, waiting] = &tasks;
+    first.submit(&tasks);
+    let mut streams = ["unanswered", "audit"].map(|session| Stream::open(&first, session));
+    streams.iter_mut().for_each(|stream| stream.expect_tasks(&tasks));
+    first.accept("audit", &tasks.each_ref().map(ack));
+    for (task, answer) in [(done, ack(done)), (failed, nack(failed, false))] {
+        expect_first_attempt(&mut holder, task);
+        first.accept("queue", &[answer]);
+    }
+    expect_first_attempt(&mut holder, held);
+    wait_until("the attempt is stored", || {
+        postgres.admin("plain", "SELECT count(*) FROM delivery_pending WHERE worker IS NOT NULL") == "1"
+    });
+    let subscriptions = first.subscriptions();
+    assert!(!is_active(&second));
+
+    stop(&mut first, &mut holder);
+    await_active(&second);
+    assert_eq!(second.subscriptions(), subscriptions);
+    second.submit(&tasks);
+    assert_eq!((second.stat("pending"), second.stat("deadLettered")), (6, 1), "a retried post is deduplicated");
+    Stream::resume(&second, "audit", done["id"].as_str().unwrap()).expect_tasks(&tasks[1..]);
+    let mut unanswered = Stream::open(&second, "unanswered");
+    tasks.iter().for_each(|task| expect_first_attempt(&mut unanswered, task));
+    // The older task stays with the named worker.
+    let mut other = worker(&second, "other");
+    expect_first_attempt(&mut other, waiting);
+    second.accept("queue", &[ack(held), ack(waiting)]);
+    assert_eq!(stored(postgres), ids(&tasks));
+}
+
+#[test]
+fn sigterm_hands_over_without_waiting_for_the_lease() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    expect_takeover(&postgres, &url, active(&url, |_| {}), |first, stream| {
+        assert!(first.term().success());
+        await_end(stream);
+        await_log(first, "released the lease");
+    });
+}
+
+#[test]
+fn sigterm_hands_over_while_a_gradual_drain_continues() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    let first = active(&url, |options| _ = options.env("AEP_DRAIN_SPREAD", 600));
+    let _consumers = [(); 4].map(|()| Sse::open(&first, "/stream"));
+    expect_takeover(&postgres, &url, first, |first, stream| {
+        first.signal("TERM");
+        await_end(stream);
+        await_log(first, "released the lease");
+        assert!(first.is_running());
+    });
+}
+
+#[test]
+fn a_standby_takes_over_after_a_crash_when_the_lease_ends() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    expect_takeover(&postgres, &url, active(&url, |_| {}), |first, _| {
+        first.kill();
+        let restarted = relay(&url, |_| {});
+        await_log(&restarted, "is a standby");
+        assert!(!is_active(&restarted), "the dead relay's lease has not ended");
+        drop(restarted);
+        postgres.admin("plain", EXPIRE_LEASES);
+    });
+}
+
+#[test]
+fn a_takeover_works_through_pgbouncer_and_leaves_no_session_state() {
+    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let port = postgres.bouncer();
+    let pooled = database(port);
+    expect_takeover(&postgres, &pooled, active(&pooled, |_| {}), |first, _| {
+        let state = "SELECT (SELECT count(*) FROM pg_prepared_statements),
+                            (SELECT count(*) FROM pg_settings WHERE source = 'session' AND name ~ 'timeout|commit'),
+                            (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())";
+        assert_eq!(psql(&pooled, state), "0|0|0");
+        psql(&url(&[port], "pgbouncer"), "RECONNECT");
+        assert!(first.term().success());
+    });
+}
+
+/// Sends a `POST` without reading the response.
+fn begin_post(server: &Server, session: &str, events: &[Value]) -> Http {
+    let (name, bearer) = server.authorization().unwrap();
+    let fields = [("Content-Type", "application/x-ndjson"), (name, &bearer)];
+    let mut http = Http::connect(server);
+    http.send(request("POST", &format!("/aep/events?session_id={session}"), &fields, lines(events).as_bytes()));
+    http
+}
+
+/// The paused relay's own clock says that its lease is valid, so only the database can stop its commits.
+#[test]
+fn a_paused_relay_cannot_commit_after_a_takeover() {
+    let Some(postgres) = Postgres::start() else { return };
+    let first = active(&database(postgres.port), |_| {});
+    let second = relay(&database(postgres.port), |_| {});
+    let tasks = [task(), task()];
+    first.enrol("s", tracked());
+    first.submit(&tasks[..1]);
+    let mut stream = Stream::open(&first, "s");
+    stream.expect_tasks(&tasks[..1]);
+
+    first.signal("STOP");
+    postgres.admin("plain", EXPIRE_LEASES);
+    await_active(&second);
+    second.submit(&tasks[1..]);
+    let mut late = begin_post(&first, "s", &[ack(&tasks[0]), task()]);
+    first.signal("CONT");
+    refused(&late.response(), 503, "internal_error");
+    await_end(&mut stream);
+    wait_until("the loss is counted", || first.metric("lease_losses", "") == 1);
+    assert!(!is_active(&first) && is_active(&second));
+    assert_eq!(stored(&postgres), ids(&tasks));
+}
+
+#[test]
+fn a_commit_that_arrives_after_a_takeover_is_not_applied() {
+    let Some(postgres) = Postgres::start() else { return };
+    let link = Link::to(postgres.port);
+    let first = active(&database(link.port), |_| {});
+    let second = relay(&database(postgres.port), |_| {});
+    first.enrol("s", tracked());
+    let [late, next] = [task(), task()];
+    link.arm(Trap::HoldCommit, &late);
+    let mut post = begin_post(&first, "s", from_ref(&late));
+    wait_until("the transaction is open", || !link.is_armed());
+
+    postgres.admin("plain", EXPIRE_LEASES);
+    await_active(&second);
+    link.release();
+    refused(&post.response(), 503, "internal_error");
+    second.submit(from_ref(&next));
+    assert_eq!(stored(&postgres), ids(&[next]));
+}
+
+#[test]
+fn a_relay_that_is_cut_off_ends_its_streams_and_later_becomes_active_again() {
+    let Some(postgres) = Postgres::start() else { return };
+    let link = Link::to(postgres.port);
+    let server = active(&database(link.port), |options| _ = options.env("AEP_LEASE_TIME", 4));
+    let tasks = [task(), task()];
+    server.enrol("s", tracked());
+    server.submit(&tasks[..1]);
+    let mut stream = Stream::open(&server, "s");
+    expect_first_attempt(&mut stream, &tasks[0]);
+
+    link.hold(true, true);
+    let mut post = begin_post(&server, "s", &tasks[1..]);
+    refused(&post.response(), 503, "internal_error");
+    await_end(&mut stream);
+    await_log(&server, "lost the lease");
+    assert_eq!((is_active(&server), server.get("/healthz").status), (false, 200));
+
+    link.release();
+    await_active(&server);
+    server.accept("s", &[event("session.opened", json!({})), tasks[1].clone()]);
+    assert_eq!(stored(&postgres), ids(&tasks));
+    expect_first_attempt(&mut Stream::open(&server, "s"), &tasks[0]);
+}
