@@ -7,6 +7,7 @@ mod certificate;
 mod event;
 mod flock;
 pub mod http;
+#[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;
 mod relay;
 mod skip;
