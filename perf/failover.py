@@ -3,7 +3,8 @@
 
 Throughput: aep-load posts tracked events in batches of 50. The baseline is
 pgbench, which writes the same rows into the relay's tables, 50 events to a
-durable commit. The two alternate, each time in a new schema.
+durable commit. It uses one prepared statement, which builds the rows on the
+server. The two alternate, each time in a new schema.
 
 Pauses: two relays with default settings run behind the HAProxy recipe of
 docs/failover.md. A client posts a tracked event every 10 ms while the active
@@ -133,10 +134,10 @@ def start_relay(stack: ExitStack, binary: Path, url: str, port: int, status: int
     return relay
 
 
-def relay_rate(binary: Path, load: Path, database: str, workload: list[str], seconds: int) -> float:
+def relay_rate(binary: Path, load: Path, database: str, workload: list[str], seconds: int, prepared: bool) -> float:
     with schema(database) as url, ExitStack() as stack:
         port = free_port()
-        start_relay(stack, binary, url, port, 200)
+        start_relay(stack, binary, f"{url}&prepared_statements={str(prepared).lower()}", port, 200)
         common = ["--tracked", "1", "--batch", str(BATCH), "--duration", f"{seconds}s", "--threads", "1", "--json"]
         report = output(load, "sessions", "--target", f"http://127.0.0.1:{port}", *common, *workload)
         return float(json.loads(report)["figures"]["events_per_s"])
@@ -158,13 +159,13 @@ def summary(values: list[float], digits: int) -> str:
     return f"{statistics.median(values):,.{digits}f} ({min(values):,.{digits}f}-{max(values):,.{digits}f})"
 
 
-def measure_throughput(binary: Path, load: Path, database: str, rounds: int, seconds: int) -> bool:
+def measure_throughput(binary: Path, load: Path, database: str, rounds: int, seconds: int, prepared: bool) -> bool:
     is_met = True
     for name, (workload, settles) in WORKLOADS.items():
         relay, bare = [], []
         for _ in range(rounds):
             bare.append(bare_rate(binary, database, settles, seconds))
-            relay.append(relay_rate(binary, load, database, workload, seconds))
+            relay.append(relay_rate(binary, load, database, workload, seconds, prepared))
         ratios = [ours / theirs for ours, theirs in zip(relay, bare, strict=True)]
         print(f"events/s {name}: relay {summary(relay, 0)}, pgbench {summary(bare, 0)}")
         print(f"  ratio {summary(ratios, 2)} (target: at least {THROUGHPUT_RATIO_MIN})", flush=True)
@@ -256,6 +257,7 @@ def main() -> None:
     parser.add_argument("--only", choices=["throughput", "pauses"], help="run one of the two measurements")
     parser.add_argument("--rounds", type=int, default=5, help="pairs of throughput runs per workload")
     parser.add_argument("--seconds", type=int, default=3, help="length of each throughput run")
+    parser.add_argument("--prepared", action="store_true", help="measure throughput with prepared_statements=true")
     parser.add_argument("--takeovers", type=int, default=3, help="takeovers per signal")
     parser.add_argument("--pending", type=int, default=100_000, help="pending tasks during the takeovers")
     arguments = parser.parse_args()
@@ -263,7 +265,9 @@ def main() -> None:
         parser.error("--rounds, --seconds and --takeovers must be positive, and --pending at most 500000")
     binary, load, is_met = arguments.binary.resolve(), arguments.load.resolve(), True
     if arguments.only != "pauses":
-        is_met &= measure_throughput(binary, load, arguments.database, arguments.rounds, arguments.seconds)
+        is_met &= measure_throughput(
+            binary, load, arguments.database, arguments.rounds, arguments.seconds, arguments.prepared
+        )
     if arguments.only != "throughput":
         is_met &= measure_pauses(binary, arguments.database, arguments.takeovers, arguments.pending)
     sys.exit(not is_met)
