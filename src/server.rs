@@ -279,7 +279,6 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
 /// An inter-core message of any protocol.
 type AllMail = OneOf<RelayMail, SessionMail, DeviceMail>;
 
-/// The result of a shutdown.
 struct ShutdownReport {
     outcome: Outcome,
     /// The error, if the snapshot could not be written.

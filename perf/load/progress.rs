@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-/// The redraw interval.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// The bar's number of steps.
 const WHOLE: u64 = 1000;

@@ -182,7 +182,6 @@ impl<'a> Rig<'a> {
         self.early_failure.borrow().is_some()
     }
 
-    /// Connects publishers.
     pub(crate) fn publishers(&self, load: &LoadArgs) -> Result<Publishers, Failure> {
         let (size, kind, severity) = (load.pace.size, &load.event_type, load.severity.as_deref());
         let source = match &self.shared.replay {
@@ -323,7 +322,6 @@ impl<'a> Rig<'a> {
         }
     }
 
-    /// Returns the number of expected deliveries.
     pub(crate) fn expected(&self, seen: &ConsumerStats) -> u64 {
         self.shared.due.load(Ordering::SeqCst).max(seen.tally.delivered)
     }

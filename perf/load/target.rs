@@ -155,7 +155,6 @@ impl Target {
         connected.map_err(|error| self.connection_failure(error))
     }
 
-    /// Returns the failure for a connection error.
     pub(crate) fn connection_failure(&self, error: io::Error) -> Failure {
         Failure::Unreachable(self.address.clone(), error)
     }
@@ -251,7 +250,6 @@ impl Target {
         }
     }
 
-    /// Posts setup events to a session.
     pub(crate) fn post(&self, session: &str, events: &[Vec<u8>]) -> Result<(), Failure> {
         let body = events.join(&b'\n');
         let headers =

@@ -46,7 +46,6 @@ impl From<OpenFailure> for String {
     }
 }
 
-/// The cluster's stream.
 pub(super) struct NatsStream {
     client: Client,
     jetstream: jetstream::Context,

@@ -106,7 +106,6 @@ impl ClusterNote {
     }
 }
 
-/// One line of a record.
 pub(super) enum RecordLine<'a> {
     /// Not validated yet.
     Event(&'a [u8]),

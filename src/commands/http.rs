@@ -21,7 +21,6 @@ use crate::ops::relay_url::RelayUrl;
 /// The default timeout for connecting and for each read.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An HTTP client for one relay.
 #[derive(Debug)]
 pub(super) struct HttpClient {
     agent: Agent,
@@ -124,7 +123,6 @@ pub(super) fn tls_for_lock_holder(address: &str) -> TlsConfig {
     TlsConfig::builder().disable_verification(true).build()
 }
 
-/// Connects to a Unix socket.
 pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // The write timeout also limits `connect` when the relay's accept queue is full.

@@ -46,7 +46,6 @@ const PAGE_BYTES: std::ops::Range<usize> = 2 << 10..256 << 10;
 /// Queued after the last content of a gzip body, where the trailer will be sent.
 pub(super) const END_MARKER: &[u8] = b"\0";
 
-/// The compression state of one connection.
 #[derive(Debug)]
 pub(super) struct CompressionState {
     coding: Coding,
@@ -120,7 +119,6 @@ pub(super) struct EncodeJob<'a> {
     pub(super) now: Now,
 }
 
-/// A core's compressors.
 #[derive(Debug, Default)]
 pub(super) struct Compressors {
     streams: SharedStreams,

@@ -45,7 +45,6 @@ pub(super) struct FrontOrigin {
 }
 
 impl WriteQueue {
-    /// Returns the unsent bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }

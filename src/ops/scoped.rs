@@ -45,7 +45,6 @@ pub(crate) struct NamedToken {
     pub(crate) grants: String,
 }
 
-/// One issuer of JWTs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct JwtSettings {
     pub(crate) issuer: String,

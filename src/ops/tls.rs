@@ -20,7 +20,6 @@ pub(crate) const CA_AS_SERVER_ADVICE: &str = "the server's certificate is marked
     -out cert.pem -days 365 -subj /CN=localhost -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -addext \
     basicConstraints=CA:FALSE`";
 
-/// The resolved TLS settings.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsSettings {
     /// What the relay presents to clients; `None` if TLS is off.

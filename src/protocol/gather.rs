@@ -38,7 +38,6 @@ pub enum GatherStep<G: Gathering> {
     Answer(ConnId, G),
 }
 
-/// The gathering in progress.
 #[derive(Debug)]
 struct ActiveGathering<G> {
     conn: ConnId,

@@ -90,7 +90,6 @@ impl HistoryRequest {
         Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject })
     }
 
-    /// Returns the query for one owner.
     fn query(&self, owner: CoreId, owners: &Owners, offset: u64) -> HistoryQuery {
         let (target, bytes_max) = match &self.subject {
             HistorySubject::Sessions(_) if self.limit == 0 => (HistoryTarget::Nothing, 0),

@@ -125,7 +125,6 @@ fn announce_and_wait(running: StartedRelay, started: &SignalTargets, message: &s
     }
 }
 
-/// Returns the startup message.
 fn startup_message(config: &Config, address: &ListenAddress) -> String {
     let cores = if config.cores == 1 { "1 core".to_owned() } else { format!("{} cores", config.cores) };
     let control =

@@ -59,7 +59,6 @@ pub(super) trait StoreBackend {
     }
 }
 
-/// Dead letter counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DeadLetterCount {
     /// Currently in the database.

@@ -107,7 +107,6 @@ impl RecentEventsRow {
     }
 }
 
-/// A query to the store.
 #[derive(Debug)]
 pub(crate) enum StoreQuery {
     Released(Question),

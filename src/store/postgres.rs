@@ -36,7 +36,6 @@ const UNREACHABLE: [&str; 5] = ["08", "53", "57", "25006", "40001"];
 /// The value and type of a statement's parameter.
 pub(super) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// A statement with its parameters.
 pub(super) type SqlStatement<'a> = (&'a str, Vec<SqlParameter<'a>>);
 
 /// Runs SQL on the first writable host of a database URL.

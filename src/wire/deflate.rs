@@ -48,7 +48,6 @@ pub(crate) struct PieceSummary {
     pub(crate) enters_window: bool,
 }
 
-/// The input of one piece.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PieceInput<'a> {
     pub(crate) coding: Coding,

@@ -86,7 +86,6 @@ pub(crate) struct SessionStream {
     pub(crate) acknowledges: bool,
 }
 
-/// Plans the `--consumers` of a run.
 pub(crate) fn plans(arguments: &ConsumerArgs, shared: &Shared) -> Vec<Plan> {
     numbered_plans(arguments, shared, 0..arguments.consumers)
 }

@@ -37,7 +37,6 @@ impl Head {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns a decoder for the body.
     pub(crate) fn body(&self) -> Result<Body, ProtocolError> {
         if self.header("transfer-encoding").is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) {
             return Ok(Body::Chunked(Chunked { line: Vec::new(), left: 0, place: ChunkPart::Size }));

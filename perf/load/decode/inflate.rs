@@ -95,7 +95,6 @@ impl MessageInflater {
         })
     }
 
-    /// Inflates the payload of one message.
     pub(super) fn inflate(&mut self, mut payload: &[u8]) -> Result<&[u8], ProtocolError> {
         let Self { state, keeps_history, message } = self;
         message.clear();

@@ -12,7 +12,6 @@ pub(crate) mod websocket;
 /// Maximum size of a message. A larger one is a protocol error.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// A decoded message from the server.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ServerMessage<'a> {
     /// The server has processed everything sent: a consumer is subscribed, or a publisher's batch is accepted.
@@ -53,7 +52,6 @@ impl ProtocolError {
     }
 }
 
-/// The decoder of one connection.
 #[derive(Debug)]
 pub(crate) enum Decoder {
     EventStream(event_stream::EventStream),

@@ -70,7 +70,6 @@ impl Replay {
         &self.names[session as usize]
     }
 
-    /// Returns the trace that is replayed.
     pub(crate) fn trace(&self) -> &Trace {
         &self.trace
     }

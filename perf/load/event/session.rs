@@ -72,7 +72,6 @@ impl SessionWorkload {
         }
     }
 
-    /// Returns the total number of strands.
     pub(crate) fn strands(&self) -> u32 {
         self.publishers * STRANDS
     }

@@ -136,7 +136,6 @@ impl PublishPhase {
     }
 }
 
-/// The publishers of a run.
 #[derive(Debug)]
 pub(crate) struct Publishers {
     target: Arc<Target>,

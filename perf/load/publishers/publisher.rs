@@ -44,7 +44,6 @@ pub(crate) struct Publisher {
     pub(crate) ready_since: u64,
 }
 
-/// The decoder for the server's responses.
 #[derive(Debug)]
 enum ResponseDecoder {
     Http(HttpResponses),

@@ -28,7 +28,6 @@ type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 /// A run's name (empty if there is only one run) and its data.
 pub(super) type Run<T> = (&'static str, T);
 
-/// A chart and its legend.
 #[derive(Debug)]
 pub(super) struct Chart {
     pub(super) svg: String,

@@ -65,7 +65,6 @@ pub(super) fn run(common: &Common, arguments: &SessionArgs, load: &PaceArgs) -> 
     Ok(report)
 }
 
-/// Opens the publishing session and its subscribers.
 fn open_sessions(rig: &Rig<'_>, workload: &SessionWorkload, subscribers: u32) -> Result<(), Failure> {
     let run = rig.shared.run;
     let own = if subscribers == 0 && workload.tracks() { workload.filters() } else { Vec::new() };

@@ -28,7 +28,6 @@ const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The client for one relay.
 #[derive(Debug)]
 pub(in crate::commands) struct RelayLink {
     http: HttpClient,

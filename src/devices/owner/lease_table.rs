@@ -19,7 +19,6 @@ pub struct LeaseEnd {
     pub epoch_ms: u64,
 }
 
-/// The leases of one session.
 #[derive(Debug)]
 struct SessionLeases {
     authorization: Box<str>,

@@ -199,7 +199,6 @@ impl DeflateLog {
     }
 }
 
-/// A core's shared streams.
 #[derive(Debug, Default)]
 pub(super) struct SharedStreams {
     all: Slab<StreamKey, SharedStream>,

@@ -33,7 +33,6 @@ const FAIR_BYTES_MAX: usize = 1 << 20;
 /// How often the metric of lagging consumers is updated.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The remaining budget of one flush.
 #[derive(Debug)]
 struct FlushBudget {
     calls: usize,

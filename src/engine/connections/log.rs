@@ -117,7 +117,6 @@ impl ConnectionLog {
         }
     }
 
-    /// Logs an error response.
     pub(super) fn log_refusal(&mut self, core: CoreId, id: ConnId, response: &Response) {
         if let Some(details) = self.get_mut(id) {
             debug!(

@@ -145,7 +145,6 @@ impl DerefMut for ConnectionMut<'_> {
 }
 
 impl ConnectionMut<'_> {
-    /// Sets the engine's timeout.
     pub(in crate::engine) fn set_deadline(&mut self, deadline: Deadline) {
         self.conn.timers.set_deadline(deadline);
         self.arm();

@@ -98,7 +98,6 @@ pub(in crate::engine) struct Mailbox<M> {
     bounds: Undone,
 }
 
-/// An item received from a lane.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::engine) enum LaneItem<M> {
     /// A message and its sender.

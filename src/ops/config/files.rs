@@ -43,7 +43,6 @@ struct ReadFile {
     content: Vec<u8>,
 }
 
-/// The files that one configuration was read from.
 #[derive(Clone, Default)]
 pub(super) struct ReadFiles {
     files: Vec<ReadFile>,

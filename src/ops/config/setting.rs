@@ -127,7 +127,6 @@ impl<'a> Settings<'a> {
         Self { files, ..self }
     }
 
-    /// Returns the record of the files that have been read.
     pub(super) fn files_read(&self) -> ReadFiles {
         self.files.finish(|flag| Some(self.given(flag)?.name))
     }

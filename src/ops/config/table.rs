@@ -43,7 +43,6 @@ pub(super) const DEVICES: &str = "Device relay";
 const LARGEST: fn(&Limits, usize) -> usize = |limits, _| limits.largest_message_bytes() + FRAMING_BYTES;
 const LARGEST_WHY: &str = "AEP_MAX_BODY plus 65536 bytes of framing";
 
-/// The definition of one setting.
 pub(super) struct SettingRow {
     /// The flag without its leading dashes.
     pub(super) flag: &'static str,
@@ -528,7 +527,6 @@ impl SettingRow {
         }
     }
 
-    /// Returns the default as help text.
     fn default_text(&self) -> String {
         let default = || format!("default {}", self.value_in(&mut AllLimits::default()).unwrap_or_default());
         self.default.map_or_else(default, str::to_owned)

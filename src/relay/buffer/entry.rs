@@ -54,7 +54,6 @@ pub(super) enum Body {
     Spread(Box<[Segment]>),
 }
 
-/// The location of a record's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordLocation {
     /// The segment's index in the log.

@@ -70,7 +70,6 @@ impl Batch {
         (0..self.len()).map(|index| self.event(index))
     }
 
-    /// Returns the fingerprints of the events in `range`.
     pub(crate) fn fingerprints(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = u128> {
         self.events[range].iter().map(|event| event.meta.fingerprint)
     }

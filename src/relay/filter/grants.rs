@@ -86,7 +86,6 @@ impl GrantList {
         Self::parse(value, GrantEntry::parse_filter)
     }
 
-    /// Parses a `read` member.
     pub(crate) fn parse_read(value: Value<'_>) -> Result<Self, String> {
         Self::parse(value, GrantEntry::parse_read)
     }

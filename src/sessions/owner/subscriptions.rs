@@ -33,7 +33,6 @@ const FILTER_BYTES_MAX: usize = 64 << 10;
 const SHARED_IN_FLIGHT: usize = 1000;
 /// The range of `max_in_flight` and `prefetch`.
 const IN_FLIGHT_RANGE: RangeInclusive<usize> = 1..=1_000_000;
-/// The range of `ack_timeout_ms`.
 const ACK_TIMEOUT_RANGE: RangeInclusive<usize> = 10..=86_400_000;
 
 /// Handles `subscription.requested`. The confirmation follows the commit. Returns the requested replay, if any.

@@ -12,7 +12,6 @@ pub(super) struct Place {
     pub(super) sequence: u64,
 }
 
-/// A received SSE message.
 #[derive(Debug, Clone)]
 pub(super) struct SseMessage {
     pub(super) id: String,

@@ -22,7 +22,6 @@ pub(super) enum AccountTask {
     Close(Sender<()>),
 }
 
-/// A queued task.
 pub(super) struct QueuedTask {
     pub(super) task: AccountTask,
     pub(super) slot: QueueSlot,

@@ -44,7 +44,6 @@ pub(crate) enum Management {
     DropPushTokens(Vec<PushToken>),
 }
 
-/// One page of a list.
 #[derive(Debug)]
 pub(crate) struct ListRange {
     /// The last name or id of the previous page. Empty for the first page.

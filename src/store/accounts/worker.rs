@@ -54,7 +54,6 @@ pub(super) struct AccountsWorker<T> {
     closing: Option<Sender<()>>,
 }
 
-/// The result of an [`AccountTask`].
 enum TaskResult {
     Answer(AccountAnswer),
     Managed(Option<ManagementResult>),

@@ -19,7 +19,6 @@ use crate::store::worker::StoreWorker;
 /// Long enough that a lease never expires by itself.
 const LEASE_TIME: Duration = Duration::from_secs(300);
 
-/// A temporary schema for stores.
 pub(in crate::store) struct ScratchStore(ScratchSchema);
 
 impl ScratchStore {

@@ -23,7 +23,6 @@ use crate::store::error::{SqlError, SqlResult};
 /// Timeout for delivering a cancel request.
 const CANCEL_TIME: Duration = Duration::from_millis(250);
 
-/// An open connection.
 pub(super) struct PostgresConnection {
     client: Client,
     connector: MakeRustlsConnect,

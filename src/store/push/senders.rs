@@ -27,7 +27,6 @@ pub(super) struct PushAttempt<S> {
     pub(super) state: S,
 }
 
-/// The result of a [`PushAttempt`].
 pub(super) struct AttemptResult<S> {
     /// The push, without the `signed_out` phones that lost access while it waited.
     pub(super) batch: PushBatch,

@@ -140,7 +140,6 @@ impl SteppedStore {
         self.connection().prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
-    /// Counts a table's rows.
     pub(crate) fn rows(&self, table: &str) -> i64 {
         self.connection().query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
     }

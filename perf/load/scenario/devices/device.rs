@@ -42,7 +42,6 @@ pub(super) struct Device {
     pub(super) updates_seen: u64,
 }
 
-/// The state of a phone's call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallState {
     Idle,

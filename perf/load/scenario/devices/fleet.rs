@@ -44,7 +44,6 @@ pub(super) enum Task {
     Flood(usize),
 }
 
-/// The templates of all messages.
 #[derive(Debug)]
 pub(super) struct MessageTemplates {
     pub(super) call: MessageTemplate,

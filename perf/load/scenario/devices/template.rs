@@ -17,7 +17,6 @@ pub(super) struct MessageId {
     pub(super) count: u64,
 }
 
-/// A message template.
 #[derive(Debug)]
 pub(super) struct MessageTemplate {
     bytes: Vec<u8>,

@@ -16,7 +16,6 @@ use script::ScriptedEvent;
 
 /// Delay between the events of a run.
 const STEP_DELAY: Duration = Duration::from_secs(1);
-/// Delay between runs.
 const RUN_DELAY: Duration = Duration::from_secs(10);
 /// Events that are sent without delay at startup, so that the watch page opens with a question to answer.
 const OPENING_EVENTS: usize = 3;

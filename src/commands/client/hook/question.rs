@@ -17,7 +17,6 @@ const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"D
 const HIDDEN_SYNTAX: &str = "Warning: a masked part of this request contains shell syntax or line breaks, so it may \
                              do more than is shown.";
 
-/// A question that an agent asks.
 pub(super) struct AgentQuestion {
     /// The event, whose payload still lacks `respond_via` and `expires_at`.
     pub(super) event: DraftEvent,
@@ -25,7 +24,6 @@ pub(super) struct AgentQuestion {
     pub(super) terminal_only: Option<&'static str>,
 }
 
-/// One field of a form.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct FormField {
     pub(super) id: String,

@@ -28,7 +28,6 @@ const CALLS_MAX: usize = 64;
 /// The files of a session that has been idle for this long are removed.
 const IDLE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// The files of one session on one relay.
 pub(super) struct SessionFiles {
     agent: CodingAgent,
     session: String,
@@ -187,7 +186,6 @@ impl OpenQuestion {
     }
 }
 
-/// How a question ends.
 pub(super) enum QuestionEnd<'a> {
     /// Answered. Holds the JSON of the recorded answer, and the command's id unless the answer came from the terminal.
     Answered(&'a str, Option<&'a str>),

@@ -13,7 +13,6 @@ use crate::wire::json::{compact, has_line_break, scan};
 /// Maximum bytes per read, and therefore the approximate maximum size of a batch.
 const READ_BYTES: usize = 1 << 20;
 
-/// One event of the input.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct InputEvent {
     /// The line on which the event starts, counted from 1.

@@ -19,7 +19,6 @@ use crate::commands::terminal::printable;
 /// Decides whether an event is printed.
 type EventSelector<'a> = dyn FnMut(&EventAttributes<'_>) -> bool + 'a;
 
-/// How a feed ended.
 pub(super) enum FeedEnd {
     /// The requested events have been printed.
     Done,

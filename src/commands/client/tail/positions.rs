@@ -56,7 +56,6 @@ pub(super) fn session_key(session: &str) -> Cow<'_, str> {
     format!("{SUBSTITUTE}{:032x}", SipHasher::new().hash(session.as_bytes()).as_u128()).into()
 }
 
-/// The positions of the followed sessions.
 #[derive(Debug, Default)]
 pub(super) struct FollowedSessions {
     /// Each session's highest position, and the value of `seen` at its latest event.

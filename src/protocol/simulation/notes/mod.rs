@@ -26,7 +26,6 @@ use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::json::ObjectWriter;
 
 const BODY_BYTES_MAX: usize = 200;
-/// The heartbeat interval.
 const HEARTBEAT: Duration = Duration::from_millis(300);
 const LATER: Duration = Duration::from_millis(120);
 

@@ -47,7 +47,6 @@ impl Recency {
         self.join(slot, newer);
     }
 
-    /// Removes a slot that is in the list.
     pub(super) fn remove(&mut self, slot: u32) {
         let Link { older, newer, .. } = self.link(slot);
         if older == NONE {

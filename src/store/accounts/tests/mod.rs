@@ -19,7 +19,6 @@ mod operations;
 mod speed;
 mod thread;
 
-/// A temporary database for one test.
 struct TestDatabase {
     config: AccountsConfig,
     scratch: Scratch,
@@ -82,7 +81,6 @@ macro_rules! on_every_database {
 }
 use on_every_database;
 
-/// A running accounts thread.
 struct RunningAccounts {
     handle: AccountsHandle,
     told: Receiver<AccountsTold>,
