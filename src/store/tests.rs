@@ -483,3 +483,28 @@ fn the_reported_queue_limit_is_the_size_at_which_events_are_refused() {
     let reported = metrics.levels().find(|level| level.what == "store-bytes").unwrap();
     assert_eq!(reported.max, QUEUE_BYTES_MAX as u64);
 }
+
+#[test]
+fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
+    let scratch = Scratch::new();
+    let directory = DataDirectory::create_and_lock(scratch.path(), LOCK).unwrap();
+    let database = Database::new(schema::open(&directory.database()).unwrap(), 1).unwrap();
+    let (requests, queue) = unbounded();
+    let handle = StoreHandle::new(requests);
+    let letter = |ticket: u64| vec![Edit::SaveDeadLetter(dead_letter(&ticket.to_string(), None, b"{}"))];
+    handle.commit(CORE, 1, letter(1), letter(0));
+    let health = handle.health();
+    // Each answer sends the next commit, and the last one drops the handle, which ends the worker.
+    let (mut handle, mut tickets) = (Some(handle), 2..5);
+    let answer = move |_, _| match tickets.next() {
+        Some(ticket) => handle.as_ref().unwrap().commit(CORE, ticket, letter(ticket), Vec::new()),
+        None => handle = None,
+    };
+    let (log, metrics) = (scratch.path().join("log"), Arc::<CoreMetrics>::default());
+    let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap())).finish();
+    let worker = StoreWorker::new(FileBackend::new(database, directory), queue, health, Arc::clone(&metrics), answer);
+    tracing::subscriber::with_default(subscriber, || worker.run());
+    let log = fs::read_to_string(log).unwrap();
+    assert_eq!((log.lines().count(), metrics.dead_letters_pushed_out.value()), (1, 4), "{log}");
+    assert!(log.contains("the dead letter queue is full at 1 entries") && log.contains(r#"from session "s""#), "{log}");
+}

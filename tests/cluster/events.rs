@@ -1,9 +1,13 @@
 //! Ordering, durability and resuming on any relay.
 
+#[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
+#[path = "../relay/compression/gzip.rs"]
+mod gzip;
+
 use std::thread;
 
 use crate::nats::{Link, Nats, relay};
-use crate::support::{Sse, Ws, agent_event, event, wait_until};
+use crate::support::{Http, Sse, Ws, agent_event, event, wait_until};
 use crate::{after, events, large_events, replay};
 
 #[test]
@@ -186,4 +190,17 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
     consumer.expect(&old[2..]);
     assert_eq!(consumer.comment(), "replay-exhausted new 0:60");
     consumer.expect(&new[60..]);
+}
+
+#[test]
+fn compressed_consumers_receive_the_events_of_another_relay() {
+    let Some(nats) = Nats::start() else { return };
+    let (publisher, compressing) = (nats.relay(), relay(&nats.url(), &[("AEP_COMPRESSION", "on")]));
+    let open = || gzip::GzipStream::open(Http::connect(&compressing), "/stream");
+    let (mut consumers, sent) = ([open(), open(), open()], large_events("s", 0..60, 400));
+    for batch in sent.chunks(7) {
+        publisher.publish(batch);
+        consumers.iter_mut().for_each(|consumer| consumer.expect(batch));
+    }
+    assert!(consumers.iter().all(|consumer| consumer.wire_bytes < consumer.plain_bytes / 2));
 }

@@ -20,6 +20,7 @@ mod posts;
 mod service;
 mod streams;
 mod three;
+mod timers;
 mod traps;
 #[path = "../support/wait.rs"]
 mod wait;

@@ -1,6 +1,7 @@
 //! Compression over real sockets: negotiation, sharing, slow consumers, replays and compressed input.
 
-use std::collections::VecDeque;
+mod gzip;
+
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -9,71 +10,16 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
 use serde_json::Value;
 
 use crate::support::*;
+use gzip::{GZIP, GzipStream};
 
 const HELLO: &str =
     r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"a","instance":"a-1"}}"#;
-const GZIP: (&str, &str) = ("Accept-Encoding", "gzip");
 const OFFER: &str = "permessage-deflate; client_max_window_bits";
 /// The bit of a frame's first byte that marks a compressed message.
 const COMPRESSED: u8 = 0x40;
 
 fn relay(configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| configure(options.env("AEP_COMPRESSION", "on").env("AEP_CORES", 1)))
-}
-
-/// An SSE stream with gzip.
-struct GzipStream {
-    http: Http,
-    decoder: GzDecoder<Vec<u8>>,
-    messages: VecDeque<String>,
-    /// The bytes of the body so far, including chunk framing.
-    wire_bytes: usize,
-    plain_bytes: usize,
-}
-
-impl GzipStream {
-    fn open(mut http: Http, target: &str) -> Self {
-        http.send(request("GET", target, &[GZIP], b""));
-        let head = http.response_head();
-        assert_eq!((head.status, head.field("content-encoding")), (200, Some("gzip")), "{head:?}");
-        assert!(head.fields.contains(&("vary".into(), "accept-encoding".into())), "{head:?}");
-        let decoder = GzDecoder::new(Vec::new());
-        let mut stream = Self { http, decoder, messages: VecDeque::new(), wire_bytes: 0, plain_bytes: 0 };
-        assert_eq!(stream.next().as_deref(), Some(": open\n\n"));
-        stream
-    }
-
-    /// Returns the next message. At the end of the body, verifies the gzip trailer and returns `None`.
-    fn next(&mut self) -> Option<String> {
-        while self.messages.is_empty() {
-            let Some(chunk) = self.http.chunk() else {
-                self.decoder.try_finish().expect("the CRC and the length match");
-                assert!(self.decoder.get_ref().is_empty(), "the stream ends with a whole message");
-                return None;
-            };
-            self.wire_bytes += format!("{:x}\r\n\r\n", chunk.len()).len() + chunk.len();
-            self.decoder.write_all(&chunk).unwrap();
-            self.decoder.flush().unwrap();
-            let text = self.decoder.get_mut();
-            let end = memchr::memmem::rfind(text, b"\n\n").map_or(0, |at| at + 2);
-            let whole = String::from_utf8(text.drain(..end).collect()).unwrap();
-            self.plain_bytes += whole.len();
-            self.messages.extend(whole.split_inclusive("\n\n").map(str::to_owned));
-        }
-        self.messages.pop_front()
-    }
-
-    /// Returns the next event, or `None` at the end of the body.
-    fn event(&mut self) -> Option<String> {
-        std::iter::from_fn(|| self.next()).find_map(|message| Some(message.split_once("data: ")?.1.trim_end().into()))
-    }
-
-    #[track_caller]
-    fn expect(&mut self, events: &[String]) {
-        for event in events {
-            assert!(self.event().as_ref() == Some(event), "expected {event:.200}");
-        }
-    }
 }
 
 /// A WebSocket with permessage-deflate.

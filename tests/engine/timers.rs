@@ -1,0 +1,103 @@
+//! Connection timers that expire together.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use aep_relay::base::time::Deadline;
+use aep_relay::engine::service::{
+    ConnId, CoreId, Ending, Flow, HttpFault, LateInput, Message, Post, Response, Service, Terms, Verdict, Work,
+};
+use aep_relay::gateway::NoMail;
+use aep_relay::limits::Limits;
+use aep_relay::ops::metrics::{Endpoint, Metrics};
+use aep_relay::wire::http1::RequestHead;
+
+use crate::harness::{serve, wait_until};
+use crate::service::response;
+
+const CLIENTS: usize = 200;
+
+type Out<'a> = &'a mut dyn Post<NoMail>;
+
+/// Gives all requests the same deadline, and answers each when its timer fires.
+#[derive(Default)]
+struct SameDeadline {
+    waiting: Vec<ConnId>,
+    fired: usize,
+    /// The number of timers in each event loop iteration that had any.
+    bursts: Arc<Mutex<Vec<usize>>>,
+}
+
+impl Service for SameDeadline {
+    type Mail = NoMail;
+
+    fn on_request(&mut self, out: Out<'_>, conn: ConnId, _: &RequestHead<'_>) -> Verdict {
+        self.waiting.push(conn);
+        if self.waiting.len() == CLIENTS {
+            let at = out.out().now().after(Duration::from_millis(50));
+            self.waiting.iter().for_each(|conn| out.outbox().arm(*conn, at));
+        }
+        Verdict::Later
+    }
+
+    fn on_alarm(&mut self, out: Out<'_>, conn: ConnId) {
+        self.fired += 1;
+        out.outbox().respond(conn, response(200, b"".as_slice()));
+    }
+
+    fn on_turn(&mut self, _: Out<'_>) -> Work {
+        self.bursts.lock().unwrap().extend(Some(std::mem::take(&mut self.fired)).filter(|fired| *fired > 0));
+        Work::Idle
+    }
+
+    fn terms(&self, _: Option<&RequestHead<'_>>) -> Terms {
+        Terms { fields: Vec::new(), endpoint: Endpoint::Other }
+    }
+
+    fn refusal(&self, _: HttpFault, _: Option<ConnId>) -> Response {
+        response(400, b"".as_slice())
+    }
+
+    fn answers_guests(&self, _: &RequestHead<'_>) -> bool {
+        false
+    }
+
+    fn on_message(&mut self, _: Out<'_>, _: ConnId, _: Message<'_>) -> Flow {
+        Flow::Continue
+    }
+
+    fn next_deadline(&self) -> Option<Deadline> {
+        None
+    }
+
+    fn hears_late(&self, _: LateInput<'_>) -> bool {
+        false
+    }
+
+    fn is_quiescent(&self) -> bool {
+        true
+    }
+
+    fn on_goodbye(&mut self, _: Out<'_>) -> Work {
+        Work::Idle
+    }
+
+    fn on_body(&mut self, _: Out<'_>, _: ConnId, _: u32, _: Vec<u8>) {}
+    fn on_drained(&mut self, _: Out<'_>, _: ConnId) {}
+    fn on_overflow(&mut self, _: Out<'_>, _: ConnId) {}
+    fn on_mail(&mut self, _: Out<'_>, _: CoreId, _: NoMail) {}
+    fn on_closing(&mut self, _: Out<'_>, _: ConnId) {}
+    fn on_gone(&mut self, _: Out<'_>, _: ConnId, _: Ending) {}
+    fn on_drain(&mut self, _: Out<'_>) {}
+}
+
+#[test]
+fn at_most_64_timers_fire_in_one_iteration() {
+    let bursts = Arc::<Mutex<Vec<usize>>>::default();
+    let service = |_| SameDeadline { bursts: Arc::clone(&bursts), ..SameDeadline::default() };
+    let server = serve(1, Limits::default(), &Metrics::new(1), service);
+    let mut clients: Vec<_> = (0..CLIENTS).map(|_| server.client()).collect();
+    clients.iter_mut().for_each(|client| client.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n"));
+    wait_until("all timers have fired", || bursts.lock().unwrap().iter().sum::<usize>() == CLIENTS);
+    assert_eq!(bursts.lock().unwrap().iter().max(), Some(&64));
+}
