@@ -7,7 +7,7 @@ mod gzip;
 use std::thread;
 
 use crate::nats::{Link, Nats, relay};
-use crate::support::{Http, Sse, Ws, agent_event, event, wait_until};
+use crate::support::{Http, Sse, TOKEN, Ws, agent_event, event, wait_until};
 use crate::{after, events, large_events, replay};
 
 #[test]
@@ -196,7 +196,7 @@ fn overtaken_replay_announces_a_gap_if_the_stream_lacks_the_events_too() {
 fn compressed_consumers_receive_the_events_of_another_relay() {
     let Some(nats) = Nats::start() else { return };
     let (publisher, compressing) = (nats.relay(), relay(&nats.url(), &[("AEP_COMPRESSION", "on")]));
-    let open = || gzip::GzipStream::open(Http::connect(&compressing), "/stream");
+    let open = || gzip::GzipStream::open(Http::connect(&compressing), &format!("/stream?access_token={TOKEN}"));
     let (mut consumers, sent) = ([open(), open(), open()], large_events("s", 0..60, 400));
     for batch in sent.chunks(7) {
         publisher.publish(batch);
