@@ -6,8 +6,8 @@ mod gzip;
 
 use std::thread;
 
-use crate::nats::{Link, Nats, relay};
-use crate::support::{Http, Sse, TOKEN, Ws, agent_event, event, wait_until};
+use crate::nats::{Link, Nats, TOKEN, relay};
+use crate::support::{Http, Sse, Ws, agent_event, event, wait_until};
 use crate::{after, events, large_events, replay};
 
 #[test]
