@@ -17,9 +17,7 @@ fn a_connection_cut_at_commit_gives_202_and_one_delivery() {
     let mut stream = Stream::first(&server, "s");
     server.subscribe("s", &mut stream, tracked());
     let mut sent = Vec::new();
-    for (trap, line) in
-        [(Trap::CutBeforeCommit, "commit was not applied"), (Trap::CutAfterCommit, "commit was applied")]
-    {
+    for (trap, line) in [(Trap::CutBefore, "commit was not applied"), (Trap::CutAfter, "commit was applied")] {
         let tasks = [task(), task()];
         link.arm(trap, &tasks[0]);
         for task in &tasks {

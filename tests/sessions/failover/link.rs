@@ -15,11 +15,11 @@ const COMMIT: &[u8] = b"COMMIT\0";
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Trap {
     /// Closes the connection instead of forwarding the `COMMIT`.
-    CutBeforeCommit,
+    CutBefore,
     /// Closes the connection instead of forwarding the server's reply to the `COMMIT`.
-    CutAfterCommit,
+    CutAfter,
     /// Holds the `COMMIT` and all later traffic until [`Link::release`].
-    HoldCommit,
+    Hold,
 }
 
 #[derive(Default)]
@@ -81,11 +81,11 @@ impl Link {
         if !from_server && memmem::find(bytes, id.as_bytes()).is_some() {
             has_event.store(true, Ordering::SeqCst);
         }
-        if !has_event.load(Ordering::SeqCst) || from_server != (trap == Trap::CutAfterCommit) {
+        if !has_event.load(Ordering::SeqCst) || from_server != (trap == Trap::CutAfter) {
             return None;
         }
         let offset = memmem::find(bytes, COMMIT)?;
-        *state = State { held: [trap == Trap::HoldCommit; 2], trap: None };
+        *state = State { held: [trap == Trap::Hold; 2], trap: None };
         Some((trap, offset))
     }
 
@@ -97,7 +97,7 @@ impl Link {
             let mut bytes = &buffer[..count];
             if let Some((trap, offset)) = self.spring(bytes, from_server, has_event) {
                 let _ = to.write_all(&bytes[..offset]);
-                if trap != Trap::HoldCommit {
+                if trap != Trap::Hold {
                     break;
                 }
                 bytes = &bytes[offset..];

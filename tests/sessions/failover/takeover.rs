@@ -156,7 +156,7 @@ fn a_commit_that_arrives_after_a_takeover_is_not_applied() {
     let second = relay(&database(postgres.port), |_| {});
     first.enrol("s", tracked());
     let [late, next] = [task(), task()];
-    link.arm(Trap::HoldCommit, &late);
+    link.arm(Trap::Hold, &late);
     let mut post = begin_post(&first, "s", from_ref(&late));
     wait_until("the transaction is open", || !link.is_armed());
 
