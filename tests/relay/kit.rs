@@ -135,6 +135,8 @@ fn run_recipe(heading: &str, root: &Path) -> String {
     let recipe = section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
     let lines: Vec<&str> = recipe.lines().filter(|line| !line.starts_with("systemctl")).collect();
     let script = lines.join("\n").replace("/var/", "var/").replace("/etc/", "etc/");
+    // The reader chooses a backup, and the test has only one.
+    let script = script.replace("/DATE/", "/*/");
     let script = format!("PATH=$(dirname \"$0\"):$PATH\n{script}");
     let mut shell = Command::new("sh");
     let output = shell.args(["-ec", &script, env!("CARGO_BIN_EXE_aep-relay")]).current_dir(root).output().unwrap();
@@ -172,7 +174,7 @@ fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     let mut service = start("--sessions");
     let printed = run_recipe("Run commands on the service's data", &root);
     let bearer = format!("Bearer {}", printed.lines().last().unwrap());
-    run_recipe("Back up", &root);
+    run_recipe("Back up and restore", &root);
     service.kill();
     start("--sessions --devices").kill();
     fs::remove_file(data.join("accounts.db")).unwrap();
