@@ -37,7 +37,7 @@ use crate::engine::service::{Admits, ConnId, CoreId, Ending, Group, Outbox, Post
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
 use crate::protocol::inflow::{Inflow, InflowLimits};
-use crate::protocol::leased::Leasable;
+use crate::protocol::leased::{LEASE_LOST, Leasable};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
@@ -107,16 +107,6 @@ impl Sessions {
     fn report_dismissal(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         if let Some((owner, session)) = self.streams.session_of(conn) {
             out.mail_extra(owner, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Dismissed { conn, session }));
-        }
-    }
-
-    /// Answers every request that awaits a response with 503, and ends all streams. Call it just before dropping this
-    /// value, when the relay has lost its lease. It sends no message and writes nothing to the store.
-    pub(crate) fn abandon(&mut self, out: &mut dyn Outbox) {
-        let attaching = self.streams.abandon(out);
-        for conn in attaching.into_iter().chain(self.intake.abandon()).chain(self.admin.abandon()) {
-            let message = "the relay lost its lease, and the request may or may not have been applied; retry";
-            out.respond(conn, error::refusal(503, message));
         }
     }
 
@@ -502,6 +492,9 @@ impl Leasable for Sessions {
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {
-        self.abandon(out);
+        let attaching = self.streams.abandon(out);
+        for conn in attaching.into_iter().chain(self.intake.abandon()).chain(self.admin.abandon()) {
+            out.respond(conn, Self::unavailable(LEASE_LOST));
+        }
     }
 }

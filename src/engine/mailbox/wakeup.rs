@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(notified(), [true, false, false]);
         inboxes[0].clear_notification();
         notify(&inboxes, ROOM);
-        assert_eq!(notified(), [false; 3], "who has had its turn asks anew");
+        assert_eq!(notified(), [false; 3], "a core that was woken must ask again");
         notify(&inboxes, Awaited::RECEIVING);
         assert_eq!(notified(), [false, true, false]);
     }

@@ -54,8 +54,13 @@ impl LeaseKeeper {
                 Err(error) => self.reporter.failed(&error),
             }
             self.starting = None;
-            self.is_stopping = self.is_stopping || self.stop.recv_timeout(POLL_TIME) != Err(RecvTimeoutError::Timeout);
+            self.pause(POLL_TIME);
         }
+    }
+
+    /// Waits for `time`, or until shutdown is requested.
+    fn pause(&mut self, time: Duration) {
+        self.is_stopping = self.is_stopping || self.stop.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
     }
 
     fn lease_time(&self) -> Duration {
@@ -106,9 +111,9 @@ impl LeaseKeeper {
             }
         }
         self.runner.clear_gauges();
-        if !term.is_loaded() && !self.is_stopping {
+        if !term.is_loaded() {
             // Another relay may be able to load the store, so let it try first.
-            self.is_stopping = self.stop.recv_timeout(self.lease_time() / RENEWALS) != Err(RecvTimeoutError::Timeout);
+            self.pause(self.lease_time() / RENEWALS);
         }
     }
 

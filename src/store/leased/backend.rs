@@ -50,7 +50,7 @@ pub(in crate::store) struct PostgresBackend {
     letters: LetterTally,
     /// Ended sessions that may still have events.
     ended: Vec<u64>,
-    /// Whether the server may still have an open transaction from a broken connection or an earlier holder.
+    /// Whether the server may still have an open transaction from a connection that broke.
     may_be_blocked: bool,
 }
 
@@ -192,10 +192,13 @@ impl StoreBackend for PostgresBackend {
     const RETRIES_WITH_EACH_COMMIT: bool = true;
 
     fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()> {
-        let (batch, before) = (EditBatch::of(edits, extra), self.letters.clone());
+        let batch = EditBatch::of(edits, extra);
         match batch.pipelined() {
             Some(statements) => self.transaction(&statements, |_| Ok(()))?,
-            None => self.letters = self.transaction(&[], |connection| batch.apply(connection, before.clone()))?,
+            None => {
+                let before = self.letters.clone();
+                self.letters = self.transaction(&[], |connection| batch.apply(connection, before.clone()))?;
+            }
         }
         self.ended.extend(batch.ended_sessions());
         Ok(())
@@ -241,12 +244,12 @@ impl StoreBackend for PostgresBackend {
         let recovered = self.connection.with_timeout(LOAD_TIME, read::sessions)?;
         let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
         let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
-        let holders = self
+        let missing = self
             .connection
             .with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_pending"))?;
-        let holders: Vec<_> = holders.into_iter().map(|session| cells![session]).collect();
+        let missing: Vec<_> = missing.into_iter().map(|session| cells![session]).collect();
         self.transaction(&[], |connection| {
-            connection.run_for_rows(orphans, &holders)?;
+            connection.run_for_rows(orphans, &missing)?;
             connection.run(reserve, cells![sequence_block])
         })?;
         Ok(recovered)

@@ -16,11 +16,13 @@ const RECONNECT_TIME: Duration = Duration::from_millis(100);
 pub(super) const STATEMENT_ROWS_MAX: usize = 8192;
 
 /// Starts every transaction. Rows are only reached by key, but a queue's statistics are always stale, so the planner
-/// must not choose to scan or sort a table. An accepted task must be on disk even if the server's default is not to
-/// wait.
-const TRANSACTION_SETUP: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
-    SET LOCAL enable_sort = off; SET LOCAL jit = off;
-    SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'";
+/// must not choose to scan or sort a table.
+const PLANNER_SETTINGS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; SET LOCAL jit = off";
+
+/// A query that makes its transaction's commit wait for the disk, even if the server's default is not to. A crash of
+/// the database could otherwise lose an accepted task, or erase a lease that would then be taken twice.
+pub(super) const DURABLY: &str =
+    "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// A database and the name of a store in it.
 #[derive(Clone)]
@@ -198,7 +200,7 @@ impl StoreConnection {
 
     /// Begins a transaction and runs `work` in it. After success, the caller must [commit](Self::commit).
     pub(super) fn begin_with<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
-        self.sql.begin_transaction(TRANSACTION_SETUP)?;
+        self.sql.begin_transaction(&format!("{PLANNER_SETTINGS}; {DURABLY}"))?;
         work(self).inspect_err(|_| self.sql.roll_back_transaction())
     }
 
@@ -208,7 +210,10 @@ impl StoreConnection {
         let values = std::iter::once(self.id).chain(numbers.iter().map(|number| number.cast_signed()));
         let inline = |query: String, (value, index)| query.replace(&format!("${index}"), &format!("'{value}'::bigint"));
         let query = values.zip(1..).fold(query.to_owned(), inline);
-        Ok(self.sql.begin_transaction(&format!("{TRANSACTION_SETUP}; {query}"))?.and_then(|value| value.parse().ok()))
+        Ok(self
+            .sql
+            .begin_transaction(&format!("{PLANNER_SETTINGS}; {DURABLY}; {query}"))?
+            .and_then(|value| value.parse().ok()))
     }
 
     /// Runs `last` and commits, in one round trip. After [`SqlError::Failed`], nothing was applied. After

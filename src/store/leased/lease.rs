@@ -6,18 +6,13 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::connection::{StoreConnection, StoreLocation, cells};
+use super::connection::{DURABLY, StoreConnection, StoreLocation, cells};
 use crate::base::time::whole_ms;
 use crate::store::decode::RowReader;
 use crate::store::error::{SqlError, SqlResult};
 
 /// The timeout for logging in and creating the tables.
 const SETUP_TIME: Duration = Duration::from_secs(5);
-
-/// A returned column that makes its statement wait for the disk, even if the server's default is not to. A lease that a
-/// crash of the database erases could otherwise be taken twice.
-const DURABLY: &str =
-    "(SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off')";
 
 /// The lease as the database last reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,7 +95,7 @@ impl StoreLease {
                     SET term = term + 1, instance = $2, holder = $3, address = $4, routes_devices = ($5 = 1),
                         expires_at = clock_timestamp() + $6 * interval '1 millisecond'
                     WHERE id = $1 AND (expires_at <= clock_timestamp() OR instance = $2)
-                    RETURNING term AS value, {DURABLY}"
+                    RETURNING term AS value, ({DURABLY})"
         );
         let values = cells![self.instance, holder, address, self.routes_devices, whole_ms(self.time)];
         let term = self.connection.value(&take, values)?;
@@ -126,7 +121,7 @@ impl StoreLease {
     pub(crate) fn renew(&mut self, grant: &LeaseGrant) -> SqlResult<bool> {
         let renew = format!(
             "UPDATE delivery_store SET expires_at = clock_timestamp() + $3 * interval '1 millisecond'
-                     WHERE id = $1 AND holder = $2 RETURNING term AS value, {DURABLY}"
+                     WHERE id = $1 AND holder = $2 RETURNING term AS value, ({DURABLY})"
         );
         Ok(self.connection.value(&renew, cells![grant.holder, whole_ms(self.time)])?.is_some())
     }
