@@ -1,4 +1,4 @@
-//! Starts PostgreSQL, standbys and PgBouncer from Debian's packages, on loopback, with test certificates.
+//! Starts PostgreSQL, standbys and PgBouncer on loopback, with test certificates.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -13,14 +13,20 @@ const PASSWORD: &str = "p@ss/word";
 const LOGIN: &str = "app:p%40ss%2Fword";
 
 /// Finds a program. If it is missing, the test is skipped, or fails with `AEP_INTEROP=require`.
+///
+/// PostgreSQL's programs come from the directory in `AEP_TEST_POSTGRES_BIN`, or else from the newest Debian package.
 pub fn find(program: &str) -> Option<PathBuf> {
+    let package = if matches!(program, "pgbouncer" | "openssl" | "haproxy" | "nginx") { program } else { "postgresql" };
+    if let Some(directory) = std::env::var_os("AEP_TEST_POSTGRES_BIN").filter(|_| package == "postgresql") {
+        let file = Path::new(&directory).join(program);
+        assert!(file.is_file(), "AEP_TEST_POSTGRES_BIN has no {program}");
+        return Some(file);
+    }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().map(|entry| entry.unwrap().path());
     let directories =
         versions.max().map(|newest| newest.join("bin")).into_iter().chain(["/usr/bin".into(), "/usr/sbin".into()]);
     let found = directories.map(|directory| directory.join(program)).find(|file| file.is_file());
     if found.is_none() {
-        let package =
-            if matches!(program, "pgbouncer" | "openssl" | "haproxy" | "nginx") { program } else { "postgresql" };
         super::skip(package, &format!("apt install {package}"));
     }
     found
