@@ -191,6 +191,17 @@ export class RelayClient {
     return response.text();
   }
 
+  /**
+   * Returns the key that lets a page of the relay's own origin use the token that a sign-on proxy adds.
+   * @param {AbortSignal} signal
+   */
+  async #pageKey(signal) {
+    if (this.#url.origin !== globalThis.location?.origin) return null;
+    const response = await fetch(new URL("healthz", this.#url), { signal, cache: "no-store" }).catch(() => null);
+    await response?.arrayBuffer().catch(() => null);
+    return response?.headers.get("aep-page-key");
+  }
+
   /** Ends the current connection or delay. Returns the signal that ends the next one. */
   #restart() {
     this.#attempt.abort();
@@ -215,11 +226,13 @@ export class RelayClient {
     });
     try {
       const token = await this.#token();
+      const key = token ? null : await this.#pageKey(signal);
       if (signal.aborted) return;
       const url = new URL("socket", this.#url);
       url.protocol = url.protocol.replace("http", "ws");
       // Browsers cannot set headers on a WebSocket.
       if (token) url.searchParams.set("access_token", token);
+      if (key) url.searchParams.set("page_key", key);
       socket = new WebSocket(url);
     } catch (error) {
       if (!signal.aborted) this.#retry(String(error));
