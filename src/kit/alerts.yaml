@@ -102,6 +102,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} moved deliveries to the dead-letter queue. Inspect them with aep-relay dlq list."
+      - alert: AepRelayQueueFull
+        expr: increase(aep_relay_session_queue_full_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} rejected tasks because their queue was full. The log names the session. Add workers, or raise AEP_SESSION_MAX_PENDING."
       # The counter keeps rising during an outage. A brief failover does not fire this alert.
       - alert: AepRelayAccountDatabaseFails
         expr: increase(aep_relay_account_failures_total[2m]) > 0
@@ -109,6 +114,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot use its account database, so devices cannot sign in. The log has the database error."
+      - alert: AepRelayFileUnusable
+        expr: aep_relay_unusable_files > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use a changed certificate, key or token file, and still uses its previous content. The log names the file."
       - alert: AepRelayCertificateExpiring
         expr: (aep_relay_tls_certificate_expiry_seconds > 0) - time() < 14 * 86400
         labels: { severity: warning }

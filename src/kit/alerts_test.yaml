@@ -180,6 +180,26 @@ tests:
             exp_annotations: { summary: "r moved deliveries to the dead-letter queue. Inspect them with aep-relay dlq list." }
   - interval: 1m
     input_series:
+      - { series: 'aep_relay_session_queue_full_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }
+    alert_rule_test:
+      - { alertname: AepRelayQueueFull, eval_time: 10m }
+      - alertname: AepRelayQueueFull
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r rejected tasks because their queue was full. The log names the session. Add workers, or raise AEP_SESSION_MAX_PENDING." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_unusable_files{job="aep-relay", instance="r"}', values: 0x4 1x10 }
+    alert_rule_test:
+      - { alertname: AepRelayFileUnusable, eval_time: 5m }
+      - alertname: AepRelayFileUnusable
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r cannot use a changed certificate, key or token file, and still uses its previous content. The log names the file." }
+  - interval: 1m
+    input_series:
       - { series: 'aep_relay_account_failures_total{job="aep-relay", instance="r"}', values: 0x3 2x10 8+6x15 }
     alert_rule_test:
       - { alertname: AepRelayAccountDatabaseFails, eval_time: 5m }

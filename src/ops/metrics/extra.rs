@@ -22,10 +22,15 @@ table! {
     tokens_refused: Counters<refusals::TokenRefusal>,
     /// Configured JWT issuers for which the relay has no verification key.
     jwt_issuers_without_keys: Gauge,
+    /// Changed or missing certificate, key and token files that the relay cannot use. It keeps their previous content.
+    unusable_files: Gauge,
+
+    /// Posted events that were rejected because every matching tracked subscription was full.
+    session_queue_full: Counter,
 
     /// 1 for the role that this relay has on its store's lease. Both values are 0 on a relay without a lease.
     lease_role: Gauges<roles::LeaseRole>,
-    /// Seconds left on the store's lease, whichever relay holds it. 0 if none does, or if the last check failed.
+    /// Seconds left on the active relay's lease. 0 if no relay is active, or if the last check failed.
     lease_remaining_seconds: Gauge,
     /// Times that this relay became the active one.
     lease_takeovers: Counter,
