@@ -274,7 +274,7 @@ impl Compressors {
             let len = state.coding.piece_len(bytes, state.message_left, PIECE_BYTES_MAX);
             let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
             if self.streams.extend(key, &mut self.encoder, input, (origin, offset), state.last_piece, now) {
-                *work += len + PIECE_WORK_BYTES;
+                *work += if input.is_verbatim() { 0 } else { len + PIECE_WORK_BYTES };
             }
         }
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
@@ -306,7 +306,7 @@ impl Compressors {
         let len = state.coding.piece_len(bytes, state.message_left, wanted);
         let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
         let work = if may_wait { &mut self.replay_work } else { &mut self.live_work };
-        let summary = if len < STANDALONE_BYTES_MIN {
+        let summary = if len < STANDALONE_BYTES_MIN || input.is_verbatim() {
             self.encoder.encode(input, None, 0, out)
         } else if let Some(summary) = self.standalone.copy(input, out) {
             summary

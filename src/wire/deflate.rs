@@ -4,6 +4,9 @@
 //! The input is the bytes that an uncompressed connection would receive. It is encoded one *piece* at a time. A piece
 //! ends with a sync flush, so it ends on a byte boundary and the client can decode it at once. A message that is
 //! longer than [`PIECE_BYTES_MAX`] spans several pieces.
+//!
+//! Such a long WebSocket message stays uncompressed. A frame begins with its length, so compressing it piece by piece
+//! would take several frames, and Safari fails on compressed messages that are fragmented.
 
 pub(crate) mod offer;
 
@@ -23,6 +26,8 @@ const FIRST_PIECE_BYTES_MIN: usize = 64;
 const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 /// An empty deflate block that is marked as the last one.
 const LAST_BLOCK: [u8; 2] = [3, 0];
+/// The header of a stored block that is not the last one, padded to a byte.
+const STORED_BLOCK: u8 = 0;
 /// The bytes that end a sync flush. A WebSocket message omits them.
 pub(crate) const SYNC_TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
 
@@ -123,11 +128,16 @@ impl Coding {
 struct MessagePart<'a> {
     framed: &'a [u8],
     content: &'a [u8],
-    is_first: bool,
-    is_last: bool,
+    is_whole: bool,
 }
 
 impl<'a> PieceInput<'a> {
+    /// Returns whether the piece is part of a long WebSocket message, which is copied instead of compressed.
+    pub(crate) fn is_verbatim(self) -> bool {
+        matches!(self.coding, Coding::WebSocket { .. })
+            && (self.message_left > 0 || self.coding.message_len(self.bytes) > self.bytes.len())
+    }
+
     /// Calls `visit` for each message, or part of one. Returns the bytes that remain of the last message.
     fn visit(self, mut visit: impl FnMut(MessagePart<'a>)) -> u32 {
         let is_chunked = matches!(self.coding, Coding::Gzip { input: StreamFraming::Chunked, .. });
@@ -142,7 +152,7 @@ impl<'a> PieceInput<'a> {
             let start = if is_first { self.coding.header_len(framed) } else { 0 };
             let end = framed.len().saturating_sub(if is_chunked && left == 0 { CHUNK_END.len() } else { 0 });
             let content = framed.get(start..end).unwrap_or_default();
-            visit(MessagePart { framed, content, is_first, is_last: left == 0 });
+            visit(MessagePart { framed, content, is_whole: is_first && left == 0 });
         }
         left as u32
     }
@@ -180,21 +190,16 @@ impl PieceEncoder {
             Coding::WebSocket { takeover } => {
                 let mut enters_window = false;
                 let message_left = input.visit(|part| {
-                    let is_worthwhile = compressor.is_some() && part.framed.len() >= FRAME_BYTES_MIN;
-                    if part.is_first && part.is_last && !(is_worthwhile && frame::is_text(part.framed)) {
+                    let is_eligible =
+                        part.is_whole && part.framed.len() >= FRAME_BYTES_MIN && frame::is_text(part.framed);
+                    let Some(compressor) = compressor.as_deref_mut().filter(|_| is_eligible) else {
                         return out.extend_from_slice(part.framed);
-                    }
-                    if let Some(compressor) = compressor.as_mut().filter(|_| enters_window && !takeover) {
+                    };
+                    if enters_window && !takeover {
                         compressor.reset();
                     }
-                    deflate(compressor.as_deref_mut(), part.content, deflated);
-                    if part.is_last && compressor.is_some() {
-                        deflated.truncate(deflated.len().saturating_sub(SYNC_TAIL.len()));
-                    } else if part.is_last {
-                        // The header of an empty stored block, which the client completes with `SYNC_TAIL`.
-                        deflated.push(0);
-                    }
-                    frame::encode_deflated(out, deflated, part.is_first, part.is_last);
+                    deflate(Some(compressor), part.content, deflated);
+                    frame::encode_deflated(out, deflated.strip_suffix(&SYNC_TAIL).unwrap_or(deflated));
                     enters_window = true;
                 });
                 PieceSummary { message_left, enters_window, ..PieceSummary::default() }
@@ -203,7 +208,7 @@ impl PieceEncoder {
     }
 }
 
-/// Replaces `out` with `content` as deflate blocks that end on a byte boundary.
+/// Replaces `out` with `content` as deflate blocks that end with a sync flush.
 fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out: &mut Vec<u8>) {
     out.clear();
     let Some(compressor) = compressor else { return store(content, out) };
@@ -220,15 +225,18 @@ fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out: &mut Vec<
     }
 }
 
-/// Appends `content` as stored deflate blocks.
+/// Appends `content` as stored deflate blocks, and then the empty block of a sync flush. Go's inflater, which Caddy and
+/// Traefik use, holds back its output until it reads that block.
 fn store(content: &[u8], out: &mut Vec<u8>) {
     for block in content.chunks(usize::from(u16::MAX)) {
         let len = block.len() as u16;
-        out.push(0);
+        out.push(STORED_BLOCK);
         out.extend_from_slice(&len.to_le_bytes());
         out.extend_from_slice(&(!len).to_le_bytes());
         out.extend_from_slice(block);
     }
+    out.push(STORED_BLOCK);
+    out.extend_from_slice(&SYNC_TAIL);
 }
 
 /// The CRC-32 and length of a gzip member whose pieces come from shared streams.

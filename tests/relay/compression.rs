@@ -60,24 +60,18 @@ impl DeflateSocket {
 
     /// Returns the next message's opcode and content. Skips pings.
     fn receive(&mut self) -> (u8, Vec<u8>) {
-        let (mut first, mut payload) = (None, Vec::new());
-        loop {
+        let (first, mut payload) = loop {
             let head = self.http.read_exact(2);
             let extended = self.http.read_exact([0, 2, 8][usize::from(head[1].saturating_sub(125))]);
             let len = extended.iter().map(|byte| usize::from(*byte)).reduce(|len, byte| len << 8 | byte);
-            let part = self.http.read_exact(len.unwrap_or(head[1].into()));
-            self.wire_bytes += 2 + extended.len() + part.len();
-            if head[0] & 0x0f == opcode::PING {
-                continue;
+            let payload = self.http.read_exact(len.unwrap_or(head[1].into()));
+            self.wire_bytes += 2 + extended.len() + payload.len();
+            assert!(head[0] & 0x80 != 0, "a message is fragmented");
+            if head[0] & 0x0f != opcode::PING {
+                break (head[0], payload);
             }
-            assert_eq!(first.is_some(), head[0] & 0x7f == opcode::CONTINUATION);
-            first.get_or_insert(head[0]);
-            payload.extend(part);
-            if head[0] & 0x80 != 0 {
-                break;
-            }
-        }
-        if first.unwrap() & COMPRESSED != 0 {
+        };
+        if first & COMPRESSED != 0 {
             if !self.takeover {
                 self.inflater.reset(false);
             }
@@ -86,7 +80,7 @@ impl DeflateSocket {
             self.inflater.decompress_vec(&deflated, &mut payload, FlushDecompress::Sync).unwrap();
         }
         self.plain_bytes += payload.len();
-        (first.unwrap() & 0x0f, payload)
+        (first & 0x0f, payload)
     }
 
     fn json(&mut self) -> Value {
@@ -230,7 +224,9 @@ fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
         resumed_stream.expect(&events[..50]);
         resumed_socket.expect(&events[..50]);
         assert!(3 * resumed_stream.wire_bytes < 2 * resumed_stream.plain_bytes, "a replay is compressed");
-        assert!(3 * resumed_socket.wire_bytes < 2 * resumed_socket.plain_bytes, "a replay is compressed");
+        let long: usize = events[..50].iter().map(String::len).filter(|len| *len > 32 << 10).sum();
+        let (wire, plain) = (resumed_socket.wire_bytes - long, resumed_socket.plain_bytes - long);
+        assert!(3 * wire < 2 * plain, "a replay is compressed, except for its long messages");
 
         relay.publish(&events[50..]);
         streams.iter_mut().chain([&mut resumed_stream]).for_each(|stream| stream.expect(&events[50..]));

@@ -73,6 +73,7 @@ impl TestCore {
         let (mut wire, mut checksum) = (Vec::new(), GzipChecksum::default());
         if let Coding::Gzip { output, .. } = self.coding {
             checksum = GzipChecksum::begin(output, b": open\n\n", &mut wire);
+            assert!(is_flushed(self.coding, &wire), "an inflater may hold back the first message");
         }
         let plain = if wire.is_empty() { Vec::new() } else { self.framed(": open\n\n") };
         let mut state = CompressionState::new(self.coding, checksum);
@@ -114,6 +115,7 @@ impl TestCore {
         let job = EncodeJob { state, queue, heartbeat: HEARTBEAT.as_bytes(), now: Now(0) };
         let work = self.compressors.encode(job, &mut self.blocks, &mut out);
         assert!(out.len() <= crate::engine::socket::tls::PLAINTEXT_BYTES_MAX);
+        assert!(state.is_finished() || is_flushed(self.coding, &out), "an inflater may hold back this write");
         wire.extend(&out);
         (out.len(), work)
     }
@@ -178,6 +180,15 @@ impl TestCore {
     }
 }
 
+/// Returns whether a write to a gzip body is empty or ends with a sync flush. Some inflaters yield nothing before one.
+fn is_flushed(coding: Coding, write: &[u8]) -> bool {
+    match coding {
+        Coding::Gzip { output: Chunked, .. } => write.is_empty() || write.ends_with(b"\0\0\xff\xff\r\n"),
+        Coding::Gzip { output: UntilClose, .. } => write.is_empty() || write.ends_with(b"\0\0\xff\xff"),
+        Coding::WebSocket { .. } => true,
+    }
+}
+
 /// Decodes a connection's bytes as a client does.
 fn messages(coding: Coding, mut bytes: &[u8], is_compressed: bool) -> Vec<String> {
     let Coding::Gzip { output, .. } = coding else {
@@ -202,14 +213,13 @@ fn messages(coding: Coding, mut bytes: &[u8], is_compressed: bool) -> Vec<String
 }
 
 fn websocket_messages(mut bytes: &[u8], takeover: bool) -> Vec<String> {
-    let (mut inflater, mut messages, mut open) = (Decompress::new(false), Vec::new(), None::<(u8, Vec<u8>)>);
+    let (mut inflater, mut messages) = (Decompress::new(false), Vec::new());
     while !bytes.is_empty() {
         let (frame, rest) = bytes.split_at(frame_len(bytes).unwrap());
         bytes = rest;
-        assert_eq!(open.is_some(), frame[0] << 1 == 0, "only continuation frames follow an unfinished message");
-        let payload = &frame[[2, 4, 10][usize::from(frame[1].saturating_sub(125))]..];
-        open.get_or_insert((frame[0], Vec::new())).1.extend(payload);
-        let Some((first, mut payload)) = open.take_if(|_| frame[0] & 0x80 != 0) else { continue };
+        let first = frame[0];
+        assert!(first & 0x80 != 0 && first & 0x0f != 0, "a message is fragmented");
+        let mut payload = frame[[2, 4, 10][usize::from(frame[1].saturating_sub(125))]..].to_vec();
         if first & 0x40 != 0 {
             if !takeover {
                 inflater.reset(false);
@@ -220,7 +230,6 @@ fn websocket_messages(mut bytes: &[u8], takeover: bool) -> Vec<String> {
         }
         messages.push(format!("{} {}", first & 0x0f, String::from_utf8(payload).unwrap()));
     }
-    assert!(open.is_none());
     messages
 }
 
@@ -354,6 +363,19 @@ fn heartbeats_and_short_websocket_replies_keep_consumers_in_step() {
         assert!(lens.iter().all(|len| *len < WITH_HISTORY), "{lens:?}");
         core.finish();
     }
+}
+
+#[test]
+fn a_long_websocket_message_is_copied_and_keeps_consumers_in_step() {
+    let mut core = TestCore::new(Coding::WebSocket { takeover: true }, 1);
+    (0..4).for_each(|_| core.join(0));
+    deliver(&mut core, 1);
+    core.publish(1 << 20, 1, None);
+    let (lens, work) = core.flush();
+    assert!(work == 0 && lens.iter().all(|len| *len > 1 << 20), "{work} {lens:?}");
+    let (lens, _) = deliver(&mut core, 1);
+    assert!(lens.iter().all(|len| *len < WITH_HISTORY), "{lens:?}");
+    core.finish();
 }
 
 #[test]

@@ -161,11 +161,11 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|first| first & OPCODE == Opcode::Text as u8)
 }
 
-/// Appends one frame of a compressed text message.
-pub(crate) fn encode_deflated(out: &mut Vec<u8>, payload: &[u8], is_first: bool, is_last: bool) {
+/// Appends a compressed text message as one frame.
+pub(crate) fn encode_deflated(out: &mut Vec<u8>, payload: &[u8]) {
     let start = out.len();
     encode_text(out, payload);
-    out[start] = if is_first { COMPRESSED | Opcode::Text as u8 } else { 0 } | if is_last { FIN } else { 0 };
+    out[start] |= COMPRESSED;
 }
 
 /// Appends a text frame.

@@ -40,6 +40,8 @@ impl GzipStream {
                 return None;
             };
             self.wire_bytes += format!("{:x}\r\n\r\n", chunk.len()).len() + chunk.len();
+            let is_trailer = chunk.len() == 10 && chunk.starts_with(&[3, 0]);
+            assert!(is_trailer || chunk.ends_with(&[0, 0, 0xff, 0xff]), "each piece ends with a sync flush");
             self.decoder.write_all(&chunk).unwrap();
             self.decoder.flush().unwrap();
             let text = self.decoder.get_mut();
