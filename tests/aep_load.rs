@@ -115,7 +115,7 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
 
 /// Text and page of a run, which is sound.
 fn told(arguments: &[&str], relay: &Relay) -> [String; 2] {
-    let path = std::env::temp_dir().join(format!("aep-load-{}-{}.html", std::process::id(), arguments[0]));
+    let path = support::system_scratch("load.html");
     let (target, pid) = (format!("http://{}", relay.address()), relay.pid().to_string());
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(arguments).args(["--target", &target, "--pid", &pid, "--report", path.to_str().unwrap()]);
@@ -160,7 +160,7 @@ fn scenarios_of_two_runs_show_both_and_how_far_their_ratio_spreads() {
 #[test]
 fn the_report_is_one_page() {
     let relay = Relay::plain();
-    let path = std::env::temp_dir().join(format!("aep-load-{}.html", std::process::id()));
+    let path = support::system_scratch("load.html");
     sound(&["fanout", "--consumers", "2", "--events", "20", "--report", path.to_str().unwrap()], &relay);
     let page = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
@@ -176,7 +176,7 @@ fn a_page_that_cannot_be_written_is_found_out_before_the_run() {
     assert_eq!(status, Some(2));
     assert!(stderr.contains("/nonexist/x.html"), "{stderr}");
 
-    let path = std::env::temp_dir().join(format!("aep-load-none-{}.html", std::process::id()));
+    let path = support::system_scratch("load-none.html");
     let (status, ..) = run(&mut aep_load(&["fanout", "--report", path.to_str().unwrap()], gone, "aep"));
     assert_eq!((status, path.exists()), (Some(2), false), "no page of a run that was not made");
 }
@@ -462,7 +462,7 @@ fn forget(mut stream: TcpStream) {
 #[test]
 fn what_was_compared_is_drawn_again_without_measuring() {
     let kept = format!("{}/perf/results/1000-consumers/compare.json", env!("CARGO_MANIFEST_DIR"));
-    let path = std::env::temp_dir().join(format!("aep-chart-{}.svg", std::process::id()));
+    let path = support::system_scratch("chart.svg");
     let drawn = Command::new(env!("CARGO_BIN_EXE_aep-chart")).args([kept.as_str(), path.to_str().unwrap()]).status();
     assert!(drawn.unwrap().success());
     let picture = std::fs::read_to_string(&path).unwrap();

@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn unix_bind_replaces_only_stale_sockets() {
-        let path = std::env::temp_dir().join(format!("aep-relay-listener-{}", std::process::id()));
+        let path = std::env::temp_dir().join(format!("aep-listener-{}", uuid::Uuid::new_v4()));
         let address = ListenAddress::Unix(path.clone());
         fs::write(&path, "a file").unwrap();
         assert_eq!(bind(&address, 1).unwrap_err().kind(), io::ErrorKind::AddrInUse);

@@ -24,9 +24,7 @@ pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
     pub(super) fn new() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let name = format!("aep-store-{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
-        Self(std::env::temp_dir().join(name))
+        Self(std::env::temp_dir().join(format!("aep-store-{}", uuid::Uuid::new_v4())))
     }
 
     pub(super) fn path(&self) -> &Path {

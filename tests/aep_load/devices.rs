@@ -1,7 +1,7 @@
 //! The scenario `devices`: what a relay is found to do for phones and desktops, and what a link that is tampered with
 //! shows.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -17,17 +17,13 @@ fn relay(directory: &Path) -> Relay {
     })
 }
 
-fn directory(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("load-{}-{name}", std::process::id()))
-}
-
 fn arguments<'a>(words: &'a str, directory: &'a str) -> Vec<&'a str> {
     ["devices", "--data-dir", directory, "--duration", "1s"].into_iter().chain(words.split(' ')).collect()
 }
 
 #[test]
 fn devices_call_answer_and_update_and_come_back_when_they_are_dropped() {
-    let directory = directory("devices");
+    let directory = crate::support::scratch("devices");
     let (relay, path) = (relay(&directory), directory.to_str().unwrap());
     let figures = |words: &str| sound(&arguments(words, path), &relay);
     let all = figures("--accounts 3 --desktops 2 --phones 4 --updates 20 --events max");
@@ -41,7 +37,7 @@ fn devices_call_answer_and_update_and_come_back_when_they_are_dropped() {
 
 #[test]
 fn a_reply_that_is_damaged_doubled_or_lost_is_found() {
-    let directory = directory("damaged-devices");
+    let directory = crate::support::scratch("damaged-devices");
     let (relay, path) = (relay(&directory), directory.to_str().unwrap());
     for (fault, name) in [
         (Fault::Bit("\"result\":\"", 7), "damaged"),

@@ -16,7 +16,7 @@ struct Server {
 
 impl Server {
     fn start(name: &str) -> Self {
-        let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("load-{}-{name}", std::process::id()));
+        let directory = crate::support::scratch(&format!("load-{name}"));
         let relay = Relay::start(|options| {
             options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
         });

@@ -24,7 +24,7 @@ impl TraceFile {
             format!("{{ {}\n", event.to_string()[1..].replace(",\"", ", \""))
         };
         let text = (0..30).map(event).collect::<String>() + r#"{"aep":"0.1","type":"agent.started"}"#;
-        let path = std::env::temp_dir().join(format!("aep-load-{}-{name}.jsonl", std::process::id()));
+        let path = crate::support::system_scratch(&format!("load-{name}.jsonl"));
         std::fs::write(&path, text).unwrap();
         Self(path)
     }

@@ -1,8 +1,7 @@
 //! A relay with an `[auth]` table, and clients that present a given token.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
@@ -22,9 +21,7 @@ pub struct Files(pub PathBuf);
 
 impl Files {
     pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("auth-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        let directory = crate::support::scratch("auth");
         fs::create_dir_all(&directory).unwrap();
         for (name, content) in [("secret", SECRET), ("one", "secret-one"), ("two", "secret-two")] {
             fs::write(directory.join(name), format!("{content}\n")).unwrap();

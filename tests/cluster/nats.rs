@@ -36,8 +36,7 @@ impl Site {
         static NEXT: AtomicU8 = AtomicU8::new(2);
         let [.., high, low] = std::process::id().to_be_bytes();
         let ip = Ipv4Addr::new(127, high.max(1), low, NEXT.fetch_add(1, Ordering::Relaxed));
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("cluster-{ip}"));
-        let _ = fs::remove_dir_all(&directory);
+        let directory = crate::support::scratch("cluster");
         fs::create_dir_all(&directory).unwrap();
         Self { ip, directory }
     }

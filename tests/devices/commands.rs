@@ -12,7 +12,7 @@ struct Accounts(PathBuf);
 
 impl Accounts {
     fn new() -> Self {
-        Self(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("accounts-{}", Uuid::new_v4())))
+        Self(crate::support::scratch("accounts"))
     }
 
     fn run_into(&self, stdout: impl Into<Stdio>, arguments: &[&str]) -> Output {

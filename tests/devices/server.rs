@@ -3,19 +3,12 @@
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+pub use crate::support::scratch;
 use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request, wait_until};
-
-/// A path that no other test uses. Nothing is there yet.
-pub fn scratch(name: &str) -> PathBuf {
-    static NEXT: AtomicU64 = AtomicU64::new(1);
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}-{number}", std::process::id()))
-}
 
 /// An id that no device has.
 pub fn new_id() -> String {

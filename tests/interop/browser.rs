@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
@@ -135,7 +135,7 @@ fn session_event(id: &str, kind: &str, payload: Value, delivery: Value) -> Strin
 fn a_page_loses_nothing_of_a_session_wherever_it_is_cut() {
     let Some(program) = Chromium::find() else { return };
     let mut desk = Desk::open();
-    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("browser-{}", std::process::id()));
+    let directory = crate::support::scratch("browser");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_ORIGINS", desk.origin());
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());

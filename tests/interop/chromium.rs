@@ -3,12 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::support::*;
 use crate::tool;
-
-static NEXT: AtomicU64 = AtomicU64::new(0);
 
 /// A running browser.
 #[derive(Debug)]
@@ -31,8 +28,7 @@ impl Chromium {
     /// Starts it with this address.
     #[track_caller]
     pub fn open(program: &Path, relay: &Relay, url: &str) -> Self {
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let profile = std::env::temp_dir().join(format!("aep-relay-browser-{}-{number}", std::process::id()));
+        let profile = crate::support::system_scratch("browser");
         fs::create_dir_all(&profile).expect("a directory for the profile");
         let mut command = tool::command(program, relay);
         command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]);

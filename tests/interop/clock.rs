@@ -6,8 +6,7 @@
 //! shows it: a preload that did not reach the process fails its test. One core serves everything here, so whoever has
 //! an answer from behind a step knows that every deadline which the step might have ended has been looked at.
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use std::{fs, thread};
 
@@ -31,13 +30,11 @@ impl Clock {
     /// A clock that is right, if the machine has the library.
     #[track_caller]
     fn new() -> Option<Self> {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
         let Some(library) = library() else {
             tool::skip("libfaketime");
             return None;
         };
-        let name = format!("clock-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let clock = Self { library, directory: Path::new(env!("CARGO_TARGET_TMPDIR")).join(name) };
+        let clock = Self { library, directory: crate::support::scratch("clock") };
         fs::create_dir_all(&clock.directory).expect("a directory for the clock");
         clock.set(0);
         Some(clock)

@@ -103,7 +103,7 @@ fn sample(seq: u64, lines: u64) -> String {
 
 /// Starts nginx with its own gzip enabled, as many sites have it.
 fn nginx(address: SocketAddr, relay: SocketAddr, version: &str) -> (Program, PathBuf) {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("compression-nginx-{}", address.port()));
+    let directory = crate::support::scratch("compression-nginx");
     fs::create_dir_all(&directory).unwrap();
     let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of};")).concat();
     let pass = format!("proxy_pass http://{relay}; proxy_set_header Host $http_host;");

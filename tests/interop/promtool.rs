@@ -1,7 +1,6 @@
 //! `promtool`, which comes with Prometheus: what it has to say about the metrics and the dashboard.
 
 use std::io::Write;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
@@ -34,7 +33,7 @@ fn promtool_understands_every_expression_of_the_dashboard() {
     let rules: Vec<Value> =
         expressions.enumerate().map(|(at, expr)| json!({ "record": format!("panel:{at}"), "expr": expr })).collect();
     assert!(rules.len() > 40, "the panels are found");
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("dashboard-{}.json", std::process::id()));
+    let path = crate::support::scratch("dashboard.json");
     std::fs::write(&path, json!({ "groups": [{ "name": "dashboard", "rules": rules }] }).to_string()).unwrap();
     let output = Command::new(promtool).args(["check", "rules"]).arg(&path).output().unwrap();
     std::fs::remove_file(path).unwrap();

@@ -12,7 +12,7 @@ mod questions;
 pub mod wire;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::Value;
 
@@ -43,8 +43,7 @@ impl Run {
 
 /// Creates an empty directory for one test.
 fn scratch(name: &str) -> PathBuf {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("watch-{name}-{}", std::process::id()));
-    let _ = fs::remove_dir_all(&directory);
+    let directory = crate::support::scratch(&format!("watch-{name}"));
     fs::create_dir_all(&directory).unwrap();
     directory
 }

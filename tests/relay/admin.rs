@@ -376,7 +376,7 @@ fn what_operators_do_is_logged_whatever_they_want_to_hear() {
 
 #[test]
 fn a_temporary_log_filter_survives_a_reload_of_other_settings() {
-    let file = format!("{}/{}-log-filter.toml", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let file = crate::support::scratch("log-filter.toml").display().to_string();
     std::fs::write(&file, "max-batch = 1").unwrap();
     let watched = Watched::start(|options| _ = options.env("AEP_CONFIG", &file));
     assert_eq!(watched.post("/log", r#"{"filter":"debug"}"#).status, 200);

@@ -30,7 +30,7 @@ struct TempFile(PathBuf);
 
 impl TempFile {
     fn holding(name: &str, content: &[u8]) -> Self {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}", std::process::id()));
+        let path = crate::support::scratch(name);
         fs::write(&path, content).unwrap();
         Self(path)
     }
@@ -307,7 +307,7 @@ fn startup_and_check_config_refuse_unusable_files_alike() {
 
 #[test]
 fn a_tilde_is_the_home_directory_unless_data_is_already_stored_under_that_name() {
-    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("tilde-{}", std::process::id()));
+    let root = crate::support::scratch("tilde");
     fs::create_dir_all(root.join("~/old")).unwrap();
     for (setting, expected) in [("~/data", "home/data"), ("~/old", "~/old")] {
         let _relay = Relay::start(|options| {

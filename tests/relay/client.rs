@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -131,13 +131,6 @@ fn free_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-/// A file of this test's own, which is not there yet.
-fn file(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("client-{name}-{}", std::process::id()));
-    let _ = fs::remove_file(&path);
-    path
-}
-
 fn numbered(session: &str, seqs: std::ops::Range<u64>) -> Vec<String> {
     seqs.map(|seq| event(session, seq).build()).collect()
 }
@@ -216,7 +209,7 @@ fn through_restarts(restarts: usize, arguments: &[&str]) {
 fn a_hundred_thousand_events_pass_through_pub_and_tail() {
     let relay = Relay::plain();
     let mut tail = Running::tail(&relay, &["-n", "100000"]);
-    let path = file("many");
+    let path = crate::support::scratch("many");
     // What is of less severity may be left out where a tail is slow; what a session holds is enough to resume from.
     let text = |at: u64| event(&format!("s{}", at % 20), at / 20).id(&at.to_string()).severity("notice").build() + "\n";
     let mut sent: Vec<String> = (0..100_000).map(text).collect();
@@ -236,7 +229,7 @@ fn a_hundred_thousand_events_pass_through_pub_and_tail() {
 #[test]
 fn a_tail_goes_on_where_its_file_says() {
     let relay = Relay::plain();
-    let path = file("positions");
+    let path = crate::support::scratch("positions");
     let follow = ["--positions", path.to_str().unwrap()];
     let events = numbered("s", 0..6);
     let mut tail = Running::first_run(&relay, &path);
@@ -335,7 +328,7 @@ fn the_first_bad_line_is_named_and_all_ahead_of_it_are_published() {
     });
     let mut lines = numbered("s", 0..9);
     lines[7] = r#"{"aep":"0.1"}"#.to_owned();
-    let path = file("lines");
+    let path = crate::support::scratch("lines");
     fs::write(&path, lines.join("\n")).unwrap();
     let output = run(&relay, &["pub", path.to_str().unwrap()]);
     assert_eq!(printed(&output, 1), "");

@@ -302,8 +302,7 @@ fn consumers_with_other_ceilings_get_their_own_events_when_compressors_run_out()
 
 #[test]
 fn consumers_with_different_grants_never_share_a_compressor() {
-    let directory =
-        PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("compressed-grants-{}", std::process::id()));
+    let directory = crate::support::scratch("compressed-grants");
     std::fs::create_dir_all(&directory).unwrap();
     let token = |name: &str| name.repeat(32);
     let config = ["a", "b"].map(|name| {
@@ -387,7 +386,7 @@ fn cursor_streams_are_compressed_and_delayed_events_arrive_in_order() {
 
 #[test]
 fn the_streams_of_a_session_share_a_compressor() {
-    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("compressed-{}", std::process::id()));
+    let directory = crate::support::scratch("compressed");
     let relay = relay(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
     });

@@ -28,8 +28,7 @@ struct SnapshotFile(PathBuf);
 
 impl SnapshotFile {
     fn new(name: &str) -> Self {
-        let directory =
-            PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("cursor-{}-{name}", std::process::id()));
+        let directory = crate::support::scratch(&format!("cursor-{name}"));
         fs::create_dir_all(&directory).unwrap();
         Self(directory.join("relay.snapshot"))
     }

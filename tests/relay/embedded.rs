@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixDatagram;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use aep_relay::{Server, ServerBuilder};
@@ -17,8 +17,7 @@ fn builder() -> ServerBuilder {
 }
 
 fn directory(name: &str) -> PathBuf {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("embedded-{}-{name}", std::process::id()));
-    let _missing = fs::remove_dir_all(&directory);
+    let directory = crate::support::scratch(&format!("embedded-{name}"));
     fs::create_dir_all(&directory).unwrap();
     directory
 }

@@ -69,7 +69,7 @@ fn damaged_gzip_is_refused_and_nothing_is_ingested() {
 
 #[test]
 fn session_transport_accepts_gzip() {
-    let directory = format!("{}/gzip-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let directory = crate::support::scratch("gzip").display().to_string();
     let relay = Relay::start(|options| {
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", &directory);
     });

@@ -103,7 +103,7 @@ fn every_metric_is_on_the_dashboard_or_left_out_for_a_reason() {
 
 #[test]
 fn every_file_is_printed_or_written_and_none_is_overwritten() {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("kit-{}", std::process::id()));
+    let directory = crate::support::scratch("kit");
     for (arguments, files) in FILES {
         let printed = generate(arguments);
         assert!(printed.status.success() && printed.stderr.is_empty(), "{printed:?}");
@@ -148,7 +148,7 @@ fn run_recipe(heading: &str, root: &Path) -> String {
 fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     const USER: u32 = 61_234;
     // systemd's layout: a link to a directory whose owner has no passwd entry.
-    let root = std::env::temp_dir().join(format!("aep-relay-recipes-{}", std::process::id()));
+    let root = crate::support::system_scratch("recipes");
     for directory in ["var/lib/private/aep-relay", "var/backups", "etc/aep-relay"] {
         fs::create_dir_all(root.join(directory)).unwrap();
     }

@@ -38,7 +38,7 @@ fn lowering_removes_what_the_schema_does_not_allow() {
 
 #[test]
 fn counted_events_are_refused_by_strict_mode_but_survive_a_restart_into_it() {
-    let snapshot = format!("{}/lenient-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let snapshot = crate::support::scratch("lenient").display().to_string();
     let mut relay = Relay::start(|options| {
         options.env("AEP_SNAPSHOT", &snapshot);
     });

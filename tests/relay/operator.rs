@@ -147,7 +147,7 @@ fn who_was_cut_is_listed_and_the_log_says_more_for_a_while() {
 
 #[test]
 fn a_reload_that_is_refused_names_what_is_wrong() {
-    let path = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("operator-{}", std::process::id()));
+    let path = crate::support::scratch("operator");
     std::fs::write(&path, "").unwrap();
     let watched = Watched::start_with("AEP_CONFIG", path.to_str().unwrap());
     for (text, words) in [("metrics = 7", "errors: "), ("data-dir = \"other\"", "needs restart: data-dir\n")] {

@@ -96,7 +96,7 @@ fn sessions_example_prints_what_the_page_shows() {
     }
     let lines = console_lines(&page("docs/sessions.md"), "```console sessions");
     assert!(lines.len() >= 8, "the sessions example was not found");
-    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("readme-{}", std::process::id()));
+    let directory = crate::support::scratch("readme");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
     });
@@ -129,7 +129,7 @@ fn devices_example_prints_what_the_page_shows() {
     }
     let lines = console_lines(&page("docs/devices.md"), "```console devices");
     assert!(lines.len() >= 5, "the devices example was not found");
-    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("readme-devices-{}", std::process::id()));
+    let directory = crate::support::scratch("readme-devices");
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
     });

@@ -17,7 +17,7 @@ struct Reloading {
 
 impl Reloading {
     fn start(name: &str, settings: &str) -> Self {
-        let file = path(&format!("reload-{name}.toml"));
+        let file = crate::support::scratch(&format!("reload-{name}.toml"));
         fs::write(&file, settings).unwrap();
         let relay = Relay::start(|options| {
             options.env("AEP_CONFIG", file.display());
@@ -40,10 +40,6 @@ impl Drop for Reloading {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.file);
     }
-}
-
-fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{}-{name}", std::process::id()))
 }
 
 fn status(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> u16 {
@@ -162,7 +158,7 @@ fn more_is_logged_from_the_reload_on() {
 #[test]
 fn another_token_is_asked_for_and_who_came_with_the_former_one_goes_on() {
     let tokens = ["first", "second"].map(|token| {
-        let file = path(token);
+        let file = crate::support::scratch(token);
         fs::write(&file, token).unwrap();
         file
     });
@@ -187,7 +183,7 @@ fn another_token_is_asked_for_and_who_came_with_the_former_one_goes_on() {
 
 #[test]
 fn renewed_admin_token_applies_without_a_signal_but_cannot_be_removed() {
-    let token = path("admin-token");
+    let token = crate::support::scratch("admin-token");
     fs::write(&token, "first").unwrap();
     let reloading = Reloading::start("admin", &format!("admin = 0\nadmin-token-file = {token:?}"));
     wait_until("the admin address is printed", || reloading.relay.stdout().ends_with('\n'));
@@ -209,7 +205,7 @@ fn renewed_admin_token_applies_without_a_signal_but_cannot_be_removed() {
 
 #[test]
 fn a_reload_cannot_turn_authentication_off() {
-    let token = path("kept-token");
+    let token = crate::support::scratch("kept-token");
     fs::write(&token, "sesame").unwrap();
     let settings = format!("token-file = {token:?}");
     let reloading = Reloading::start("open", &settings);
@@ -254,7 +250,7 @@ fn a_wrong_file_or_one_that_needs_a_restart_changes_nothing() {
 
 #[test]
 fn the_session_transport_goes_by_them_too() {
-    let data = path("reload-data");
+    let data = crate::support::scratch("reload-data");
     let settings = |max_body: u32| format!("sessions = true\ndata-dir = {data:?}\nmax-body = {max_body}");
     let reloading = Reloading::start("sessions", &settings(1000));
     let fields = [("Content-Type", "application/json")];

@@ -20,7 +20,7 @@ struct Snapshot(PathBuf);
 
 impl Snapshot {
     fn new(name: &str) -> Self {
-        let directory = std::env::temp_dir().join(format!("aep-relay-snapshot-{}-{name}", std::process::id()));
+        let directory = crate::support::system_scratch(&format!("snapshot-{name}"));
         fs::create_dir_all(&directory).unwrap();
         Self(directory)
     }
@@ -270,7 +270,7 @@ fn clients_are_sent_away_one_after_the_other() {
 
 #[test]
 fn a_service_manager_is_told_of_start_reload_and_end() {
-    let path = std::env::temp_dir().join(format!("aep-relay-manager-{}", std::process::id()));
+    let path = crate::support::system_scratch("manager");
     let manager = UnixDatagram::bind(&path).unwrap();
     manager.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut relay = Relay::start(|options| {

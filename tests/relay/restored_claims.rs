@@ -125,7 +125,7 @@ fn restored_claim_yields_to_another_claimant_until_its_agent_publishes() {
 
 #[test]
 fn claims_survive_a_restart_with_a_snapshot_and_another_core_count() {
-    let snapshot = format!("{}/claims-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let snapshot = crate::support::scratch("claims").display().to_string();
     let start = |cores: usize| {
         Relay::start(|options| {
             options.token("sesame").env("AEP_CORES", cores).env("AEP_SNAPSHOT", &snapshot);

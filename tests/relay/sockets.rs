@@ -19,7 +19,7 @@ struct Local {
 impl Local {
     #[track_caller]
     fn start(name: &str) -> Self {
-        let directory = std::env::temp_dir().join(format!("aep-relay-sockets-{}-{name}", std::process::id()));
+        let directory = crate::support::system_scratch(&format!("sockets-{name}"));
         fs::create_dir_all(&directory).unwrap();
         let (relay, lines) = Self::run(&directory);
         Self { directory, relay, lines }
@@ -83,7 +83,7 @@ fn a_relay_without_a_port_is_spoken_with_through_its_socket() {
 
 #[test]
 fn a_socket_that_a_service_manager_has_opened_keeps_its_mode() {
-    let path = std::env::temp_dir().join(format!("aep-relay-given-{}", std::process::id()));
+    let path = crate::support::system_scratch("given");
     let socket = UnixListener::bind(&path).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o660)).unwrap();
     let mut options = Options::default();

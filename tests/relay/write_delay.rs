@@ -1,7 +1,6 @@
 //! The write delay: which events wait, which take the waiting ones along, and that waiting makes no consumer slow. Also
 //! what the log says about a reader that stops during a drain.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::*;
@@ -103,7 +102,7 @@ fn held_bytes_do_not_count_towards_the_queue_limit() {
 
 #[test]
 fn a_reload_changes_the_delay_and_a_shutdown_delivers_held_events() {
-    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{}-write-delay.toml", std::process::id()));
+    let file = crate::support::scratch("write-delay.toml");
     std::fs::write(&file, "").unwrap();
     let mut relay = Relay::start(|options| {
         options.env("AEP_CONFIG", file.display()).env("AEP_CORES", 1);

@@ -28,8 +28,7 @@ pub struct Server {
 impl Server {
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
-        let directory =
-            PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("sessions-{}-{}", std::process::id(), next()));
+        let directory = crate::support::scratch("sessions");
         let relay = Relay::start(|options| {
             options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
             configure(options);

@@ -141,7 +141,7 @@ fn browsers_may_ask_from_elsewhere() {
 
 #[test]
 fn without_the_switch_there_is_no_transport() {
-    let directory = std::path::PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("no-sessions");
+    let directory = crate::support::scratch("no-sessions");
     let relay = Relay::start(|options| {
         options.env("AEP_DATA_DIR", directory.display());
     });

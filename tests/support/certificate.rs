@@ -11,8 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 
 static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("tls-{}", std::process::id()));
-    let _left_by_an_earlier_run = std::fs::remove_dir_all(&directory);
+    let directory = super::scratch("tls");
     std::fs::create_dir_all(&directory).unwrap();
     let extensions = "subjectAltName=DNS:localhost,IP:127.0.0.1\nauthorityKeyIdentifier=keyid\n";
     std::fs::write(directory.join("extensions"), extensions).unwrap();

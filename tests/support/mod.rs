@@ -10,6 +10,7 @@ pub mod http;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;
 mod relay;
+mod scratch;
 mod skip;
 mod sse;
 mod transport;
@@ -22,6 +23,7 @@ pub use event::{EventBuilder, agent_event, command, event, unplaced};
 pub use flock::{Flock, Piece};
 pub use http::{Http, Response, query, request};
 pub use relay::{Options, Relay, data_directory};
+pub use scratch::{scratch, system_scratch};
 pub use skip::skip;
 pub use sse::{Message, Sse};
 pub use wait::{DEADLINE, wait_until};

@@ -55,7 +55,7 @@ pub struct Certificates(PathBuf);
 impl Certificates {
     pub fn new() -> Option<Self> {
         let openssl = find("openssl")?;
-        let files = Self(std::env::temp_dir().join(format!("aep-servers-{}", uuid::Uuid::new_v4())));
+        let files = Self(super::system_scratch("servers"));
         fs::create_dir(&files.0).unwrap();
         let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
         for (name, more) in [("ca", ""), ("other", ""), ("server", signed)] {

@@ -387,7 +387,7 @@ struct TomlFile(PathBuf);
 
 impl TomlFile {
     fn holding(name: &str, text: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("aep-relay-{name}-{}.toml", std::process::id()));
+        let path = std::env::temp_dir().join(format!("aep-relay-{name}-{}.toml", uuid::Uuid::new_v4()));
         std::fs::write(&path, text).unwrap();
         Self(path)
     }

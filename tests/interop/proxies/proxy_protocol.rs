@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::process::{Child, Command};
 
 use super::has_tools;
@@ -20,7 +19,7 @@ impl Balancer {
     fn start(relay: &Relay, options: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("haproxy-{}.cfg", address.port()));
+        let path = crate::support::scratch("haproxy.cfg");
         let config = format!(
             "listen relay\n mode tcp\n bind fd@3\n maxconn 50\n timeout connect 20s\n timeout client 20s\n \
              timeout server 20s\n server relay {} {options}\n",

@@ -25,7 +25,7 @@ fn a_session_that_began_between_runs_is_printed_and_older_history_is_not() {
         if has_history {
             relay.publish(&[numbered("idle", 0..2), numbered("old", 0..2)].concat());
         }
-        let path = file("between");
+        let path = crate::support::scratch("between");
         let mut first = Running::first_run(&relay, &path);
         first.interrupt();
         assert_eq!((first.status(), first.lines()), (Some(130), vec![]));
@@ -41,7 +41,7 @@ fn sessions_that_do_not_fit_into_from_are_resumed_without_repeats() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_FROM", 2);
     });
-    let path = file("overflow");
+    let path = crate::support::scratch("overflow");
     // An empty file, as `mktemp` creates it.
     fs::write(&path, "").unwrap();
     for seq in 0..3 {
@@ -57,7 +57,7 @@ fn the_file_is_read_in_any_encoding_and_other_files_are_not_overwritten() {
     let relay = Relay::plain();
     let events = numbered("büro", 0..3);
     relay.publish(&events);
-    let path = file("encodings");
+    let path = crate::support::scratch("encodings");
     let arguments = ["tail", "-n=1", "--positions", path.to_str().unwrap()];
     for encode in ENCODINGS {
         fs::write(&path, encode("[{\"session\":\"büro\",\"epoch\":0,\"seq\":1}]\n")).unwrap();
@@ -73,7 +73,7 @@ fn the_file_is_read_in_any_encoding_and_other_files_are_not_overwritten() {
 #[test]
 fn events_with_unusual_ids_sessions_and_positions_are_printed_once() {
     let relay = Relay::plain();
-    let path = file("unusual");
+    let path = crate::support::scratch("unusual");
     let sessions = [r#""""#, r#""\ud800""#, r#""\ud801""#, r#""a\n\ndata: b""#, r#"" a:1:2\u0000""#, r#""\ufffd""#];
     let epochs = ["null", r#""2""#, "-1", "1.5", "{}", "1e3", "true", r#""x""#, r#""inf""#, r#"" 3""#, "1e30"];
     for (round, flag) in ["--from=all", "--ws", "--json"].into_iter().enumerate() {
@@ -97,7 +97,7 @@ fn events_with_unusual_ids_sessions_and_positions_are_printed_once() {
 
 #[test]
 fn a_first_run_that_waits_for_the_relay_misses_nothing() {
-    let path = file("waiting");
+    let path = crate::support::scratch("waiting");
     through_restarts(1, &["tail", "--positions", path.to_str().unwrap()]);
     fs::remove_file(path).unwrap();
 }

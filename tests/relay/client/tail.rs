@@ -85,7 +85,7 @@ fn no_follow_exports_what_is_retained_and_continues_from_a_positions_file() {
         assert_eq!(lines(address, &["--no-follow"]), sent[..4]);
         assert_eq!(lines(address, &["--no-follow", "--from=s:0:1"]), sent[2..4]);
 
-        let path = file("export");
+        let path = crate::support::scratch("export");
         let export = ["--no-follow", "--positions", path.to_str().unwrap()];
         assert_eq!(lines(address, &[&export[..], &["-n=1"]].concat()), sent[..1]);
         assert_eq!(lines(address, &export), sent[1..4]);
@@ -104,7 +104,7 @@ fn a_saved_cursor_repeats_no_event_and_reports_a_session_that_came_and_went() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SESSIONS", 1);
     });
-    let path = file("cursor");
+    let path = crate::support::scratch("cursor");
     let export = ["--no-follow", "--positions", path.to_str().unwrap()];
     // A position cannot say that an event without `seq` was seen.
     let sent = [event("s", 0).build(), unplaced("attention.routed", "s").build()];

@@ -1,0 +1,18 @@
+//! Temporary paths. Every call returns a new path, so no two tests, and no two runs, share a file.
+
+use std::path::{Path, PathBuf};
+
+/// Returns an unused path in Cargo's directory for test files. The file name ends with `name`.
+pub fn scratch(name: &str) -> PathBuf {
+    unused_in(Path::new(env!("CARGO_TARGET_TMPDIR")), name)
+}
+
+/// Returns an unused path in the system's temporary directory, which other users can reach and which is short enough for
+/// a Unix socket.
+pub fn system_scratch(name: &str) -> PathBuf {
+    unused_in(&std::env::temp_dir(), name)
+}
+
+fn unused_in(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("aep-{:016x}-{name}", getrandom::u64().unwrap()))
+}
