@@ -18,10 +18,22 @@ const ACTIVITIES = Object.entries({
 /** The activities that come first in the list. All other sessions follow, the most recently active first. */
 const LIST_ORDER = ["waiting", "working"];
 
+/** Returns the machine that a source such as `aep://HOST/agent/codex` names, or "". @param {string} source */
+function machineOf(source) {
+  const host = /^aep:\/\/([^/]+)\/agent\//.exec(source)?.[1] ?? "";
+  try {
+    return host === "localhost" ? "" : decodeURIComponent(host);
+  } catch {
+    return host;
+  }
+}
+
 /** What the page knows about a session. Apart from questions, its events may be applied in any order. */
 class Session {
   questions = new Questions();
   agent = "";
+  /** The host in the `source` of its events, unless that is `localhost`. */
+  machine = "";
   label = "";
   directory = "";
   /** The first prompt. @type {Position & {text: string} | undefined} */
@@ -48,7 +60,7 @@ class Session {
     // A command has no `seq`, and says nothing about the agent.
     if (seq === undefined) return;
     const text = (/** @type {unknown} */ value) => asText(value)?.slice(0, 300).trim() ?? "";
-    if (ms >= this.lastMs) [this.lastMs, this.agent] = [ms, event.agent];
+    if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
     this.epoch = Math.max(this.epoch, epoch);
     if (type === "session.started") {
@@ -61,9 +73,9 @@ class Session {
     if (activity && (!this.latest || comparePositions(event, this.latest) >= 0)) this.latest = { epoch, seq, activity };
   }
 
-  /** The name, or the end of a UUID. Time-ordered UUIDs of one day all begin alike. */
+  /** The name, with a final UUID reduced to its end. Time-ordered UUIDs of one day all begin alike. */
   get shortName() {
-    return /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i.test(this.name) ? `…${this.name.slice(-8)}` : this.name;
+    return this.name.replace(/[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{4}([\da-f]{8})$/i, "…$1");
   }
 
   /** The name that the session's events suggest, or "". */
@@ -84,12 +96,12 @@ class Session {
 
   /** Everything that identifies the session, one item per line. */
   get description() {
-    return [this.name, this.label, this.directory, this.prompt?.text, this.agent].filter(Boolean).join("\n");
+    return [this.name, this.label, this.directory, this.prompt?.text, this.agent, this.machine].filter(Boolean).join("\n");
   }
 
   /** Updates and returns the session's row in the list. */
   render() {
-    const { name, title, agent, activity, description, lastMs } = this;
+    const { name, title, agent, machine, activity, description, lastMs } = this;
     const row = (this.row ??= /** @type {HTMLElement} */ (el("li", {}, el("button", { onclick: () => selectSession(name) }))));
     const button = /** @type {HTMLElement} */ (row.firstChild);
     button.ariaPressed = String(state.view?.name === name);
@@ -104,7 +116,7 @@ class Session {
     button.title = [...description.split("\n").map(oneLine), hasTime ? `Last event: ${localTime(lastMs)}` : ""].join("\n");
     // Sessions in one directory have the same title, so the second line tells them apart.
     const since = hasTime && `since ${localTime(this.firstMs).slice(0, -7)}`;
-    const parts = this.givenName ? [agent, this.prompt?.text, this.shortName] : [title === name && agent, since];
+    const parts = this.givenName ? [agent, machine, this.prompt?.text, this.shortName] : [title === name && agent, machine, since];
     const detail = parts.filter((part) => part && part !== title).join(" · ");
     button.replaceChildren(cell("name", title), cell("age dim", age), cell("dim", detail), cell("activity", status));
     return row;

@@ -155,6 +155,7 @@ class SessionView {
     const facts = [
       waiting ? `${count(waiting, "question")} waiting` : session?.activity,
       session?.agent,
+      session?.machine,
       session?.directory,
       failed && `${failed} failed`,
       calls.length && calls.every(({ data }) => !data.args && !data.args_redacted) && "tool arguments are not captured",
