@@ -3,6 +3,7 @@
 mod install;
 mod mapping;
 mod questions;
+mod team;
 
 use std::fs;
 use std::io::Write;

@@ -9,21 +9,24 @@ use super::attributes::EventPosition;
 use crate::base::text;
 use crate::wire::json::{Kind, ObjectWriter, Value, scan};
 
+/// The `source` of an event that does not name its machine.
+pub(super) const GENERIC_SOURCE: &str = "aep://localhost/aep-relay";
+
 /// Starts an event with a new id, and returns both.
 pub(super) fn begin(kind: &str, agent: &str) -> (String, ObjectWriter) {
     let id = Uuid::now_v7().to_string();
-    let event = begin_with_id(&id, kind, agent);
+    let event = begin_with_id(&id, kind, GENERIC_SOURCE, agent);
     (id, event)
 }
 
 /// Starts an event with the attributes that every event has.
-pub(super) fn begin_with_id(id: &str, kind: &str, agent: &str) -> ObjectWriter {
+pub(super) fn begin_with_id(id: &str, kind: &str, source: &str, agent: &str) -> ObjectWriter {
     let mut event = ObjectWriter::with_capacity(256);
     event.string("aep", "0.1");
     event.string("id", id);
     event.string("type", kind);
     event.string("time", &humantime::format_rfc3339_millis(SystemTime::now()).to_string());
-    event.string("source", "aep://localhost/aep-relay");
+    event.string("source", source);
     event.string("agent", agent);
     event
 }

@@ -8,10 +8,13 @@ use std::{env, process};
 
 use uuid::Uuid;
 
+use super::probe::{self, TokenVerdict};
 use super::settings::AgentSettings;
 use super::{HookResult, user_directory};
 use crate::base::text;
+use crate::commands::client::notice;
 use crate::commands::terminal::printable;
+use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
@@ -57,6 +60,7 @@ pub(super) fn install(command: &HookCommand, flags: &[String], config: &Config) 
     }
     line.extend(flags.iter().map(|word| format!(" {}", shell_word(word))));
     let line = String::from_utf8(quoted(&line))?;
+    let is_accepted = !command.skips_check && check_token(command, config, &token)?;
 
     let own_hooks = if command.agent == CodingAgent::Codex { CODEX_HOOKS } else { CLAUDE_CODE_HOOKS };
     let (path, is_changed) = edit(command, |settings| {
@@ -73,27 +77,53 @@ pub(super) fn install(command: &HookCommand, flags: &[String], config: &Config) 
     let start = if url.to_string() == RelayUrl::DEFAULT {
         format!("Start the relay, unless it is running:  aep-relay --token-file {token_path}")
     } else {
-        format!("Check that the relay at {url} accepts the token in {token_path}.")
+        format!("Run this again when the relay at {url} is ready, to check the token in {token_path}.")
     };
     let trust = match command.agent {
         CodingAgent::Codex => "Start codex, and trust the hooks when it asks. Until then, `codex exec` skips them.",
         CodingAgent::ClaudeCode => "Start a new claude session. Its /hooks command lists the hooks.",
     };
     let page = if url.socket().is_some() { "the relay's watch page".to_owned() } else { url.join("/") };
-    let mut lines = vec![
-        format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display()),
-        String::new(),
-        "Next steps:".to_owned(),
-        format!("  1. {start}"),
-        format!("  2. Open {page} and enter the token (cat {token_path})."),
-        format!("  3. {trust}"),
-        String::new(),
-    ];
+    let open = if command.session_prefix.is_empty() {
+        format!("Open {page} and enter the token (cat {token_path}).")
+    } else {
+        format!("Open {page} and sign in, or enter a token that may read these sessions.")
+    };
+    let steps = (!is_accepted).then_some(start).into_iter().chain([open, trust.to_owned()]);
+    let mut lines =
+        vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
+    lines.extend(is_accepted.then(|| format!("The relay at {url} lets the token publish.")));
+    lines.extend([String::new(), "Next steps:".to_owned()]);
+    lines.extend(steps.zip(1..).map(|(step, number)| format!("  {number}. {step}")));
+    lines.push(String::new());
     if command.capture.is_none() {
         lines.push("To see prompts and commands on the page too, run this again with --capture redacted.".to_owned());
     }
     lines.push(format!("To undo:  aep-relay hook uninstall {}", command.agent.name()));
     Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", printable(line)))?)
+}
+
+/// Returns whether the relay lets the token publish. Fails if the relay refuses a token that the user has given.
+fn check_token(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
+    let token = config.token.clone().or_else(|| file.token());
+    let url = &command.url;
+    match probe::check_token(command, config, token.as_ref())? {
+        TokenVerdict::Accepted(limitations) => {
+            limitations.iter().for_each(|limitation| notice(&format!("warning: {limitation}")));
+            return Ok(true);
+        }
+        TokenVerdict::Refused(reason) if config.token.is_some() => {
+            return Err(format!("{url} {reason}. Nothing was installed; --no-check skips this check").into());
+        }
+        // Without a given token, the next step is to start a relay with the default token file.
+        TokenVerdict::Refused(_) => notice(&format!(
+            "warning: {url} refuses the token in {}, so the hooks cannot publish yet. Restart the relay with that \
+             file, or run this again with the relay's token in --token-file or AEP_TOKEN",
+            file.path.display()
+        )),
+        TokenVerdict::Unknown(reason) => notice(&format!("the token was not checked: {reason}")),
+    }
+    Ok(false)
 }
 
 /// Removes the hooks. The token file stays, because a relay or another agent may use it.
@@ -190,6 +220,12 @@ impl TokenFile {
         }
         let path = directory.join("token");
         Ok(Self { content: (!path.exists()).then(|| Uuid::new_v4().simple().to_string()), path })
+    }
+
+    /// Returns the token that the file will hold.
+    fn token(&self) -> Option<Token> {
+        let content = self.content.clone().or_else(|| read_settings(&self.path).ok())?;
+        Token::parse_outgoing(text::trim(&content))
     }
 
     fn write(&self) -> Result<(), String> {

@@ -21,7 +21,7 @@ use super::{HookResult, POLL_INTERVAL, answer};
 use crate::commands::client::error::{LinkError, RelayRefusal};
 use crate::commands::client::link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
-use crate::ops::config::{Config, HookCommand};
+use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
 /// How long published questions survive without a connection, which is long enough for a relay to restart.
@@ -85,6 +85,15 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     Ok(File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?)
 }
 
+/// Returns the first frame of a connection that receives answers.
+pub(super) fn hello(agent: CodingAgent, instance: &str) -> String {
+    format!(
+        r#"{{"type":"hello","versions":["0.1"],"role":"emitter","identity":{{"agent":"{}","instance":"hook-{instance}"}},
+            "capabilities":{{"control":{{"accepts":["control.attention.respond"]}}}}}}"#,
+        agent.name()
+    )
+}
+
 fn is_idle(session: &LockedSession<'_>) -> bool {
     !session.questions().iter().any(|open| open.awaits_answer())
 }
@@ -107,7 +116,7 @@ struct AnswerListener<'a> {
 impl<'a> AnswerListener<'a> {
     /// Connects and serves until no question is open. Returns the session still locked, with the connection closed.
     fn serve(&mut self) -> HookResult<LockedSession<'a>> {
-        let mut socket = self.link.socket_with(&self.hello())?;
+        let mut socket = self.link.socket_with(&hello(self.command.agent, &self.files.key))?;
         let accepts_answers = self.accepts_answers();
         // Publishing the questions again claims the session, and restores them if the relay has lost them.
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
@@ -136,15 +145,6 @@ impl<'a> AnswerListener<'a> {
                 self.receive(&message)?;
             }
         }
-    }
-
-    fn hello(&self) -> String {
-        format!(
-            r#"{{"type":"hello","versions":["0.1"],"role":"emitter","identity":{{"agent":"{}","instance":"hook-{}"}},
-                "capabilities":{{"control":{{"accepts":["control.attention.respond"]}}}}}}"#,
-            self.command.agent.name(),
-            self.files.key
-        )
     }
 
     /// Returns false if the relay has no token, which disables commands. Such a relay shows its state to anyone.

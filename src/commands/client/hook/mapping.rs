@@ -3,8 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::content::{ContentFilter, ContentPolicy, digest};
+use super::origin;
 use crate::commands::client::attributes::attribute_text;
-use crate::ops::config::CodingAgent;
+use crate::ops::config::{CodingAgent, HookCommand};
+use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, integer};
 
 /// A longer identifier, such as a tool's name, is truncated.
@@ -14,16 +16,20 @@ const NAME_BYTES_MAX: usize = 256;
 pub(super) struct HookInput<'a> {
     pub(super) agent: CodingAgent,
     pub(super) name: String,
+    /// The session's name on the relay: the prefix and the agent's session id.
     pub(super) session: String,
+    has_prefix: bool,
     pub(super) root: Value<'a>,
 }
 
 impl<'a> HookInput<'a> {
-    pub(super) fn new(agent: CodingAgent, root: Value<'a>) -> Result<Self, String> {
+    pub(super) fn new(command: &HookCommand, root: Value<'a>) -> Result<Self, String> {
         let required = |name: &str| {
             text_of(root, name).ok_or_else(|| format!("the input is not a hook's payload: it has no string {name}"))
         };
-        Ok(Self { agent, name: required("hook_event_name")?, session: required("session_id")?, root })
+        let (name, prefix) = (required("hook_event_name")?, &command.session_prefix);
+        let session = format!("{prefix}{}", required("session_id")?);
+        Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), root })
     }
 
     /// Returns a member that holds free text.
@@ -107,7 +113,7 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
             data.token("trigger", "source");
             data.data.optional("gen_ai.request.model", input.word("model").as_deref());
             data.text("cwd", "cwd");
-            data.text("label", "session_title");
+            data.label();
             "session.started"
         }
         "SessionEnd" => {
@@ -173,7 +179,8 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
             data.text("message", "message");
             "progress.status"
         }
-        "TeammateIdle" => "agent.idle",
+        // `agent.idle` has no session, so a token that is limited to a prefix may not publish it.
+        "TeammateIdle" if !input.has_prefix => "agent.idle",
         name => {
             vendor_type = format!("x.{}.session.{}", input.agent.name(), snake_case(name));
             &vendor_type
@@ -202,6 +209,19 @@ impl PayloadWriter<'_> {
     fn text(&mut self, field: &str, member: &str) {
         let text = self.filtered(member);
         self.data.optional(field, text.as_deref());
+    }
+
+    /// Writes the session's title or the name of its directory, with the Git branch. The branch needs a field that the
+    /// schema marks as sensitive: a relay would deliver any other field to consumers that may read only metadata.
+    fn label(&mut self) {
+        let directory = self.input.text("cwd").filter(|_| self.filter.level >= Capture::Redacted);
+        let branch = directory.and_then(|directory| self.filter.text(&origin::git_branch(&directory)?));
+        let title = self.filtered("session_title");
+        let label = branch.and_then(|branch| {
+            let directory = || Some(self.filtered("cwd")?.rsplit('/').find(|name| !name.is_empty())?.to_owned());
+            Some(format!("{} ({branch})", title.clone().or_else(directory)?))
+        });
+        self.data.optional("label", label.or(title).as_deref());
     }
 
     fn value(&mut self, field: &str, member: &str, allows_string: bool) {

@@ -3,7 +3,7 @@
 //! The agent starts one process per hook, so the processes of a session share a locked file (`session.rs`).
 //! `mapping.rs` and `question.rs` turn a hook into an event; `content.rs` and `redaction.rs` decide what it reveals.
 //! A relay routes a session's commands to one connection only, so one background process (`listener.rs`) receives the
-//! answers for all waiting hooks. `install.rs` edits the agent's settings.
+//! answers for all waiting hooks. `install.rs` edits the agent's settings, after `probe.rs` has tried the token.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 
@@ -12,6 +12,8 @@ mod content;
 mod install;
 mod listener;
 mod mapping;
+mod origin;
+mod probe;
 mod question;
 mod redaction;
 mod session;
@@ -101,7 +103,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     let watchdog = HookWatchdog::start(command.timeout, slow)?;
     let json = read_input()?;
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
-    let input = HookInput::new(command.agent, root)?;
+    let input = HookInput::new(command, root)?;
     let policy = ContentPolicy::new(command, config);
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
     let question = AgentQuestion::of(&input, &policy);

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::content::{ContentFilter, ContentPolicy};
 use super::mapping::{DraftEvent, HookInput, json, text_of};
+use super::origin;
 use super::redaction::hides_shell_syntax;
 use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::CodingAgent;
@@ -140,7 +141,10 @@ fn permission(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion
         Some(arguments) => prompt += &format!(" — {}", request.value(arguments)),
         None => {}
     }
-    prompt.extend(input.text("cwd").map(|directory| format!("\nWorking directory: {}", request.text(&directory))));
+    if let Some(directory) = input.text("cwd") {
+        prompt += &format!("\nWorking directory: {}", request.text(&directory));
+        prompt.extend(origin::git_branch(&directory).map(|branch| format!("\nGit branch: {}", request.text(&branch))));
+    }
     if request.hides_syntax {
         prompt += &format!("\n{HIDDEN_SYNTAX}");
     }

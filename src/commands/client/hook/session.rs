@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::content::short_hash;
 use super::mapping::{DraftEvent, HookInput, json};
 use super::question::AgentQuestion;
-use super::{HookResult, user_directory};
+use super::{HookResult, origin, user_directory};
 use crate::commands::client::compose;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
@@ -31,6 +31,8 @@ const IDLE_MAX: Duration = Duration::from_secs(30 * 86_400);
 pub(super) struct SessionFiles {
     agent: CodingAgent,
     session: String,
+    /// The `source` for a session that has no state yet.
+    source: String,
     directory: PathBuf,
     /// The start of each file's name.
     pub(super) key: String,
@@ -55,7 +57,7 @@ impl SessionFiles {
             format!("cannot create {}: {error}; set XDG_STATE_HOME to a writable directory", directory.display())
         })?;
         let key = short_hash(format!("{} {} {session}", command.agent.name(), command.url).as_bytes());
-        Ok(Self { agent: command.agent, session: session.to_owned(), directory, key })
+        Ok(Self { agent: command.agent, session: session.to_owned(), source: origin::source(command), directory, key })
     }
 
     fn path(&self, suffix: &str) -> PathBuf {
@@ -73,6 +75,7 @@ impl SessionFiles {
         file.read_to_end(&mut saved)?;
         let state = simd_json::from_slice(&mut saved.clone()).unwrap_or_else(|_| HookState {
             epoch: if is_new && saved.is_empty() { 0 } else { now_ms() / 1000 },
+            source: Some(self.source.clone()),
             ..HookState::default()
         });
         Ok(LockedSession { files: self, file, saved, state, events: Vec::new() })
@@ -138,6 +141,9 @@ pub(super) fn now_ms() -> u64 {
 struct HookState {
     epoch: u64,
     next_seq: u64,
+    /// Consumers identify a session by its source and name, so the source stays the same if the host name changes.
+    /// It is missing if a version that named no machine began the session.
+    source: Option<String>,
     run: Option<OpenSpan>,
     calls: Vec<OpenSpan>,
     questions: Vec<OpenQuestion>,
@@ -227,7 +233,8 @@ impl LockedSession<'_> {
     }
 
     fn emit_as(&mut self, id: &str, draft: &DraftEvent) -> String {
-        let mut event = compose::begin_with_id(id, &draft.kind, self.files.agent.name());
+        let source = self.state.source.as_deref().unwrap_or(compose::GENERIC_SOURCE);
+        let mut event = compose::begin_with_id(id, &draft.kind, source, self.files.agent.name());
         if !draft.kind.starts_with("agent.") {
             event.string("session", &self.files.session);
             event.optional("run", draft.run.as_deref());
@@ -422,7 +429,7 @@ impl LockedSession<'_> {
 }
 
 /// Returns the severity of an event type, unless it is `info`. A relay never drops the higher ones for slow consumers.
-fn severity(kind: &str) -> Option<&'static str> {
+pub(super) fn severity(kind: &str) -> Option<&'static str> {
     match kind {
         "tool.failed" | "run.failed" => Some("error"),
         "tool.denied" | "attention.timeout" | "control.rejected" => Some("warning"),

@@ -12,6 +12,8 @@ use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
 const DURATION_MAX: Duration = Duration::from_secs(86_400);
+/// A longer session prefix or machine name is refused.
+const NAME_BYTES_MAX: usize = 256;
 
 /// A coding agent whose hooks the command understands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +63,12 @@ pub(crate) struct HookCommand {
     /// Environment variables whose values are masked.
     pub(crate) secret_variables: Vec<String>,
     pub(crate) keeps_pii: bool,
+    /// The text that precedes the agent's session id in a session's name.
+    pub(crate) session_prefix: String,
+    /// The name to publish instead of the host name.
+    pub(crate) machine: Option<String>,
+    /// Whether `hook install` does without asking the relay about the token.
+    pub(crate) skips_check: bool,
 }
 
 impl HookCommand {
@@ -83,6 +91,9 @@ impl HookCommand {
             timeout: value(given, "timeout").unwrap_or_default(),
             secret_variables: secret_variables.into_iter().flatten().cloned().collect(),
             keeps_pii: value(given, "keep-pii").unwrap_or(false),
+            session_prefix: value(given, "session-prefix").unwrap_or_default(),
+            machine: value(given, "machine"),
+            skips_check: value(given, "no-check").unwrap_or(false),
         })
     }
 }
@@ -101,19 +112,32 @@ fn given_flags(given: &ArgMatches) -> Vec<String> {
             continue;
         }
         for value in given.get_raw(id).into_iter().flatten() {
-            words.push(format!("--{id}"));
-            words.extend(option.get_action().takes_values().then(|| value.to_string_lossy().into_owned()));
+            match value.to_string_lossy() {
+                _ if !option.get_action().takes_values() => words.push(format!("--{id}")),
+                // As a separate word, this value would be read as a flag.
+                value if value.starts_with('-') => words.push(format!("--{id}={value}")),
+                value => words.extend([format!("--{id}"), value.into_owned()]),
+            }
         }
     }
     words
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn options() -> [Arg; 5] {
+fn options() -> [Arg; 7] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
+    let name = |text: &str| {
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+        let expected = format!("expected 1 to {NAME_BYTES_MAX} bytes without control characters");
+        is_valid.then(|| text.to_owned()).ok_or(expected)
+    };
     [
+        valued("session-prefix", "TEXT", "Start each session's name with this text, such as pay- for the grant pay-*")
+            .value_parser(name),
+        valued("machine", "NAME", "Name of this machine in each event's source [default: the host name]")
+            .value_parser(name),
         valued("capture", "LEVEL", "How much content to publish [default: metadata, and redacted for questions]")
             .value_parser(CAPTURE_LEVELS),
         valued("wait", "DURATION", "How long a question waits for an answer before the agent asks in its terminal")
@@ -149,7 +173,11 @@ pub(super) fn command() -> Command {
         .subcommand_required(true)
         .after_help("Example:\n  aep-relay hook install codex")
         .subcommands([
-            edit("install", "Add the hooks to an agent's settings").arg(url()).args(options()).after_help(INSTALL_HELP),
+            edit("install", "Add the hooks to an agent's settings")
+                .arg(url())
+                .args(options())
+                .arg(flag("no-check", "Do not ask the relay whether the token may publish"))
+                .after_help(INSTALL_HELP),
             edit("uninstall", "Remove the hooks from an agent's settings")
                 .after_help("Example:\n  aep-relay hook uninstall codex"),
             publish(CodingAgent::ClaudeCode, "Publish one Claude Code hook; the agent runs this command"),
@@ -163,5 +191,7 @@ the decision. The exit status is always 0, so that a failure never blocks the ag
 const INSTALL_HELP: &str = "Examples:
   aep-relay hook install codex
   aep-relay hook install claude-code --capture redacted --url https://relay.example --token-file agent.token
+  aep-relay hook install codex --url https://relay.example --token-file team.token --session-prefix pay-
 
-Without a token, creates one in ~/.config/aep-relay/token. Run the command again to change the flags.";
+Without a token, creates one in ~/.config/aep-relay/token. If the relay is running and refuses the token that you \
+give, nothing is installed and the exit status is 1. Run the command again to change the flags.";
