@@ -1,5 +1,7 @@
 //! The events that hooks become, and what they reveal.
 
+use std::path::Path;
+
 use super::*;
 
 /// Reads a file of hook payloads from the shared test data.
