@@ -37,6 +37,16 @@ impl<C> Paging<C> {
         Self { cores: cores.into_iter().map(|(core, cursor)| (core, Some(cursor))).collect(), awaits_drain: false }
     }
 
+    /// Adds a core, which is read after the others.
+    pub(crate) fn push(&mut self, core: CoreId, cursor: C) {
+        self.cores.push_back((core, Some(cursor)));
+    }
+
+    /// Returns whether every core has been read to the end.
+    pub(crate) fn is_over(&self) -> bool {
+        self.cores.is_empty()
+    }
+
     /// Returns the heap size in bytes of a replay from `cores` cores.
     #[must_use]
     pub const fn footprint(cores: usize) -> usize {

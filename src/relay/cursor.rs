@@ -24,6 +24,8 @@ const HEAD_DIGITS: usize = 3 + TIMELINE_DIGITS + BASE_DIGITS;
 /// Maximum digits per entry. An entry that is 2^42 or more above the lowest is lowered to fit, which repeats events but
 /// never loses one.
 const WIDTH_MAX: usize = 7;
+/// The entries of a cursor are exact if they differ by less than this.
+pub(crate) const SPREAD_MAX: u64 = 1 << (6 * WIDTH_MAX);
 /// How many earlier processes a snapshot remembers. A cursor from an older one gets a gap notice.
 const PREDECESSORS_MAX: usize = 64;
 
@@ -192,7 +194,6 @@ impl CursorTimeline {
             arrivals: cursor.arrivals.iter().copied().map(local).collect(),
             range: (local(lowest), local(highest)),
             has_same_owners: cursor.timeline == self.id && cores == self.owners.cores(),
-            is_beginning: highest == 0,
             precedes_unseen: lowest < self.unseen,
         }))
     }
@@ -207,7 +208,6 @@ pub struct ResumePoint {
     /// The lowest and the highest of `arrivals`.
     range: (u64, u64),
     has_same_owners: bool,
-    is_beginning: bool,
     precedes_unseen: bool,
 }
 
@@ -222,11 +222,6 @@ impl ResumePoint {
     pub(crate) fn range(&self, owner: CoreId) -> (u64, u64) {
         let own = self.arrivals.get(usize::from(owner.0)).filter(|_| self.has_same_owners);
         own.map_or(self.range, |own| (*own, *own))
-    }
-
-    /// Returns whether the consumer has read nothing yet.
-    pub(crate) fn is_beginning(&self) -> bool {
-        self.is_beginning
     }
 
     /// Returns whether the consumer has missed events that this relay never saw.
@@ -253,7 +248,8 @@ impl GapReason {
     }
 }
 
-/// The cursor of all live consumers on one core. Its text is updated in place, because it changes with every event.
+/// The cursor of all live consumers on one core, or of one replay. Its text is updated in place, because it changes with
+/// every event.
 #[derive(Debug)]
 pub struct LiveCursor {
     timeline: u64,
@@ -290,6 +286,24 @@ impl LiveCursor {
             *entry = arrival.max(*entry);
             self.stale |= 1 << owner.0;
         }
+    }
+
+    /// Returns a copy in which `entry` replaces the arrival numbers of some owners.
+    pub(crate) fn with_entries(&self, entry: impl Fn(CoreId) -> Option<u64>) -> Self {
+        let arrivals = (0..).map(CoreId).zip(&self.arrivals).map(|(owner, own)| entry(owner).unwrap_or(*own));
+        Self { arrivals: arrivals.collect(), text: Vec::new(), ..*self }
+    }
+
+    /// Returns whether this cursor's text stays exact while any of its entries advances up to that of `newest`.
+    pub(crate) fn stays_exact(&self, newest: &Self) -> bool {
+        let lowest = self.arrivals.iter().min().map_or(0, |lowest| self.offset.max(*lowest));
+        newest.arrivals.iter().all(|arrival| arrival.saturating_sub(lowest) < SPREAD_MAX)
+    }
+
+    /// Returns `cursor` with every entry raised to at least this relay's arrival number `level`.
+    pub(crate) fn raise(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
+        let level = level.saturating_sub(self.offset);
+        StreamCursor { arrivals: cursor.arrivals.iter().map(|entry| level.max(*entry)).collect(), ..*cursor }
     }
 
     /// Returns a number that changes whenever the cursor moves.

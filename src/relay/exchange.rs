@@ -194,7 +194,11 @@ impl Relay {
                 }
                 None => {
                     let interval = self.shared.limits.heartbeat_interval;
-                    out.open_event_stream(conn, event_stream(ACTIVITY.group, b": ping\n\n", interval));
+                    let consumer = self.reader.subscriptions().consumer(conn);
+                    // Some libraries report an empty event for a comment that a blank line follows.
+                    let is_bare = consumer.is_some_and(|consumer| consumer.wants_cursor_events());
+                    let heartbeat: &[u8] = if is_bare { b": ping\n" } else { b": ping\n\n" };
+                    out.open_event_stream(conn, event_stream(ACTIVITY.group, heartbeat, interval));
                 }
             }
             self.reader.begin(out, &mut self.sent, sub);

@@ -74,7 +74,8 @@ pub fn parse_subscription(
     {
         asked.push(Asked { session: Arc::clone(session), position: None });
     }
-    Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id })
+    let cursor_events = parameter("cursor_events").is_some_and(|value| value != "0");
+    Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id, cursor_events })
 }
 
 pub(crate) fn has_cursor(target: Target<'_>) -> bool {

@@ -1,6 +1,7 @@
 //! Cursor subscriptions on SSE and WebSockets, across disconnects, evictions and restarts.
 
 pub mod client;
+mod progress;
 
 use std::fs;
 use std::ops::Range;
@@ -169,7 +170,8 @@ fn shutdown_ends_a_stream_with_a_closing_event_and_a_cursor_that_resumes() {
     relay.publish(&events(&["a", "b", "c", "d", "e", "f"], 0..3));
     relay.signal("TERM");
     let last = std::iter::from_fn(|| stream.message()).last();
-    assert_eq!(last, Some(Received::Notice("closing".into(), json!({"reason": "shutting-down"}))));
+    let Some(Received::Notice(name, data)) = last else { panic!("the stream ended with {last:?}") };
+    assert_eq!((&*name, &data), ("closing", &json!({"reason": "shutting-down", "retry_ms": data["retry_ms"]})));
     let cursor = stream.cursor;
     drop(stream.http);
     assert!(relay.exit_status().success());
@@ -224,27 +226,62 @@ fn a_draining_relay_tells_a_cursor_stream_to_retry_with_status_200() {
 }
 
 #[test]
-fn a_slow_consumer_gets_a_dropped_event_that_counts_what_it_missed() {
-    let relay = relay(&[("AEP_MAX_BODY", "512KiB")]);
-    let mut http = Http::connect_narrow(&relay);
-    http.send(request("GET", "/stream?cursor=now", &[], b""));
-    let mut stream = CursorStream::accept(http);
-    stream.replay();
-    let (data, mut sent) = (format!(r#"{{"text":"{}"}}"#, "x".repeat(8000)), 0);
-    wait_until("events are dropped", || {
-        relay.publish(&(sent..sent + 50).map(|seq| event("s", seq).data(&data).build()).collect::<Vec<_>>());
-        sent += 50;
-        relay.metric("dropped", "") > 0
+fn with_cursor_events_every_id_comes_with_data_and_no_message_is_empty() {
+    let relay = relay(&[("AEP_HEARTBEAT", "1")]);
+    let mut http = Http::connect(&relay);
+    let parameters = [("cursor", "now"), ("cursor_events", "1"), ("filter", r#"{"session":"s"}"#)];
+    http.send(request("GET", &query("/stream", &parameters), &[], b""));
+    assert_eq!(http.response_head().status, 200);
+    let mut next = || String::from_utf8(http.chunk().unwrap()).unwrap();
+    let expect_cursor = |message: &str, end: &str| {
+        let cursor = message.strip_prefix("id: ").unwrap().split('\n').next().unwrap().to_owned();
+        assert_eq!(message, format!("id: {cursor}\nevent: cursor\ndata: {{\"cursor\":\"{cursor}\"{end}}}\n\n"));
+        cursor
+    };
+    assert_eq!(next(), ": open\n\n");
+    let opening = expect_cursor(&next(), "");
+    expect_cursor(&next(), r#","live":true"#);
+    while next() != ": ping\n" {}
+    relay.publish(&events(&["other"], 0..1));
+    // The first heartbeat may still repeat the opening cursor.
+    wait_until("a heartbeat moves the cursor", || {
+        let message = next();
+        message != ": ping\n" && expect_cursor(&message, "") != opening
     });
-    let (mut received, mut dropped) = (0, 0);
-    while received + dropped < sent {
-        match stream.message().unwrap() {
-            Received::Event(_) => received += 1,
-            Received::Notice(name, data) if name == "dropped" => dropped += data["count"].as_u64().unwrap(),
-            other => assert_eq!(other, Received::Cursor),
+}
+
+#[test]
+fn a_default_drain_gives_cursor_consumers_different_reconnect_delays() {
+    let relay = relay(&[]);
+    let mut streams: Vec<_> = (0..8).map(|_| CursorStream::now(&relay, "{}")).collect();
+    let mut ws = Ws::hello(&relay, "consumer", "dashboard");
+    ws.subscribe("all", r#""cursor":"now""#);
+    let mut plain = Sse::open_with(&relay, "/stream", &[]);
+    relay.signal("TERM");
+    let mut delays = std::collections::BTreeSet::new();
+    for stream in &mut streams {
+        let last = String::from_utf8(std::iter::from_fn(|| stream.http.chunk()).last().unwrap()).unwrap();
+        delays.insert(last.strip_prefix("retry: ").unwrap().split('\n').next().unwrap().parse::<u64>().unwrap());
+    }
+    let closing = std::iter::repeat_with(|| ws.json()).find(|frame| frame["type"] == "closing").unwrap();
+    delays.insert(closing["retry_ms"].as_u64().unwrap());
+    assert!(delays.len() > 4 && delays.iter().all(|ms| (500..5500).contains(ms)), "{delays:?}");
+    assert_eq!(plain.comment(), "shutting-down");
+}
+
+#[test]
+fn start_sorts_a_session_by_position_and_a_cursor_by_arrival() {
+    let relay = relay(&[]);
+    let cursor = CursorStream::now(&relay, "{}").cursor;
+    let sorted = events(&["s"], 0..3);
+    let arrived = [sorted[2].clone(), sorted[0].clone(), sorted[1].clone()];
+    relay.publish(&arrived);
+    for (start, expected) in [("start", &sorted[..]), (&cursor, &arrived)] {
+        let mut stream = CursorStream::open(&relay, &[("cursor", start)], &[]);
+        for event in expected {
+            assert_eq!(stream.message(), Some(Received::Event(event.clone())));
         }
     }
-    assert!(dropped > 0 && received + dropped == sent);
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) struct EntryTable {
     fingerprints: Fingerprints,
     capacity: usize,
     arrivals_capacity: usize,
+    /// The arrival number of the latest entry that was sorted before an earlier one, or 0.
+    reordered: u64,
 }
 
 impl EntryTable {
@@ -90,6 +92,17 @@ impl EntryTable {
         let start = self.arrivals.partition_point(|arrival| arrival.number <= after);
         let since = self.arrivals.range(start..);
         since.filter(|&&arrival| is_current(&self.entries, arrival)).map(|a| (a.number, self.entry(a.id)))
+    }
+
+    /// Returns the entries whose first arrival is in `(after, until]`, in order of arrival.
+    pub(super) fn first_arrived(&self, after: u64, until: u64) -> impl Iterator<Item = &Entry> {
+        let arrivals = self.arrived(after).take_while(move |(number, _)| *number <= until);
+        arrivals.filter(|(number, entry)| *number == entry.arrival).map(|(_, entry)| entry)
+    }
+
+    /// Returns true only if sorting by key and sorting by arrival give the same order.
+    pub(super) fn is_in_arrival_order(&self) -> bool {
+        self.arrivals.front().is_none_or(|first| first.number >= self.reordered)
     }
 
     /// Reserves capacity for one more entry and its arrival. The capacity doubles, up to `entries_max`.
@@ -155,6 +168,7 @@ impl EntryTable {
         } else {
             let at = self.order.partition_point(|&other| self.entry(other).key() < key);
             self.order.insert(at, id);
+            self.reordered = key.arrival;
         }
     }
 

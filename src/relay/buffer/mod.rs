@@ -118,6 +118,16 @@ impl SessionBuffer {
         self.table.arrived(0).next().map(|(number, _)| number)
     }
 
+    /// Returns the lowest arrival number above `after` among the events held. Duplicates do not count.
+    pub(crate) fn next_arrival(&self, after: u64) -> Option<u64> {
+        self.table.first_arrived(after, u64::MAX).next().map(|entry| entry.arrival)
+    }
+
+    /// Returns true only if the events arrived in the order of their positions.
+    pub(crate) fn is_in_arrival_order(&self) -> bool {
+        self.table.is_in_arrival_order()
+    }
+
     /// Records which agent began the session.
     pub(crate) fn set_agent(&mut self, agent: &str) {
         self.marks.set_agent(agent);

@@ -75,6 +75,8 @@ impl<'a> Stored<'a> {
 pub(crate) enum ScanOrder {
     /// Those that first arrived after this arrival number, in order of arrival.
     ArrivedAfter(u64),
+    /// Those that first arrived after the first arrival number and no later than the second, in order of arrival.
+    ArrivedBetween(u64, u64),
     /// Those above this key, or all, in ascending order.
     After(Option<Key>),
     /// Those below this key, or all, in descending order.
@@ -160,10 +162,8 @@ impl SessionBuffer {
             visit(Stored::new(entry, entry.arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
         };
         match order {
-            ScanOrder::ArrivedAfter(after) => {
-                let firsts = self.table.arrived(after).filter(|(number, entry)| *number == entry.arrival);
-                firsts.map(|(_, entry)| entry).all(visit)
-            }
+            ScanOrder::ArrivedAfter(after) => self.table.first_arrived(after, u64::MAX).all(visit),
+            ScanOrder::ArrivedBetween(after, until) => self.table.first_arrived(after, until).all(visit),
             ScanOrder::After(after) => self.table.ascending(|key| Some(key) <= after).all(visit),
             ScanOrder::Before(before) => self.table.descending(before).all(visit),
         }

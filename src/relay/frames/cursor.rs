@@ -8,7 +8,7 @@ use crate::wire::http1::chunk::{CHUNK_END, StreamFraming, encode_chunk_head};
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket;
 
-/// Appends an SSE event without an `event:` line. `cursor` is its id, which replayed events lack.
+/// Appends an SSE event without an `event:` line. `cursor` is its id, if a cursor covers exactly the events so far.
 pub(crate) fn append_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: Option<&[u8]>, data: &[u8]) {
     if memchr2(b'\r', b'\n', data).is_some() {
         let line: Vec<u8> = data.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
@@ -46,6 +46,12 @@ pub(crate) fn position(binding: Binding, sub: &str, cursor: &[u8], ends_replay: 
     };
     let end: &[u8] = if ends_replay { b"\n: live\n\n" } else { b"\n\n" };
     framed(framing, &[b"id: ", cursor, end].concat())
+}
+
+/// Encodes a cursor as a named SSE event, for clients that ignore the id of a message without data.
+pub(crate) fn position_event(framing: StreamFraming, cursor: &[u8], ends_replay: bool) -> Vec<u8> {
+    let end: &[u8] = if ends_replay { b"\",\"live\":true}\n\n" } else { b"\"}\n\n" };
+    framed(framing, &[b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end].concat())
 }
 
 /// Encodes a `gap` notice.

@@ -16,6 +16,7 @@ pub(crate) mod extra;
 pub mod history;
 pub mod list;
 pub mod page;
+pub(crate) mod resume;
 pub mod share;
 
 use std::collections::VecDeque;

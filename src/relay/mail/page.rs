@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::relay::buffer::{CatchUpCursor, Key, PageEnd, ReplayCursor, SessionBuffer};
-use crate::relay::cursor::{GapReason, ResumePoint};
+use crate::relay::buffer::{CatchUpCursor, PageEnd, ReplayCursor, SessionBuffer};
+use crate::relay::cursor::GapReason;
 use crate::relay::event::{Outline, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
 use crate::relay::mail::history::HistoryQuery;
+use crate::relay::mail::resume::ResumeWalk;
 
 /// A requested resume position in one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,52 +89,6 @@ pub enum ReplayPhase {
     Resume(Box<ResumeWalk>),
     /// Not a replay, but a `/history` query.
     History(Box<HistoryQuery>),
-}
-
-/// How far the replay of a cursor subscription has come on one owner (`owner/resume.rs`).
-#[derive(Debug)]
-pub struct ResumeWalk {
-    /// The current pass over the sessions.
-    pub round: ResumeRound,
-    /// The last session visited in this round.
-    pub name: Option<Arc<str>>,
-    /// The progress within that session, unless it is finished.
-    pub progress: Option<SessionProgress>,
-    /// A gap notice has already covered the events up to this arrival number.
-    pub reported: u64,
-}
-
-impl ResumeWalk {
-    pub(crate) fn new(round: ResumeRound) -> Self {
-        Self { round, name: None, progress: None, reported: 0 }
-    }
-}
-
-/// One pass over an owner's sessions.
-#[derive(Debug, Clone)]
-pub enum ResumeRound {
-    /// All events that were buffered at registration, by position.
-    Everything,
-    /// The events between the consumer's cursor and the registration, in order of arrival.
-    After(Arc<ResumePoint>),
-    /// The events that arrived during the previous round, in order of arrival.
-    CatchingUp {
-        /// The end of the previous round.
-        after: u64,
-        /// The end of this round.
-        until: u64,
-    },
-}
-
-/// A session that a page ended in.
-#[derive(Debug, Clone, Copy)]
-pub struct SessionProgress {
-    /// The session's generation, which differs if the session has since been evicted and recreated.
-    pub generation: u64,
-    /// The last event examined.
-    pub last: Key,
-    /// The session's count of evictions at that time.
-    pub evictions: u64,
 }
 
 /// The progress of a walk over an owner's sessions in name order. It stays valid when sessions are evicted or
@@ -216,6 +171,8 @@ pub enum PageItem {
     },
     /// A cursor subscription may have missed events.
     Gap(GapReason),
+    /// The items so far are exactly those of a cursor subscription's events up to this arrival number.
+    Covered(u64),
     /// An event.
     Event {
         /// The offset and length of the event in the page's bytes.

@@ -314,7 +314,7 @@ impl Owner {
                 let Cursor { snapshot, announce, live, source, .. } = request.cursor;
                 let limits = cold::page_limits(&self.shared);
                 let mut writer = replay::ReplayPageWriter::new(parser, &request.filter, request.memory, limits);
-                let walk = resume::read(self.view(&request.filter), &mut writer, *walk, snapshot, live);
+                let walk = resume::read(self.view(&request.filter), &mut writer, *walk, (!live).then_some(snapshot));
                 let phase = walk.map(|walk| ReplayPhase::Resume(Box::new(walk)));
                 let next = phase.map(|phase| Cursor { snapshot, announce, live, source, phase });
                 Some(writer.into_page(request.sub, next, self.arrival))

@@ -233,7 +233,7 @@ impl ReplayPageReader<'_> {
     /// Fills the page with a session's events after the cursor `at`, up to the arrival number `until`.
     fn page<C: PageCursor>(&mut self, session: SessionId, at: C, until: u64) -> Option<PageEnd<C>> {
         let writer = &mut self.writer;
-        let end = self.directory.page(session, at, until, writer.bytes_left(), &mut |stored| writer.event(&stored));
+        let end = self.directory.page(session, at, until, writer.bytes_left(), &mut |stored| _ = writer.event(&stored));
         self.writer.charge_skipped(end.map_or(0, |end| end.passed));
         end
     }
@@ -299,9 +299,11 @@ impl<'a> ReplayPageWriter<'a> {
         self.items.push(PageItem::Session { name: span, note });
     }
 
-    pub(super) fn event(&mut self, stored: &Stored<'_>) {
+    /// Adds an event if it matches the filter. Returns whether it does.
+    pub(super) fn event(&mut self, stored: &Stored<'_>) -> bool {
         if !self.takes_everything && excludes_type(self.filter, stored) {
-            return self.charge_skipped(1);
+            self.charge_skipped(1);
+            return false;
         }
         self.scanned += stored.raw.len();
         let wanted =
@@ -311,6 +313,7 @@ impl<'a> ReplayPageWriter<'a> {
             let Stored { position, placement, arrival, outline, .. } = *stored;
             self.items.push(PageItem::Event { raw, arrival, position, placement, outline });
         }
+        wanted
     }
 }
 

@@ -1,25 +1,36 @@
 //! The owner's side of a cursor subscription: finds gaps, and reads the events that the consumer missed.
 //!
 //! [`find_gap`] runs when the subscription is registered, so that the notice precedes the replay. The replay then
-//! proceeds in rounds over the sessions in name order, like any other (`replay.rs`). A round visits only the sessions
-//! that changed, so its cost depends on what was missed and not on what is buffered.
+//! proceeds in rounds. A round first lists the sessions that have events to send, and then merges them in order of
+//! arrival, so that each event can advance the consumer's cursor. A round visits only the sessions that changed, so its
+//! cost depends on what was missed and not on what is buffered.
+//!
+//! `cursor=start` must send each session sorted by position. If that differs from the order of arrival, its first round
+//! reads one session after another instead, and advances the cursor only at its end.
+//!
+//! Invariant: a gap notice precedes every [`PageItem::Covered`] that passes the lost event.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
 use crate::protocol::owners::Owners;
-use crate::relay::buffer::{Key, Marks, ScanOrder, SessionBuffer};
+use crate::relay::buffer::{Marks, ScanOrder, SessionBuffer};
 use crate::relay::cursor::{GapReason, ResumePoint};
 use crate::relay::event::{Attribute, Capture};
 use crate::relay::filter::Filter;
-use crate::relay::mail::page::{PageItem, ResumeRound, ResumeWalk, SessionNote, SessionProgress};
+use crate::relay::mail::page::{PageItem, SessionNote};
+use crate::relay::mail::resume::{NextEvent, ResumeStage, ResumeWalk, SessionProgress};
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
 use crate::relay::owner::replay::ReplayPageWriter;
 use crate::relay::owner::visibility::may_know;
 
 /// If more sessions than this have changed, a round walks over all sessions instead of sorting the changed ones.
 const CHANGED_SESSIONS_MAX: usize = if cfg!(test) { 3 } else { 256 };
+/// Maximum sessions that a round merges. If more have events to send, the round ends earlier.
+const MERGED_SESSIONS_MAX: usize = if cfg!(test) { 4 } else { 2048 };
+/// The cost of finding a session's next event, in skipped events.
+const LOOKUP_COST: usize = 3;
 
 /// An owner's sessions, as one subscription sees them.
 #[derive(Debug, Clone, Copy)]
@@ -111,145 +122,195 @@ pub(super) fn find_gap(view: OwnerView<'_>, point: &ResumePoint) -> Option<GapRe
     (is_evicted || view.may_have_forgotten(lowest)).then_some(GapReason::Evicted)
 }
 
-/// Fills a page. Returns how to continue, or `None` if the replay is over on this owner. `snapshot` is the owner's
-/// arrival number when it registered the subscription.
+/// Fills a page. Returns how to continue, or `None` if the replay is over on this owner. It ends at the arrival number
+/// `end`, or with the owner's newest event if `end` is `None`.
 pub(super) fn read(
     view: OwnerView<'_>,
     writer: &mut ReplayPageWriter<'_>,
-    mut walk: ResumeWalk,
-    snapshot: u64,
-    live: bool,
+    walk: ResumeWalk,
+    end: Option<u64>,
 ) -> Option<ResumeWalk> {
-    if matches!(&walk.round, ResumeRound::After(point) if point.range(view.core).1 > snapshot) {
-        // The cursor is ahead of this owner, so it does not show which events the consumer has.
-        walk.round = ResumeRound::Everything;
-    }
+    let mut reading = RoundReading { view, writer, walk };
     loop {
-        let until = match walk.round {
-            ResumeRound::Everything | ResumeRound::After(_) => snapshot,
-            ResumeRound::CatchingUp { until, .. } => until,
+        let next = match std::mem::replace(&mut reading.walk.stage, ResumeStage::Merging) {
+            ResumeStage::Listing { name } => reading.list(name.as_deref()),
+            ResumeStage::Merging => reading.merge(),
+            ResumeStage::ByPosition { name, progress } => reading.read_by_position(name.as_deref(), progress),
         };
-        let mut reading = RoundReading { view, writer: &mut *writer, walk: &mut walk, snapshot, until, live };
-        if !reading.run() {
-            return Some(walk);
+        let RoundReading { writer, walk, .. } = &mut reading;
+        if let Some(stage) = next {
+            walk.stage = stage;
+        } else {
+            writer.push(PageItem::Covered(walk.until));
+            let end = end.unwrap_or(view.arrival);
+            if walk.until >= end {
+                return None;
+            }
+            walk.begin_round(end);
         }
-        if !live || until >= view.arrival {
-            return None;
+        if writer.is_full() {
+            return Some(reading.walk);
         }
-        walk = ResumeWalk {
-            reported: walk.reported,
-            ..ResumeWalk::new(ResumeRound::CatchingUp { after: until, until: view.arrival })
-        };
     }
 }
 
-/// The part of one round that fits in a page.
+/// The part of a replay that fits in a page. Each stage returns the stage to continue with, or `None` at the end of the
+/// round.
 struct RoundReading<'a, 'w> {
     view: OwnerView<'a>,
     writer: &'a mut ReplayPageWriter<'w>,
-    walk: &'a mut ResumeWalk,
-    snapshot: u64,
-    until: u64,
-    live: bool,
+    walk: ResumeWalk,
 }
 
 impl RoundReading<'_, '_> {
-    /// Reads until the page is full. Returns whether the round is finished.
-    fn run(&mut self) -> bool {
-        let view = self.view;
-        let lowest = match &self.walk.round {
-            ResumeRound::Everything => None,
-            ResumeRound::After(point) => Some(point.range(view.core).0),
-            ResumeRound::CatchingUp { after, .. } => Some(*after),
-        };
-        let (name, mut begun) = (self.walk.name.clone(), self.walk.progress.take());
+    /// Lists the next event of each session after `done`, and reports those that were evicted.
+    fn list(&mut self, done: Option<&str>) -> Option<ResumeStage> {
+        let (view, is_start) = (self.view, self.walk.is_start);
         // Evictions before a replay of everything reaches a session only shorten that session's history.
-        let is_interrupted = lowest.is_none()
-            && begun.zip(name.as_ref()).is_some_and(|(at, name)| {
-                view.directory.session(name).map(SessionId::generation) != Some(at.generation)
-            });
-        if is_interrupted || lowest.is_some_and(|lowest| view.may_have_forgotten(lowest.max(self.walk.reported))) {
+        if !is_start && view.may_have_forgotten(self.walk.after.max(self.walk.reported)) {
             self.report_gap();
         }
-        let from = match (&name, begun) {
-            (None, _) => Bound::Unbounded,
-            (Some(done), None) => Bound::Excluded(&**done),
-            (Some(begun), Some(_)) => Bound::Included(&**begun),
-        };
-        let sessions = match lowest {
-            Some(lowest) => view.changed(lowest, from),
-            None => view.all(from),
-        };
-        for (session, kept) in sessions {
-            let progress = begun.take().filter(|_| name.as_deref() == Some(session));
+        for (name, kept) in view.changed(self.walk.after, done.map_or(Bound::Unbounded, Bound::Excluded)) {
             self.writer.charge_skipped(0);
-            if view.filter.admits_session(session) {
-                self.walk.progress = self.read_session(session, &kept, progress);
+            if view.filter.admits_session(name) && !self.list_session(name, &kept) {
+                self.walk.pending.clear();
+                return Some(ResumeStage::ByPosition { name: None, progress: None });
             }
-            if self.walk.progress.is_some() || self.writer.is_full() {
-                self.walk.name = Some(Arc::from(session));
-                return false;
+            if self.writer.is_full() {
+                return Some(ResumeStage::Listing { name: Some(Arc::from(name)) });
             }
+        }
+        Some(ResumeStage::Merging)
+    }
+
+    /// Adds a session to the merge if it has an event in this round. Returns false if `cursor=start` cannot merge it.
+    fn list_session(&mut self, name: &str, kept: &Kept<'_>) -> bool {
+        let walk = &mut self.walk;
+        let after = walk.point.as_ref().map_or(0, |point| point.after(self.view.core, name)).max(walk.after);
+        let evicted = marks(kept).evicted_arrival();
+        // The marks cannot show whether an event of this round was evicted, or only a later one.
+        if !walk.is_start && after < walk.until && evicted > after.max(walk.reported) {
+            self.report_gap();
+        }
+        let Kept::Held(session, buffer) = kept else { return true };
+        if buffer.last_arrival() <= after {
+            return true;
+        }
+        self.writer.charge_skipped(LOOKUP_COST);
+        let walk = &mut self.walk;
+        let Some(arrival) = buffer.next_arrival(after).filter(|arrival| *arrival <= walk.until) else { return true };
+        let is_full = walk.pending.len() >= MERGED_SESSIONS_MAX;
+        if walk.is_start && (is_full || evicted >= arrival || !buffer.is_in_arrival_order()) {
+            return false;
+        }
+        walk.pending.push(NextEvent { arrival, session: session.parts() });
+        if is_full {
+            walk.shorten_round(MERGED_SESSIONS_MAX / 2);
         }
         true
     }
 
-    /// Reads one session from `progress` on. Returns the new progress, unless the session is finished.
+    /// Writes the events of the listed sessions in order of arrival.
+    fn merge(&mut self) -> Option<ResumeStage> {
+        let directory = self.view.directory;
+        while let Some(next) = self.walk.pending.pop() {
+            let session = SessionId::from_parts(next.session);
+            let held = directory.find_held(session);
+            let evicted = held.map_or(self.walk.until, |(_, buffer)| buffer.marks().evicted_arrival());
+            if evicted >= next.arrival && evicted > self.walk.reported {
+                self.report_gap();
+            }
+            self.writer.charge_skipped(LOOKUP_COST);
+            if let Some((name, buffer)) = held {
+                let last = self.read_run(name, session, buffer, next.arrival);
+                if let Some(arrival) = buffer.next_arrival(last).filter(|arrival| *arrival <= self.walk.until) {
+                    self.walk.pending.push(NextEvent { arrival, ..next });
+                }
+            }
+            if self.writer.is_full() && !self.walk.pending.is_empty() {
+                return Some(ResumeStage::Merging);
+            }
+        }
+        None
+    }
+
+    /// Writes a session's events from the arrival number `first` on, until another session's event is next or the page
+    /// is full. Returns the arrival number up to which the session has been read.
+    fn read_run(&mut self, name: &str, session: SessionId, buffer: &SessionBuffer, first: u64) -> u64 {
+        let (writer, mut last) = (&mut *self.writer, first);
+        let other = self.walk.pending.peek().map_or(u64::MAX, |next| next.arrival);
+        writer.session(name, SessionNote::of(buffer));
+        let order = ScanOrder::ArrivedBetween(first - 1, other.min(self.walk.until));
+        self.view.directory.scan(session, order, &mut |stored| {
+            last = stored.arrival;
+            // Restored sessions that had different owners can share an arrival number, which then covers them all.
+            if writer.event(&stored) && last < other {
+                writer.push(PageItem::Covered(last));
+            }
+            !writer.is_full()
+        });
+        last
+    }
+
+    /// Writes the sessions in name order, each sorted by position, continuing with the session `name`.
+    fn read_by_position(&mut self, name: Option<&str>, mut begun: Option<SessionProgress>) -> Option<ResumeStage> {
+        let view = self.view;
+        let is_evicted = |(at, name): (SessionProgress, &str)| {
+            view.directory.session(name).map(SessionId::generation) != Some(at.generation)
+        };
+        if begun.zip(name).is_some_and(is_evicted) {
+            self.report_gap();
+        }
+        let from = match (name, begun) {
+            (None, _) => Bound::Unbounded,
+            (Some(done), None) => Bound::Excluded(done),
+            (Some(begun), Some(_)) => Bound::Included(begun),
+        };
+        for (current, kept) in view.all(from) {
+            let begun = begun.take().filter(|_| name == Some(current));
+            self.writer.charge_skipped(0);
+            let progress = match kept {
+                Kept::Held(session, buffer) if view.filter.admits_session(current) => {
+                    self.read_session(current, session, buffer, begun)
+                }
+                _ => None,
+            };
+            if progress.is_some() || self.writer.is_full() {
+                return Some(ResumeStage::ByPosition { name: Some(Arc::from(current)), progress });
+            }
+        }
+        None
+    }
+
+    /// Writes a session by position, from `begun` on. Returns the new progress, unless the session is finished.
     fn read_session(
         &mut self,
         name: &str,
-        kept: &Kept<'_>,
-        progress: Option<SessionProgress>,
+        session: SessionId,
+        buffer: &SessionBuffer,
+        begun: Option<SessionProgress>,
     ) -> Option<SessionProgress> {
-        let marks = marks(kept);
-        let after = match &self.walk.round {
-            ResumeRound::Everything => None,
-            ResumeRound::After(point) => Some(point.after(self.view.core, name)),
-            ResumeRound::CatchingUp { after, .. } => Some(*after),
-        };
-        let (order, has_lost) = match after {
-            Some(after) => {
-                let after = progress.map_or(after, |at| at.last.arrival());
-                // A replay that ends at its snapshot does not need later events, but the marks cannot show whether an
-                // earlier one was evicted too.
-                let is_wanted = self.live || after < self.snapshot;
-                (ScanOrder::ArrivedAfter(after), is_wanted && marks.evicted_arrival() > after.max(self.walk.reported))
-            }
-            None => (
-                ScanOrder::After(progress.map(|at| at.last)),
-                progress.is_some_and(|at| marks.evictions() != at.evictions && marks.has_evicted_above(at.last)),
-            ),
-        };
-        if has_lost {
+        let marks = buffer.marks();
+        if begun.is_some_and(|at| marks.evictions() != at.evictions && marks.has_evicted_above(at.last)) {
             self.report_gap();
         }
-        let Kept::Held(session, buffer) = kept else { return None };
-        if after.is_some_and(|after| buffer.last_arrival() <= after) {
-            return None;
-        }
-        let last = self.read_events(name, *session, buffer, order)?;
-        Some(SessionProgress { generation: session.generation(), last, evictions: marks.evictions() })
-    }
-
-    /// Writes a session's events. Returns the last one examined if the page filled up before the session's end.
-    fn read_events(&mut self, name: &str, session: SessionId, buffer: &SessionBuffer, order: ScanOrder) -> Option<Key> {
-        let (writer, until, mut last) = (&mut *self.writer, self.until, None);
+        let (writer, until, mut last) = (&mut *self.writer, self.walk.until, None);
         writer.session(name, SessionNote::of(buffer));
-        let mut is_full = false;
-        self.view.directory.scan(session, order, &mut |stored| {
+        let is_finished = self.view.directory.scan(session, ScanOrder::After(begun.map(|at| at.last)), &mut |stored| {
             if stored.arrival > until {
                 // `last` must not move past an event of the next round.
                 writer.charge_skipped(0);
-                return !matches!(order, ScanOrder::ArrivedAfter(_));
+                return true;
             }
-            is_full = last.is_some() && writer.is_full();
-            if !is_full {
+            let has_room = last.is_none() || !writer.is_full();
+            if has_room {
                 writer.event(&stored);
                 last = Some(stored.key());
             }
-            !is_full
+            has_room
         });
-        last.filter(|_| is_full)
+        let last = last.filter(|_| !is_finished)?;
+        Some(SessionProgress { generation: session.generation(), last, evictions: marks.evictions() })
     }
 
     /// Adds a gap notice, which covers every event that has arrived so far.

@@ -107,8 +107,15 @@ impl Requester<'_> {
         };
         let level = object.member("capture").filter(|level| loose::is_truthy(*level));
         let ceiling = level.map_or(Capture::Full, |level| stream::capture(&level.string().unwrap_or_default()));
-        let mut spec =
-            SubscriptionSpec { filter, ceiling, from, live: true, id: Some(id.into()), ignores_last_event_id: false };
+        let mut spec = SubscriptionSpec {
+            filter,
+            ceiling,
+            from,
+            live: true,
+            id: Some(id.into()),
+            ignores_last_event_id: false,
+            cursor_events: false,
+        };
         if let Some(grants) = self.grants {
             grants.restrict(&mut spec.filter, &mut spec.ceiling);
         }

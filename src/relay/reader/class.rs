@@ -23,6 +23,7 @@ use crate::protocol::run_group::{GroupMember, RunGroup, Settled};
 use crate::relay::event::{Capture, Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
+use crate::relay::frames::Arrived;
 use crate::relay::mail::SubRef;
 use crate::relay::reader::positions::PositionLog;
 
@@ -57,11 +58,16 @@ pub enum ClassMembership {
     Individual(u32),
 }
 
+/// The owner and arrival number of an event that can be replayed, or `None` for an event without a session.
+pub(crate) type EventOrigin = Option<Arrived>;
+
 #[derive(Debug)]
 pub struct Class {
     key: ClassKey,
     /// The members and their pending frames.
     group: RunGroup<SubRef>,
+    /// For a class with cursors, the origin of each pending event.
+    origins: Vec<EventOrigin>,
     individuals: Vec<SubRef>,
     /// The event positions in the byte stream of `group`, for the `closing` frame. Only WebSocket classes have a log.
     log: Option<Box<PositionLog<Arc<str>>>>,
@@ -92,6 +98,11 @@ impl Class {
         self.log.as_deref()
     }
 
+    /// Returns the origins of the frames that are pending or being pushed. Empty for a class without cursors.
+    pub(super) fn origins(&self) -> &[EventOrigin] {
+        &self.origins
+    }
+
     /// Returns the offset in the class's byte stream up to which frames have been pushed to the members.
     #[must_use]
     pub fn pushed(&self) -> u64 {
@@ -111,6 +122,8 @@ impl Class {
 
 /// The capacity of a `Vec` after its first push.
 const INDIVIDUALS_CAPACITY: usize = 4;
+/// The capacity of `origins` that is retained between iterations.
+const ORIGINS_CAPACITY: usize = 4;
 
 #[derive(Debug, Default)]
 pub struct Classes {
@@ -135,6 +148,7 @@ impl Classes {
             + footprint::table_entry::<(Arc<Filter>, usize)>()
             + RunGroup::<SubRef>::FOOTPRINT
             + footprint::allocation(INDIVIDUALS_CAPACITY * size_of::<SubRef>())
+            + footprint::allocation(ORIGINS_CAPACITY * size_of::<EventOrigin>())
             + footprint::allocation(size_of::<PositionLog<Arc<str>>>());
         let owners = if cores > 1 { cores * Index::<CoreId>::footprint(filter) } else { 0 };
         FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + owners
@@ -155,6 +169,7 @@ impl Classes {
         let id = self.slab.insert(Class {
             key: key.clone(),
             group: RunGroup::default(),
+            origins: Vec::new(),
             individuals: Vec::new(),
             log,
             subscriptions: 1,
@@ -229,6 +244,13 @@ impl Classes {
         }
     }
 
+    /// Records the origin of the event that was just added to a class with cursors.
+    pub(super) fn add_origin(&mut self, id: ClassId, origin: EventOrigin) {
+        if let Some(class) = self.slab.get_mut(id) {
+            class.origins.push(origin);
+        }
+    }
+
     /// Returns the next class that had pending frames. They may have been pushed since.
     pub fn take_unflushed(&mut self) -> Option<ClassId> {
         self.unflushed.pop()
@@ -244,6 +266,10 @@ impl Classes {
     pub fn recycle(&mut self, id: ClassId, settled: Settled<SubRef>, out: &dyn Outbox) -> (usize, usize) {
         let Some(class) = self.slab.get_mut(id) else { return (0, 0) };
         class.group.recycle(settled.pieces);
+        if !class.origins.is_empty() {
+            class.origins.clear();
+            class.origins.shrink_to(ORIGINS_CAPACITY);
+        }
         class.compact_log(out);
         let now = class.log.as_ref().map_or(0, |log| log.footprint());
         let before = std::mem::replace(&mut class.log_footprint, now);

@@ -7,6 +7,9 @@
 //! Once dropping has begun, it continues until the queue is empty or a more severe event arrives. Otherwise every bit
 //! of free space would be filled with a notice and no event.
 //!
+//! A cursor subscription's session events are neither dropped nor a reason to disconnect. If one does not fit, the
+//! subscription catches up from the buffers later (`consumers/catch_up.rs`).
+//!
 //! Invariants:
 //! - No event is queued for a consumer that has ended.
 //! - If the consumer has its own position log, each of its pushes is marked with its offset in that log.
@@ -40,7 +43,7 @@ pub enum ConsumerPush {
     Queued,
     /// The event was dropped, and will be counted in a `dropped` notice.
     Shed,
-    /// A frame that must not be dropped did not fit. The caller must disconnect the consumer.
+    /// The frame did not fit, and was not counted as dropped.
     NoRoom,
     /// The connection is closed or closing.
     Gone,
@@ -54,9 +57,13 @@ pub struct Consumer {
     subs: SmallVec<[SubRef; 1]>,
     weight: usize,
     dropped: u64,
+    /// Whether a subscription without a cursor has ever lost an event to the slow-consumer policy.
+    has_dropped_events: bool,
     ended: bool,
     /// Whether it has had a cursor subscription. On SSE, its notices are then named events instead of comments.
     uses_cursors: bool,
+    /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
+    wants_cursor_events: bool,
     /// Whether a cursor was held back because the consumer was too slow.
     missed_cursor: bool,
     /// Created when a WebSocket first gets per-event delivery.
@@ -76,8 +83,10 @@ impl Consumer {
             subs,
             weight,
             dropped,
+            has_dropped_events: false,
             ended,
             uses_cursors: false,
+            wants_cursor_events: false,
             missed_cursor: false,
             positions: None,
             commands: None,
@@ -93,8 +102,20 @@ impl Consumer {
         self.uses_cursors
     }
 
-    pub(crate) fn use_cursors(&mut self) {
-        self.uses_cursors = true;
+    pub(crate) fn use_cursors(&mut self, as_events: bool) {
+        (self.uses_cursors, self.wants_cursor_events) = (true, as_events);
+    }
+
+    pub(crate) fn wants_cursor_events(&self) -> bool {
+        self.wants_cursor_events
+    }
+
+    /// Encodes a cursor on its own for this consumer. See [`cursor::position`] for the arguments.
+    pub(crate) fn cursor_message(&self, sub: &str, text: &[u8], ends_replay: bool) -> Vec<u8> {
+        match self.binding {
+            Binding::Stream(framing) if self.wants_cursor_events => cursor::position_event(framing, text, ends_replay),
+            binding => cursor::position(binding, sub, text, ends_replay),
+        }
     }
 
     /// Queues a cursor message. A cursor must not overtake a `dropped` notice and must not cause a disconnection, so a
@@ -153,37 +174,50 @@ impl Consumer {
         self.dropped > 0
     }
 
+    pub(crate) fn has_dropped_events(&self) -> bool {
+        self.has_dropped_events
+    }
+
     /// Queues an event after any pending `dropped` notice, or drops it if `room` allows that.
     pub fn push_event(&mut self, out: &mut dyn Outbox, run: Run, room: Room) -> ConsumerPush {
+        match self.offer_event(out, run, room) {
+            ConsumerPush::NoRoom if room == Room::Unreserved => {
+                self.has_dropped_events = true;
+                self.shed(out);
+                ConsumerPush::Shed
+            }
+            pushed => pushed,
+        }
+    }
+
+    /// Queues an event after any pending `dropped` notice, if both fit.
+    pub(crate) fn offer_event(&mut self, out: &mut dyn Outbox, run: Run, room: Room) -> ConsumerPush {
         if self.ended {
             return ConsumerPush::Gone;
         }
         if self.dropped > 0
             && (room == Room::Unreserved || !self.announce_dropped(|conn, bytes, mark| out.push(conn, bytes, mark)))
         {
-            return self.shed(out, room);
+            return ConsumerPush::NoRoom;
         }
         let mark = self.mark(run.len);
         match out.push_run(self.conn, run, room, mark) {
             Pushed::Queued => ConsumerPush::Queued,
             Pushed::Full => {
                 self.unmark(run.len);
-                self.shed(out, room)
+                ConsumerPush::NoRoom
             }
             Pushed::Gone | Pushed::NotOpen | Pushed::Stale => ConsumerPush::Gone,
         }
     }
 
-    fn shed(&mut self, out: &mut dyn Outbox, room: Room) -> ConsumerPush {
-        if room != Room::Unreserved {
-            return ConsumerPush::NoRoom;
-        }
+    /// Counts an event for the next `dropped` notice.
+    pub(crate) fn shed(&mut self, out: &mut dyn Outbox) {
         if self.dropped == 0 {
             out.notify_drained(self.conn);
         }
         self.dropped += 1;
         self.missed_cursor = self.uses_cursors;
-        ConsumerPush::Shed
     }
 
     /// Queues a frame that must not be dropped, such as a reply, a comment or a command.

@@ -9,6 +9,7 @@
 //!   [`Subscriptions::can_be_member`] held at the last check.
 //! - The memory of subscriptions, classes and position logs is charged ([`Shared::remember`]) until they are removed.
 
+mod catch_up;
 mod cursors;
 
 use std::collections::HashSet;
@@ -58,6 +59,8 @@ pub struct SubscriptionSpec {
     pub id: Option<Arc<str>>,
     /// Whether the request had a `Last-Event-ID` header that could not be used.
     pub ignores_last_event_id: bool,
+    /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
+    pub cursor_events: bool,
 }
 
 /// Returns a reconnect delay in milliseconds: `RETRY_MS_MIN` plus a random part below `spread_ms`, so that clients do
@@ -150,7 +153,7 @@ impl Consumers {
         let weight = spec.footprint(cores);
         let cursors = spec.uses_cursors();
         if cursors {
-            self.subscriptions.consumer_mut(conn)?.use_cursors();
+            self.subscriptions.consumer_mut(conn)?.use_cursors(spec.cursor_events);
             self.cursor_subscriptions += 1;
         }
         let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, .. } = spec;
@@ -181,7 +184,8 @@ impl Consumers {
         self.unlist(out, sub);
         self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
         let subscription = self.subscriptions.remove(sub)?;
-        self.shared.remember(&self.metrics, subscription.weight().own, 0);
+        let charged = subscription.weight().own + subscription.replay_charge(self.shared.owners.cores());
+        self.shared.remember(&self.metrics, charged, 0);
         if subscription.is_registered() {
             self.shared.counts.streams.fetch_sub(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
@@ -322,7 +326,10 @@ impl Consumers {
         if ends_with_cursor && let Some(consumer) = self.subscriptions.consumer_mut(member.conn) {
             consumer.miss_cursor(out);
         }
-        for piece in &pieces[..pieces.len().saturating_sub(usize::from(ends_with_cursor))] {
+        if self.uses_cursors(member.key) {
+            return self.postpone_frames(out, id, member, behind.first);
+        }
+        for piece in pieces {
             // Both lists are sorted by offset.
             let first = positions.partition_point(|(end, ..)| *end < piece.end);
             let at = positions.get(first).filter(|(end, ..)| *end == piece.end).map(|(_, at)| at);
@@ -342,10 +349,26 @@ impl Consumers {
         at: Option<&(Arc<str>, Position)>,
     ) -> bool {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return false };
-        match consumer.push_event(out, run, room) {
+        let pushed = consumer.push_event(out, run, room);
+        self.finish_delivery(out, conn, pushed, run, subs, at)
+    }
+
+    /// Applies the result of pushing an event to one consumer. Returns whether the event was queued.
+    fn finish_delivery(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        pushed: ConsumerPush,
+        run: Run,
+        subs: impl Iterator<Item = SubRef>,
+        at: Option<&(Arc<str>, Position)>,
+    ) -> bool {
+        match pushed {
             ConsumerPush::Queued => {
                 self.metrics.deliveries.increment();
-                if let Some((name, position)) = at {
+                if let Some((name, position)) = at
+                    && let Some(consumer) = self.subscriptions.consumer_mut(conn)
+                {
                     consumer.note(subs, run.len, name, *position);
                     self.compact_positions(out, conn);
                 }

@@ -10,6 +10,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::engine::service::{ConnId, CoreId};
 
 use crate::relay::cursor::ResumePoint;
@@ -17,6 +19,7 @@ use crate::relay::event::{Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
 use crate::relay::reader::class::ClassId;
+use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::subscription::{CoveredEvents, ReplayedEvents};
 use crate::relay::reader::subscriptions::Subscriptions;
@@ -35,7 +38,8 @@ pub struct StoredAt {
 /// The events of one owner that a connection's other subscriptions deliver.
 #[derive(Debug)]
 pub struct Coverage {
-    groups: HashMap<ClassId, FilterGroup>,
+    /// A class has several groups if its subscriptions have fallen behind at different events.
+    groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>>,
     /// The number of the page's current session.
     session: u64,
     candidates: Vec<ClassId>,
@@ -46,6 +50,8 @@ struct FilterGroup {
     filter: Arc<Filter>,
     /// Events with a higher arrival number are covered.
     since: u64,
+    /// Events with a higher arrival number are not covered, because the subscriptions have fallen behind there.
+    until: u64,
     /// Whether all earlier events are covered too.
     everything: bool,
     /// The subscriptions that replayed from positions.
@@ -57,18 +63,26 @@ struct FilterGroup {
 }
 
 impl Coverage {
-    /// Collects the connection's subscriptions, other than `except`, that are live on this owner. One that has yet to
-    /// replay this owner's sessions will itself skip the events delivered now.
+    /// Collects the connection's subscriptions, other than `except`, that are or were live on this owner. One that has
+    /// yet to replay some of this owner's events will itself skip those delivered now.
     #[must_use]
     pub fn new(consumers: &Consumers, conn: ConnId, except: SubRef, owner: CoreId) -> Self {
         let subscriptions = consumers.subscriptions();
-        let mut groups: HashMap<ClassId, FilterGroup> = HashMap::new();
+        // A cursor subscription must not rely on one that may have dropped the event.
+        let needs_cursors =
+            consumers.uses_cursors(except) && subscriptions.consumer(conn).is_some_and(Consumer::has_dropped_events);
+        let mut groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>> = HashMap::new();
         for &sub in subscriptions.of(conn).iter().filter(|sub| **sub != except) {
-            let Some(other) = subscriptions.get(sub).filter(|other| other.is_live_with(owner)) else { continue };
-            let Some(class) = consumers.classes().class(other.class()) else { continue };
-            let Some(covered) = other.covered() else { continue };
-            let group = groups.entry(other.class()).or_insert_with(|| FilterGroup::new(&class.key().filter));
-            group.add(sub, covered, owner);
+            let Some(other) = subscriptions.get(sub) else { continue };
+            let Some((until, covered)) = other.delivered_until(owner).zip(other.covered()) else { continue };
+            let class = consumers.classes().class(other.class());
+            let Some(class) = class.filter(|class| class.key().cursors || !needs_cursors) else { continue };
+            let of_class = groups.entry(other.class()).or_default();
+            let at = of_class.iter().position(|group| group.until == until).unwrap_or(of_class.len());
+            if at == of_class.len() {
+                of_class.push(FilterGroup::new(&class.key().filter, until));
+            }
+            of_class[at].add(sub, covered, owner);
         }
         Self { groups, session: 0, candidates: Vec::new() }
     }
@@ -80,7 +94,9 @@ impl Coverage {
     /// Returns whether another subscription has delivered this event or will deliver it.
     pub fn covers(&mut self, consumers: &Consumers, event: &Event<'_>, stored: StoredAt) -> bool {
         let Self { groups, session, candidates } = self;
-        let mut covers = |group: &mut FilterGroup| group.covers(consumers.subscriptions(), *session, event, stored);
+        let mut covers = |of_class: &mut SmallVec<[FilterGroup; 1]>| {
+            of_class.iter_mut().any(|group| group.covers(consumers.subscriptions(), *session, event, stored))
+        };
         if groups.len() <= LINEAR_SCAN_GROUPS_MAX {
             return groups.values_mut().any(covers);
         }
@@ -91,9 +107,9 @@ impl Coverage {
 }
 
 impl FilterGroup {
-    fn new(filter: &Arc<Filter>) -> Self {
-        let filter = Arc::clone(filter);
-        Self { filter, since: u64::MAX, everything: false, resumed: Vec::new(), cursors: Vec::new(), lowest: (0, None) }
+    fn new(filter: &Arc<Filter>, until: u64) -> Self {
+        let (filter, resumed, cursors) = (Arc::clone(filter), Vec::new(), Vec::new());
+        Self { filter, since: u64::MAX, until, everything: false, resumed, cursors, lowest: (0, None) }
     }
 
     fn add(&mut self, sub: SubRef, covered: &CoveredEvents, owner: CoreId) {
@@ -114,7 +130,7 @@ impl FilterGroup {
             || stored.arrival > self.since
             || self.cursors.iter().any(|(point, owner)| stored.arrival > point.after(*owner, name))
             || self.has_replayed(all, session, event, stored);
-        is_past && self.filter.matches(event)
+        is_past && stored.arrival <= self.until && self.filter.matches(event)
     }
 
     fn has_replayed(&mut self, all: &Subscriptions, session: u64, event: &Event<'_>, stored: StoredAt) -> bool {

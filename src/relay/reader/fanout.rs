@@ -10,14 +10,16 @@
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox};
+use crate::limits::Room;
 use crate::protocol::binding::Binding;
 use crate::protocol::inflow::TurnBudget;
+use crate::protocol::run_group::GroupMember;
 
 use crate::relay::event::{Capture, Event, Position};
-use crate::relay::frames::Frames;
+use crate::relay::frames::{Arrived, Frames};
 use crate::relay::mail::page::SessionNote;
 use crate::relay::mail::{Fanout, SubRef};
-use crate::relay::reader::class::{ClassId, ClassKey};
+use crate::relay::reader::class::{ClassId, ClassKey, EventOrigin};
 use crate::relay::reader::consumer::room_for;
 use crate::relay::reader::consumers::Consumers;
 
@@ -74,17 +76,22 @@ impl LiveDelivery {
                 continue;
             }
             frames.next_event(Some((fanout.owner, fanout.arrival)));
+            // The events of a batch have consecutive arrival numbers.
+            let arrived = (fanout.owner, fanout.arrival - (events - 1 - index) as u64);
             if consumers.has_cursor_subscriptions() {
-                // The events of a batch have consecutive arrival numbers.
-                consumers.cursor_mut().advance(fanout.owner, fanout.arrival - (events - 1 - index) as u64);
+                consumers.cursor_mut().advance(arrived.0, arrived.1);
             }
             self.hits.clear();
             for &id in &candidates {
-                slice.spend(self.match_class(out, consumers, frames, id, &event, fanout.owner, except));
+                slice.spend(self.match_class(out, consumers, frames, id, &event, arrived, except));
             }
             if !self.hits.is_empty() {
                 let note = fanout.notes.get(index).copied().unwrap_or_default();
-                self.deliver_hits(out, consumers, frames, &event, note);
+                self.deliver_hits(out, consumers, frames, &event, note, origin(&event, arrived));
+            }
+            if let Some(target) = except {
+                // The target may have fallen behind since it was sent the command.
+                consumers.note_command(target, &event);
             }
         }
         self.candidates = candidates;
@@ -105,7 +112,7 @@ impl LiveDelivery {
         frames: &mut Frames,
         id: ClassId,
         event: &Event<'_>,
-        owner: CoreId,
+        arrived: Arrived,
         except: Option<ConnId>,
     ) -> usize {
         let Some(class) = consumers.classes().class(id) else { return 0 };
@@ -117,7 +124,7 @@ impl LiveDelivery {
         for &sub in class.individuals() {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
             let due = match event.session() {
-                Some(_) => subscription.is_live_with(owner),
+                Some(_) => subscription.is_live_with(arrived.0),
                 None => subscription.receives_sessionless_events(),
             };
             let conn = subscription.conn();
@@ -143,7 +150,7 @@ impl LiveDelivery {
         if let Some(except) = except {
             let looked_at = individuals + members.len();
             if members.iter().any(|member| member.conn == except) {
-                deliver_except(out, consumers, frames, id, event, except);
+                deliver_except(out, consumers, frames, id, event, origin(event, arrived), except);
                 return looked_at;
             }
         }
@@ -154,7 +161,19 @@ impl LiveDelivery {
             }
             _ => frames.run(out, event, binding, ceiling),
         };
-        consumers.add(id, run, room_for(event), at);
+        if cursors {
+            let origin = origin(event, arrived);
+            // Events that can be replayed leave the queue's reserve to replies and commands.
+            consumers.add_with_origin(
+                id,
+                run,
+                origin.map_or_else(|| room_for(event), |_| Room::Unreserved),
+                at,
+                origin,
+            );
+        } else {
+            consumers.add(id, run, room_for(event), at);
+        }
         individuals
     }
 
@@ -166,6 +185,7 @@ impl LiveDelivery {
         frames: &mut Frames,
         event: &Event<'_>,
         note: SessionNote,
+        origin: EventOrigin,
     ) {
         // Group by connection, with the highest ceiling first.
         self.hits.sort_unstable_by_key(|hit| (hit.conn, std::cmp::Reverse(hit.ceiling)));
@@ -194,9 +214,20 @@ impl LiveDelivery {
                 Binding::WebSocket => at.get_or_insert_with(|| logged_position(consumers, event)).as_ref(),
                 Binding::Stream(_) => None,
             };
-            consumers.deliver(out, first.conn, run, room_for(event), mine.iter().map(|hit| hit.sub), at);
+            let subs = mine.iter().map(|hit| hit.sub);
+            if let Some(arrived) = origin
+                && mine.iter().any(|hit| hit.cursors.is_some())
+            {
+                consumers.deliver_or_postpone(out, first.conn, (run, room_for(event)), arrived, subs, at);
+            } else {
+                consumers.deliver(out, first.conn, run, room_for(event), subs, at);
+            }
         }
     }
+}
+
+fn origin(event: &Event<'_>, arrived: Arrived) -> EventOrigin {
+    event.session().map(|_| arrived)
 }
 
 /// Returns an event's interned session name and position, if a `closing` frame can report them.
@@ -233,18 +264,26 @@ fn deliver_except(
     frames: &mut Frames,
     id: ClassId,
     event: &Event<'_>,
+    origin: EventOrigin,
     except: ConnId,
 ) {
-    consumers.flush_class(out, id);
     let Some(class) = consumers.classes().class(id) else { return };
-    let &ClassKey { ref filter, ceiling, binding, .. } = class.key();
+    let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
     let ceiling = filter.ceiling(event, ceiling);
-    let members: Vec<ConnId> = class.members().iter().map(|member| member.conn).filter(|at| *at != except).collect();
+    // The flush may turn members into individuals, which must get the command too.
+    let members: Vec<_> = class.members().iter().copied().filter(|member| member.conn != except).collect();
+    consumers.flush_class(out, id);
     let run = frames.run(out, event, binding, ceiling);
-    for conn in members {
+    for GroupMember { conn, key } in members {
         // Commands have no position, so they can bypass the class's log and offset.
-        if !consumers.deliver(out, conn, run, room_for(event), std::iter::empty(), None) {
-            // A consumer with a pending `dropped` notice cannot stay a member.
+        let is_queued = match origin.filter(|_| cursors) {
+            Some(arrived) => {
+                consumers.deliver_or_postpone(out, conn, (run, room_for(event)), arrived, std::iter::once(key), None)
+            }
+            None => consumers.deliver(out, conn, run, room_for(event), std::iter::empty(), None),
+        };
+        if !is_queued {
+            // A consumer that is behind or has a pending `dropped` notice cannot stay a member.
             consumers.update_first_membership(out, conn);
         }
     }

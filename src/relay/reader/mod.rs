@@ -8,6 +8,7 @@ pub mod class;
 pub mod consumer;
 pub mod consumers;
 pub mod coverage;
+mod cursor_replay;
 pub mod describe;
 pub mod fanout;
 mod heartbeat;
@@ -31,9 +32,10 @@ use crate::wire::{sse, websocket};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser};
 use crate::relay::frames::Frames;
-use crate::relay::mail::page::{Page, PageItem, ReplayPhase};
+use crate::relay::mail::page::{Page, PageItem};
 use crate::relay::mail::{CursorRegistration, Fanout, OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::shared::Shared;
+use consumer::Consumer;
 use consumers::{Consumers, SubscriptionSpec};
 use fanout::{FanoutProgress, LiveDelivery};
 use heartbeat::CursorHeartbeat;
@@ -113,7 +115,7 @@ impl Reader {
     ) {
         let replay = Replay::new(&spec.from, spec.live, &self.shared.owners, timeline);
         let (replays, uses_cursors) = (replay.is_some(), spec.uses_cursors());
-        let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.point.clone());
+        let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.point().cloned());
         if uses_cursors {
             self.consumers.cursor_mut().follow(timeline);
             self.heartbeat.start(out.now(), &self.shared);
@@ -188,34 +190,10 @@ impl Reader {
             self.consumers.push_frame(out, conn, &comment);
         }
         if self.consumers.uses_cursors(sub) {
-            self.open_with_cursor(out, sub);
+            self.consumers.open_with_cursor(out, sub);
         }
         self.consumers.update_membership(out, sub);
         self.continue_replay(out, sent, conn);
-    }
-
-    /// Sends a cursor subscription its first cursor, and the gap that its registration found.
-    fn open_with_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef) {
-        let replay = self.consumers.subscriptions_mut().get_mut(sub).and_then(Subscription::replay_mut);
-        let Some(Replay { paging, cursors: Some(cursors), .. }) = replay else {
-            self.consumers.send_opening_cursor(out, sub, None);
-            return self.consumers.send_live_marker(out, sub);
-        };
-        let gap = cursors.gap;
-        let opening = cursors.opening.take();
-        let opening = opening.unwrap_or_else(|| cursors.timeline.cursor(cursors.snapshots.iter().copied()).text());
-        // The notice covers everything up to the registration, so the replay need not report those losses again.
-        for owner in self.shared.owners.every_core().filter(|_| gap.is_some()) {
-            if let Some(cursor) = paging.cursor_mut(owner)
-                && let ReplayPhase::Resume(walk) = &mut cursor.phase
-            {
-                walk.reported = cursor.snapshot;
-            }
-        }
-        self.consumers.send_opening_cursor(out, sub, Some(&opening));
-        if let Some(reason) = gap {
-            self.consumers.send_gap(out, sub, reason);
-        }
     }
 
     fn continue_replay(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, conn: ConnId) {
@@ -267,7 +245,7 @@ impl Reader {
             self.consumers.send_cursor(out, conn);
         }
         self.consumers.update_first_membership(out, conn);
-        if self.consumers.subscriptions_mut().on_drained(conn).is_some() {
+        if self.consumers.subscriptions_mut().on_drained(conn) {
             self.continue_replay(out, sent, conn);
         }
     }
@@ -319,11 +297,8 @@ impl Reader {
         let mut bytes = Vec::new();
         websocket::frame::encode_text(&mut bytes, command.raw());
         let taken = self.consumers.push_frame(out, conn, &bytes);
-        if taken
-            && self.consumers.subscriptions().replaying(conn).is_some()
-            && let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(conn)
-        {
-            consumer.add_command(command.fingerprint());
+        if taken {
+            self.consumers.note_command(conn, command);
         }
         taken
     }
@@ -345,9 +320,11 @@ impl Reader {
         let mut some: Vec<ConnId> = open.map(|(conn, _)| conn).take(most + 1).collect();
         let work = if some.len() > most { Work::Left } else { Work::Idle };
         some.truncate(most);
-        // If the drain spreads out its disconnections, these last clients also get a reconnect delay.
-        let with_retry_delay = !self.shared.limits.drain_spread.is_zero();
+        let is_gradual = !self.shared.limits.drain_spread.is_zero();
         for conn in some {
+            // Clients without a cursor get a reconnect delay only on request, because some reject the `retry` line.
+            let with_retry_delay =
+                is_gradual || self.subscriptions().consumer(conn).is_some_and(Consumer::uses_cursors);
             self.consumers.send_cursor(out, conn);
             self.consumers.dismiss(out, conn, with_retry_delay);
         }

@@ -12,7 +12,9 @@ use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::paging::PageStep;
+use crate::wire::http1::chunk::StreamFraming;
 
+use crate::relay::cursor::LiveCursor;
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::{Frames, append_frame, cursor, message};
@@ -28,6 +30,8 @@ use crate::relay::shared::Shared;
 /// A page's frames are queued in pieces of about this size, which fit in shared delivery blocks. A longer piece would
 /// need a dedicated block.
 const RUN_BYTES: usize = 32 << 10;
+/// A cursor subscription's replay sends a cursor after this many bytes of events that carry none.
+const UNCOVERED_BYTES_MAX: usize = if cfg!(test) { 400 } else { 8 << 10 };
 const PAGE_MEMORY_KEPT: usize = 4;
 
 /// One core's replay delivery, with buffers that are reused for each page.
@@ -59,31 +63,34 @@ impl Replays {
         conn: ConnId,
     ) {
         while let Some(sub) = consumers.subscriptions().replaying(conn) {
+            if consumers.subscriptions().consumer(conn).is_none_or(Consumer::has_ended) {
+                return;
+            }
             let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
             let class = subscription.class();
             let Some(replay) = subscription.replay_mut() else { return };
+            let uses_cursors = replay.cursors.is_some();
+            // An owner's first page does not wait for a drain, and owners can fall behind again and again.
+            if uses_cursors && !replay.paging.is_over() && out.queued_bytes(conn) > self.shared.limits.page_bytes() {
+                return out.notify_drained(conn);
+            }
             match replay.paging.go_on() {
                 PageStep::Ask(owner, cursor) => {
+                    replay.has_begun = true;
                     let Some(class) = consumers.classes().class(class) else { return };
                     let (filter, memory) = (class.key().filter.clone(), self.memory.pop().unwrap_or_default());
                     let request = Box::new(PageRequest { sub, filter, cursor, memory });
                     return sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(request))));
                 }
                 PageStep::Wait => return,
+                PageStep::Over if uses_cursors => consumers.on_owners_read(out, sub),
                 PageStep::Over if replay.live => {
                     subscription.end_replay();
-                    if consumers.uses_cursors(sub) {
-                        consumers.send_live_marker(out, sub);
-                    }
                     consumers.update_membership(out, sub);
                 }
                 PageStep::Over => {
-                    let last = replay.cursors.as_ref().map_or(b": replay-complete\n\n".to_vec(), |cursors| {
-                        let end = cursors.timeline.cursor(cursors.snapshots.iter().copied()).text();
-                        [format!("id: {end}\n").into_bytes(), cursor::closing("replay-complete", None)].concat()
-                    });
                     if consumers.subscriptions_mut().consumer_mut(conn).is_some_and(Consumer::end) {
-                        out.end_event_stream(conn, &last);
+                        out.end_event_stream(conn, b": replay-complete\n\n");
                     }
                     return;
                 }
@@ -126,8 +133,9 @@ impl Replays {
         sent: &mut RelayMailQueue,
         owner: CoreId,
         sub: SubRef,
-        next: Option<Cursor>,
+        mut next: Option<Cursor>,
     ) {
+        consumers.charge_walk(sub, next.as_mut());
         let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
         let Some(replay) = subscription.replay_mut() else { return };
@@ -153,7 +161,7 @@ impl Replays {
                         .is_some_and(|subscription| subscription.defer_gap_check(session, PendingGap::After(asked)));
                     forgotten += usize::from(!is_new);
                 }
-                PageItem::Exhausted { .. } | PageItem::Gap(_) | PageItem::Event { .. } => {}
+                PageItem::Exhausted { .. } | PageItem::Gap(_) | PageItem::Covered(_) | PageItem::Event { .. } => {}
             }
         }
         self.shared.counts.judgements.fetch_sub(forgotten, Ordering::Relaxed);
@@ -171,6 +179,12 @@ struct PageDelivery<'a> {
     binding: Binding,
     ceiling: Capture,
     cursors: bool,
+    /// The consumer's cursor, if this page can advance it.
+    cursor: Option<LiveCursor>,
+    /// The arrival number up to which the items so far cover the owner's events, or 0.
+    covered: u64,
+    /// Bytes of events queued since the last cursor.
+    uncovered_bytes: usize,
     /// The subscriber's read grants, which may lower the ceiling of each event.
     grants: Option<GrantList>,
     /// The events that the connection's other subscriptions deliver. `None` if it has no other.
@@ -189,6 +203,8 @@ struct PageEvent<'a> {
     position: Option<Position>,
     outline: Outline,
     stored: StoredAt,
+    /// Whether the event's arrival number covers exactly the events so far.
+    is_covered: bool,
 }
 
 impl<'a> PageDelivery<'a> {
@@ -200,7 +216,8 @@ impl<'a> PageDelivery<'a> {
         owner: CoreId,
         conn: ConnId,
     ) -> Option<Self> {
-        let class = consumers.subscriptions().get(page.sub)?.class();
+        let subscription = consumers.subscriptions().get(page.sub)?;
+        let (class, (cursor, uncovered_bytes)) = (subscription.class(), subscription.replay_cursor(consumers.cursor()));
         let key = consumers.classes().class(class)?.key();
         let (ceiling, cursors, grants) = (key.ceiling, key.cursors, key.filter.grants().cloned());
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
@@ -222,6 +239,9 @@ impl<'a> PageDelivery<'a> {
             binding,
             ceiling,
             cursors,
+            cursor,
+            covered: 0,
+            uncovered_bytes,
             grants,
             coverage,
             plain,
@@ -233,12 +253,10 @@ impl<'a> PageDelivery<'a> {
 
     fn run(&mut self, frames: &mut Frames, parser: &mut Parser, metrics: &CoreMetrics) {
         let page = self.page;
-        for item in &page.items {
+        for (index, item) in page.items.iter().enumerate() {
             match *item {
-                PageItem::Session { name, note } => {
-                    self.push();
-                    self.begin_session(text(page, name), note);
-                }
+                PageItem::Session { name, note } => self.begin_session(text(page, name), note),
+                PageItem::Covered(arrival) => self.cover(arrival),
                 PageItem::Exhausted { earliest } => {
                     self.push();
                     self.announce_once(earliest);
@@ -250,7 +268,9 @@ impl<'a> PageDelivery<'a> {
                 PageItem::Unknown { .. } => {}
                 PageItem::Event { raw, arrival, position, placement, outline } => {
                     let stored = StoredAt { arrival, placement };
-                    let event = PageEvent { raw: page.slice(raw), position, outline, stored };
+                    let is_covered =
+                        matches!(page.items.get(index + 1), Some(PageItem::Covered(until)) if *until == arrival);
+                    let event = PageEvent { raw: page.slice(raw), position, outline, stored, is_covered };
                     if self.write_event(frames, parser, event) {
                         metrics.deliveries.increment();
                     }
@@ -258,6 +278,23 @@ impl<'a> PageDelivery<'a> {
             }
         }
         self.push();
+        let replay = self.consumers.subscriptions_mut().get_mut(page.sub).and_then(Subscription::replay_mut);
+        if let Some(cursors) = replay.and_then(|replay| replay.cursors.as_mut()) {
+            cursors.on_page(self.owner, self.covered, self.uncovered_bytes);
+        }
+    }
+
+    /// Advances the consumer's cursor to `arrival`, and sends it if many events have come without one.
+    fn cover(&mut self, arrival: u64) {
+        self.covered = arrival;
+        if self.uncovered_bytes < UNCOVERED_BYTES_MAX {
+            return;
+        }
+        self.push();
+        let Some(cursor) = &mut self.cursor else { return };
+        cursor.advance(self.owner, arrival);
+        self.consumers.send_own_cursor(self.out, self.page.sub, Some(cursor.text()));
+        self.uncovered_bytes = 0;
     }
 
     fn begin_session(&mut self, session: &'a str, note: SessionNote) {
@@ -271,7 +308,7 @@ impl<'a> PageDelivery<'a> {
 
     /// Appends an event's frame to `pending`, unless it is a duplicate or not permitted. Returns whether it did.
     fn write_event(&mut self, frames: &mut Frames, parser: &mut Parser, event: PageEvent<'_>) -> bool {
-        let PageEvent { raw, position, outline, stored } = event;
+        let PageEvent { raw, position, outline, stored, is_covered } = event;
         if self.consumers.subscriptions().get(self.page.sub).is_some_and(|sub| sub.pending_gap_checks() > 0) {
             self.push();
             self.consumers.resolve_gap_check(self.out, self.page.sub, Some(self.session), position, self.note);
@@ -281,8 +318,9 @@ impl<'a> PageDelivery<'a> {
             Binding::Stream(framing) if self.cursors => Some(framing),
             _ => None,
         };
+        let id = Some(stored.arrival).filter(|_| is_covered && cursor_framing.is_some() && self.cursor.is_some());
         match (outline.kind(raw).filter(|_| self.plain && outline.capture <= self.ceiling), cursor_framing) {
-            (Some(_), Some(framing)) => cursor::append_event(self.pending, framing, None, raw),
+            (Some(_), Some(framing)) => self.append_cursor_event(framing, id, raw),
             (Some(kind), None) => {
                 append_frame(self.pending, self.binding, position.map(|at| (self.session, at)), kind, raw);
             }
@@ -298,12 +336,13 @@ impl<'a> PageDelivery<'a> {
                 frames.next_event(None);
                 let ceiling = self.ceiling.min(granted);
                 match cursor_framing {
-                    Some(framing) => cursor::append_event(self.pending, framing, None, frames.data(&event, ceiling)),
+                    Some(framing) => self.append_cursor_event(framing, id, frames.data(&event, ceiling)),
                     None => frames.append(self.pending, &event, self.binding, ceiling),
                 }
             }
         }
         let len = message::length(self.pending.get(begun..).unwrap_or_default());
+        self.uncovered_bytes = if id.is_some() { 0 } else { self.uncovered_bytes + len as usize };
         if let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn) {
             consumer.count(len);
             if let (Some(name), Some(position)) = (&self.interned_name, position) {
@@ -314,6 +353,15 @@ impl<'a> PageDelivery<'a> {
             self.push();
         }
         true
+    }
+
+    /// Appends the SSE message of a cursor subscription's event. Its id is the cursor that covers `arrival`, if given.
+    fn append_cursor_event(&mut self, framing: StreamFraming, arrival: Option<u64>, data: &[u8]) {
+        let id = self.cursor.as_mut().zip(arrival).map(|(cursor, arrival)| {
+            cursor.advance(self.owner, arrival);
+            cursor.text()
+        });
+        cursor::append_event(self.pending, framing, id, data);
     }
 
     fn push(&mut self) {

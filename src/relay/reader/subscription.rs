@@ -2,7 +2,8 @@
 //!
 //! A subscription is *registering* until every owner has confirmed it, then *replaying* owner by owner, then *live*.
 //! Without a replay, it is live once registered. Live session events from an owner that it has not finished replaying
-//! are skipped, because the replay will read them.
+//! are skipped, because the replay will read them. A cursor subscription returns to replaying an owner when one of that
+//! owner's events does not fit in its write queue.
 //!
 //! Invariant: a subscription is a class member only while it is live, is alone on its connection, and has no gap check
 //! or `dropped` notice pending.
@@ -16,11 +17,12 @@ use crate::protocol::owners::{CoreMask, Owners};
 use crate::protocol::paging::Paging;
 use crate::protocol::run_group::GroupMember;
 
-use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, ResumePoint};
+use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint};
 use crate::relay::event::Position;
 use crate::relay::mail::SubRef;
-use crate::relay::mail::page::{Asked, Cursor, ReplayPhase, ResumeRound, ResumeWalk};
+use crate::relay::mail::page::{Asked, Cursor, ReplayPhase};
 use crate::relay::reader::class::{ClassId, ClassMembership};
+use crate::relay::reader::cursor_replay::CursorReplay;
 
 /// Where a subscription begins (`from`, §4, §6.3).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,41 +44,6 @@ impl SubscriptionStart {
     }
 }
 
-/// The state of a cursor subscription's replay on the consumer's core.
-#[derive(Debug)]
-pub struct CursorReplay {
-    /// The cursor that stays valid until the replay ends. `None` for `now`.
-    pub opening: Option<String>,
-    /// The resume point, if the cursor belongs to a known timeline.
-    pub point: Option<Arc<ResumePoint>>,
-    pub gap: Option<GapReason>,
-    /// The first round that the owners read.
-    pub round: ResumeRound,
-    /// Each owner's arrival number at registration. A stream with `live=0` ends there.
-    pub snapshots: Box<[u64]>,
-    pub timeline: Arc<CursorTimeline>,
-}
-
-impl CursorReplay {
-    fn new(start: &CursorStart, timeline: &Arc<CursorTimeline>, cores: usize) -> Self {
-        let (opening, point, gap) = match start {
-            CursorStart::Now => (None, None, None),
-            CursorStart::Start => (Some(timeline.beginning().text()), None, None),
-            CursorStart::After(cursor) => {
-                let point = timeline.resolve(cursor);
-                let gap = match &point {
-                    Some(point) => point.precedes_unseen().then_some(GapReason::Evicted),
-                    None => Some(GapReason::UnknownCursor),
-                };
-                (Some(cursor.text()), point, gap)
-            }
-        };
-        let round =
-            point.clone().filter(|point| !point.is_beginning()).map_or(ResumeRound::Everything, ResumeRound::After);
-        Self { opening, point, gap, round, snapshots: vec![0; cores].into(), timeline: Arc::clone(timeline) }
-    }
-}
-
 #[derive(Debug)]
 pub struct Replay {
     /// The cursor for each owner. Its `snapshot` is set when that owner registers the subscription.
@@ -85,7 +52,9 @@ pub struct Replay {
     pub live: bool,
     /// The last gap reported in each session, to avoid repeating it.
     pub announced: HashMap<Box<str>, Position>,
-    pub cursors: Option<Box<CursorReplay>>,
+    pub(crate) cursors: Option<Box<CursorReplay>>,
+    /// Whether a page has been requested. The connection's other replays then wait for this one.
+    pub has_begun: bool,
 }
 
 impl Replay {
@@ -102,9 +71,9 @@ impl Replay {
         let paging = match from {
             _ if live && from.is_now() => return None,
             SubscriptionStart::Cursor(start) => {
-                let replay = cursors.insert(Box::new(CursorReplay::new(start, timeline, owners.cores())));
-                let phase = || ReplayPhase::Resume(Box::new(ResumeWalk::new(replay.round.clone())));
-                Paging::new(owners.every_core().filter(|_| !from.is_now()).map(|owner| (owner, cursor(true, phase()))))
+                cursors = Some(Box::new(CursorReplay::new(start, timeline, owners.cores())));
+                // The owners are queued once they have registered the subscription.
+                Paging::new([])
             }
             SubscriptionStart::Now | SubscriptionStart::All => {
                 Paging::new(owners.every_core().map(|owner| (owner, cursor(false, ReplayPhase::everything()))))
@@ -119,7 +88,18 @@ impl Replay {
                 Paging::new(owners.every_core().zip(cursors))
             }
         };
-        Some(Box::new(Self { paging, live, announced: HashMap::new(), cursors }))
+        Some(Box::new(Self { paging, live, announced: HashMap::new(), cursors, has_begun: false }))
+    }
+
+    /// Creates the replay of a live cursor subscription that is about to fall behind.
+    fn catch_up(cores: usize) -> Box<Self> {
+        let (paging, cursors) = (Paging::new([]), Some(Box::new(CursorReplay::catch_up(cores))));
+        Box::new(Self { paging, live: true, announced: HashMap::new(), cursors, has_begun: false })
+    }
+
+    /// Returns the heap size in bytes of a replay, excluding its positions or cursors.
+    fn footprint(cores: usize) -> usize {
+        footprint::allocation(size_of::<Self>()) + Paging::<Cursor>::footprint(cores)
     }
 }
 
@@ -155,10 +135,8 @@ impl ReplayedEvents {
                 Self::After(asked.into())
             }
             SubscriptionStart::Cursor(_) => {
-                match replay.and_then(|replay| replay.cursors.as_ref()).map(|cursors| &cursors.round) {
-                    Some(ResumeRound::After(point)) => Self::Cursor(Arc::clone(point)),
-                    _ => Self::Everything,
-                }
+                let point = replay.and_then(|replay| replay.cursors.as_ref()?.point());
+                point.map_or(Self::Everything, |point| Self::Cursor(Arc::clone(point)))
             }
         }
     }
@@ -274,7 +252,7 @@ impl Subscription {
         if let Stage::Registering { replay: Some(replay), .. } = &mut self.stage
             && let Some(cursors) = &mut replay.cursors
         {
-            cursors.gap.get_or_insert(reason);
+            cursors.note_gap(reason);
         }
     }
 
@@ -331,7 +309,7 @@ impl Subscription {
                 cursor.snapshot = arrival;
             }
             if let Some(cursors) = &mut replay.cursors {
-                cursors.snapshots[usize::from(owner.0)] = arrival;
+                cursors.on_registered(owner, arrival);
             }
             covers_since(&mut self.covered, owner, arrival);
         }
@@ -402,9 +380,60 @@ impl Subscription {
     pub fn on_owner_replayed(&mut self, owner: CoreId) {
         if let Stage::Replaying { live, replay } = &mut self.stage
             && replay.live
+            && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_levelling())
         {
             live.insert(owner);
+            replay.cursors.iter_mut().for_each(|cursors| cursors.on_live(owner));
         }
+    }
+
+    /// Stops a cursor subscription's live delivery from `owner`, whose events after the arrival number `after` must be
+    /// replayed. Does nothing if that owner is not live.
+    pub(super) fn fall_behind(&mut self, owner: CoreId, after: u64, cores: usize) {
+        if self.is_live() {
+            self.stage = Stage::Replaying { live: CoreMask::all(cores), replay: Replay::catch_up(cores) };
+        }
+        if let Stage::Replaying { live, replay } = &mut self.stage
+            && let Some(cursors) = &mut replay.cursors
+            && live.contains(owner)
+        {
+            live.remove(owner);
+            cursors.fall_behind(&mut replay.paging, owner, after);
+        }
+    }
+
+    fn cursor_replay(&self) -> Option<(&CursorReplay, CoreMask)> {
+        let Stage::Replaying { live, replay } = &self.stage else { return None };
+        Some((replay.cursors.as_deref()?, *live))
+    }
+
+    /// Returns whether the subscription was live and has fallen behind.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.cursor_replay().is_some_and(|(replay, _)| replay.is_catch_up())
+    }
+
+    /// Returns whether the subscription's replay has requested a page.
+    pub(super) fn has_begun_replay(&self) -> bool {
+        matches!(&self.stage, Stage::Replaying { replay, .. } if replay.has_begun)
+    }
+
+    /// Returns the arrival number up to which an owner's events have been delivered, or `u64::MAX` if they are
+    /// delivered live. Returns `None` until the first replay has finished that owner.
+    pub(super) fn delivered_until(&self, owner: CoreId) -> Option<u64> {
+        if self.is_live_with(owner) { Some(u64::MAX) } else { self.cursor_replay()?.0.behind_at(owner) }
+    }
+
+    /// Returns the cursor for a page of the replay to advance, and the bytes queued since the last cursor.
+    pub(super) fn replay_cursor(&self, core: &LiveCursor) -> (Option<LiveCursor>, usize) {
+        self.cursor_replay().map_or((None, 0), |(replay, live)| (replay.cursor(core, live), replay.uncovered_bytes()))
+    }
+
+    /// Returns the bytes that are charged only while the current replay lasts, in addition to the weight.
+    pub(super) fn replay_charge(&self, cores: usize) -> usize {
+        self.cursor_replay().map_or(0, |(replay, _)| {
+            let state = Replay::footprint(cores) + CursorReplay::footprint(cores);
+            replay.pending_bytes() + if replay.is_catch_up() { state } else { 0 }
+        })
     }
 
     /// Makes the subscription live once every owner has been read.
@@ -479,15 +508,14 @@ pub fn own_footprint(id: Option<&str>, from: &SubscriptionStart, live: bool, cor
         }
         SubscriptionStart::Now | SubscriptionStart::All | SubscriptionStart::Cursor(CursorStart::Now) => 0,
         SubscriptionStart::Cursor(start) => {
-            // The cursor is kept as numbers and as text.
+            // The cursor is kept as it was sent, and as a resume point.
             let cursor = if let CursorStart::After(cursor) = start { 2 * cursor.footprint() } else { 0 };
-            let per_core = 2 * size_of::<u64>() + footprint::allocation(size_of::<ResumeWalk>());
-            footprint::allocation(size_of::<CursorReplay>() + size_of::<ResumePoint>() + cursor) + cores * per_core
+            footprint::allocation(size_of::<ResumePoint>() + cursor) + CursorReplay::footprint(cores)
         }
     };
     let replay = match from {
         _ if live && from.is_now() => 0,
-        _ => footprint::allocation(size_of::<Replay>()) + Paging::<Cursor>::footprint(cores),
+        _ => Replay::footprint(cores),
     };
     FIXED + named + positions + replay
 }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A subscription is in its consumer's list from [`Subscriptions::insert`] until it or the consumer is removed.
 //! - If `named` has an entry for a connection, the entry indexes all of its subscriptions by id.
-//! - A connection's replays run one at a time, in the order in which the subscriptions were made.
+//! - A connection's replays run one at a time. Of those that wait, the oldest subscription's is next.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -123,19 +123,25 @@ impl Subscriptions {
                 .is_some_and(|consumer| consumer.subs().len() == 1 && !consumer.has_unreported_drops())
     }
 
-    /// Returns the connection's oldest subscription with an unfinished replay. Only that one may request pages.
+    /// Returns the connection's subscription whose replay is running, or else the oldest with an unfinished replay.
+    /// Only that one may request pages.
     #[must_use]
     pub fn replaying(&self, conn: ConnId) -> Option<SubRef> {
-        self.of(conn).iter().copied().find(|sub| self.get(*sub).is_some_and(Subscription::has_replay))
+        let mut oldest = None;
+        for &sub in self.of(conn) {
+            let Some(subscription) = self.get(sub).filter(|subscription| subscription.has_replay()) else { continue };
+            if subscription.has_begun_replay() {
+                return Some(sub);
+            }
+            oldest.get_or_insert(sub);
+        }
+        oldest
     }
 
-    /// Handles an empty write queue. Returns the subscription whose replay was waiting for it.
-    pub fn on_drained(&mut self, conn: ConnId) -> Option<SubRef> {
-        let (consumers, slab) = (&self.consumers, &mut self.slab);
-        consumers.get(conn)?.subs().iter().copied().find(|sub| {
-            let subscription = slab.get_mut(*sub);
-            subscription.and_then(Subscription::replay_mut).is_some_and(|replay| replay.paging.drained())
-        })
+    /// Handles an empty write queue. Returns whether the connection has a replay, which may have been waiting for it.
+    pub fn on_drained(&mut self, conn: ConnId) -> bool {
+        let replay = self.replaying(conn).and_then(|sub| self.slab.get_mut(sub)?.replay_mut());
+        replay.map(|replay| replay.paging.drained()).is_some()
     }
 
     #[cfg(test)]

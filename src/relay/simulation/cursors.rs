@@ -1,5 +1,8 @@
-//! Cursor consumers are disconnected at random points while events are evicted and the relay restarts or crashes. Every
-//! event must be delivered or covered by a notice, and none may repeat once a cursor has covered it.
+//! Cursor consumers stall and are disconnected at random points while events are evicted and the relay restarts or
+//! crashes. Every event that the relay still holds must be delivered, and every other must be delivered or covered by a
+//! gap notice. No event may repeat once a cursor has covered it.
+
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -19,7 +22,7 @@ use crate::relay::owner::{Owner, snapshot};
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::frame_len;
 
-const SEEDS: u64 = 120;
+const SEEDS: u64 = 160;
 const SESSIONS: usize = 8;
 const FILTERS: [&str; 4] = ["{}", r#"{"session":["s0","s1"]}"#, r#"{"agent":"a0"}"#, r#"{"type":"tool.*"}"#];
 
@@ -28,7 +31,6 @@ struct Published {
     session: usize,
     agent: u64,
     is_tool: bool,
-    is_droppable: bool,
 }
 
 impl Published {
@@ -45,6 +47,8 @@ struct Watcher {
     at: Option<SimConn>,
     unparsed: Vec<u8>,
     is_live: bool,
+    /// Events received on this connection before it was live.
+    replayed: usize,
     /// Matching events from this index on must be delivered. `None` until the first stream has opened.
     owed_from: Option<usize>,
     /// Whether the stream that is being opened must also deliver all earlier events.
@@ -53,9 +57,8 @@ struct Watcher {
     /// Events that no cursor covers yet, and those that a disconnection left uncovered. Only the latter may repeat.
     uncovered: BTreeSet<usize>,
     repeatable: BTreeSet<usize>,
-    /// Events below these indices were published before a `gap` or a `dropped` notice.
+    /// Events below this index were published before a `gap` notice.
     gap_until: usize,
-    dropped_until: usize,
     gaps: usize,
 }
 
@@ -63,13 +66,15 @@ impl Watcher {
     /// Checks that all events in `indices` that the watcher is owed were delivered or covered by a notice.
     fn check(&self, published: &[Published], indices: impl Iterator<Item = usize>) {
         for index in indices.filter(|index| self.owed_from.is_some_and(|from| *index >= from.max(self.gap_until))) {
-            let event = &published[index];
-            let is_dropped = event.is_droppable && index < self.dropped_until;
-            assert!(
-                !event.matches(self.filter) || is_dropped || self.received.contains(&index),
-                "lost event {index}: {self:?}"
-            );
+            self.check_received(published, index);
         }
+    }
+
+    fn check_received(&self, published: &[Published], index: usize) {
+        assert!(
+            !published[index].matches(self.filter) || self.received.contains(&index),
+            "lost event {index}: {self:?}"
+        );
     }
 
     fn on_event(&mut self, text: &str, published: &[Published]) {
@@ -77,14 +82,15 @@ impl Watcher {
         assert!(published[index].matches(self.filter));
         assert!(self.received.insert(index) || self.repeatable.remove(&index), "event {index} was repeated: {self:?}");
         self.uncovered.insert(index);
+        self.replayed += usize::from(!self.is_live);
         self.check(published, (0..index).filter(|earlier| published[*earlier].session == published[index].session));
     }
 
     fn on_cursor(&mut self, cursor: &str, published: &[Published]) {
         self.owed_from.get_or_insert(if self.is_owed_all { 0 } else { published.len() });
         self.cursor = cursor.to_owned();
+        self.uncovered.clear();
         if self.is_live {
-            self.uncovered.clear();
             self.repeatable.clear();
         }
     }
@@ -92,8 +98,7 @@ impl Watcher {
     fn on_notice(&mut self, name: &str, published: &[Published]) {
         match name {
             "gap" => (self.gap_until, self.gaps) = (published.len(), self.gaps + 1),
-            "dropped" => self.dropped_until = published.len(),
-            _ => assert!(["hello", "subscribed", "closing"].contains(&name), "unexpected {name}"),
+            _ => assert!(["hello", "subscribed", "cursor", "closing"].contains(&name), "unexpected {name}"),
         }
     }
 
@@ -106,6 +111,7 @@ impl Watcher {
                 assert!(self.is_live || frame["sub"] == "c", "a replaying consumer got the shared cursor");
                 self.on_cursor(frame["cursor"].as_str().unwrap(), published);
             }
+            "closing" => assert_eq!(frame["reason"], "shutting-down"),
             kind if kind.contains('.') => self.on_event(text, published),
             name => self.on_notice(name, published),
         }
@@ -114,13 +120,11 @@ impl Watcher {
     fn on_chunk(&mut self, chunk: &[u8], published: &[Published]) {
         let text = std::str::from_utf8(chunk).unwrap();
         let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
-        self.is_live |= field(": ") == Some("live");
+        self.is_live |=
+            field(": ") == Some("live") || field("data: ").is_some_and(|data| data.ends_with("\"live\":true}"));
         match (field("event: "), field("data: ")) {
             (Some(name), _) => self.on_notice(name, published),
-            (None, Some(data)) => {
-                assert_eq!(field("id: ").is_some(), self.is_live, "exactly the live events carry a cursor");
-                self.on_event(data, published);
-            }
+            (None, Some(data)) => self.on_event(data, published),
             (None, None) => {}
         }
         if let Some(cursor) = field("id: ") {
@@ -138,7 +142,7 @@ impl Watcher {
     }
 
     fn on_cut(&mut self) {
-        (self.at, self.is_live) = (None, false);
+        (self.at, self.is_live, self.replayed) = (None, false, 0);
         self.unparsed.clear();
         self.repeatable.append(&mut self.uncovered);
     }
@@ -154,8 +158,12 @@ struct CursorWorld {
     watchers: Vec<Watcher>,
     is_roomy: bool,
     is_cramped: bool,
+    /// Without cuts, consumers stay connected long enough to fill their queues.
+    has_cuts: bool,
     crashes: usize,
     cuts_in_replay: usize,
+    /// How often a live consumer was found to be catching up.
+    stalls: usize,
 }
 
 impl CursorWorld {
@@ -189,8 +197,10 @@ impl CursorWorld {
             watchers,
             is_roomy,
             is_cramped,
+            has_cuts: seed % 4 != 3,
             crashes: 0,
             cuts_in_replay: 0,
+            stalls: 0,
         }
     }
 
@@ -204,12 +214,12 @@ impl CursorWorld {
             let (agent, is_tool, is_droppable) =
                 (self.random.below(2), self.random.chance(1, 3), self.random.chance(1, 4));
             let (seq, kind) = (self.published.len(), if is_tool { "tool.started" } else { "progress.step" });
-            let severity = if is_droppable && !self.is_roomy { "info" } else { "notice" };
+            let severity = if is_droppable { "info" } else { "notice" };
             lines += &format!(
                 r#"{{"aep":"0.1","id":"e{seq}","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"x","agent":"a{agent}","session":"s{session}","seq":{seq},"severity":"{severity}"}}"#
             );
             lines.push('\n');
-            self.published.push(Published { session, agent, is_tool, is_droppable });
+            self.published.push(Published { session, agent, is_tool });
         }
         let core = self.random.index(self.machine.cores.len());
         self.posts.insert(session, self.machine.connect(core, publish(lines.into())));
@@ -229,7 +239,7 @@ impl CursorWorld {
             self.machine.socket(at).unwrap().inbox.extend([hello.into(), subscribe.into()]);
             at
         } else {
-            let line = format!("GET /stream?cursor=now&filter={}", query(filter));
+            let line = format!("GET /stream?cursor=now&cursor_events={}&filter={}", index % 2, query(filter));
             self.machine.connect(core, SimRequest::new(&line, &format!("Last-Event-ID: {cursor}\r\n")))
         };
         self.machine.socket(at).unwrap().window = self.random.pick(&[300, 1500, usize::MAX]);
@@ -239,7 +249,7 @@ impl CursorWorld {
     fn cut(&mut self, index: usize) {
         let watcher = &mut self.watchers[index];
         let Some(at) = watcher.at else { return };
-        self.cuts_in_replay += usize::from(!watcher.is_live && !watcher.uncovered.is_empty());
+        self.cuts_in_replay += usize::from(!watcher.is_live && watcher.replayed > 0);
         self.machine.disconnect(at);
         watcher.on_cut();
     }
@@ -261,6 +271,22 @@ impl CursorWorld {
         });
     }
 
+    /// Returns the events that the relay holds.
+    fn held(&mut self) -> Vec<usize> {
+        let at = self.machine.connect(0, SimRequest::new("GET /stream?live=0", ""));
+        self.machine.rest(&mut self.random);
+        let text = String::from_utf8(std::mem::take(&mut self.machine.socket(at).unwrap().received)).unwrap();
+        self.machine.disconnect(at);
+        self.machine.rest(&mut self.random);
+        let events = text.lines().filter_map(|line| line.strip_prefix("data: "));
+        events.map(|event| serde_json::from_str::<Value>(event).unwrap()["seq"].as_u64().unwrap() as usize).collect()
+    }
+
+    fn count_stalls(&mut self) {
+        let subscriptions = self.machine.cores.iter().flat_map(|core| core.protocol.reader.subscriptions().iter());
+        self.stalls += subscriptions.filter(|(_, subscription)| subscription.is_catching_up()).count();
+    }
+
     /// Runs until every watcher is connected and up to date, and checks that none lacks an event.
     fn catch_up(&mut self) {
         for _ in 0..100 {
@@ -268,10 +294,15 @@ impl CursorWorld {
             self.machine.rest(&mut self.random);
             self.receive();
             if self.watchers.iter().all(|watcher| watcher.is_live) {
-                return self
-                    .watchers
-                    .iter()
-                    .for_each(|watcher| watcher.check(&self.published, 0..self.published.len()));
+                let held = self.held();
+                for watcher in &self.watchers {
+                    watcher.check(&self.published, 0..self.published.len());
+                    // A gap notice does not excuse an event that is still buffered.
+                    for index in held.iter().filter(|index| watcher.owed_from.is_some_and(|from| **index >= from)) {
+                        watcher.check_received(&self.published, *index);
+                    }
+                }
+                return;
             }
         }
         panic!("the watchers do not catch up");
@@ -329,8 +360,8 @@ impl CursorWorld {
             3 if self.random.chance(1, 2) => self.restart(true),
             4..=69 => self.post(),
             70..=129 => self.connect(watcher),
-            130..=169 => self.cut(watcher),
-            170..=209 => {
+            130..=169 if self.has_cuts => self.cut(watcher),
+            130..=209 => {
                 if let Some(socket) = self.watchers[watcher].at.and_then(|at| self.machine.socket(at)) {
                     socket.window = self.random.pick(&[0, 100, 700, usize::MAX]);
                 }
@@ -340,6 +371,7 @@ impl CursorWorld {
                 self.machine.cores[core].out.admits = Admits::Everything;
                 self.machine.turn(core, &mut self.random);
                 self.machine.check_invariants();
+                self.count_stalls();
             }
         }
         self.receive();
@@ -360,7 +392,7 @@ impl CursorWorld {
 #[test]
 fn every_event_is_delivered_or_covered_by_a_gap() {
     let only = std::env::var("AEP_SIMULATION_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
-    let (mut cuts_in_replay, mut gaps) = (0, 0);
+    let (mut cuts_in_replay, mut gaps, mut stalls) = (0, 0, 0);
     for seed in only.map_or(0..SEEDS, |seed| seed..seed + 1) {
         let mut world = CursorWorld::new(seed);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) {
@@ -368,7 +400,11 @@ fn every_event_is_delivered_or_covered_by_a_gap() {
             resume_unwind(panic);
         }
         cuts_in_replay += world.cuts_in_replay;
+        stalls += world.stalls;
         gaps += world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
     }
-    assert!(only.is_some() || (cuts_in_replay > 100 && gaps > 100), "{cuts_in_replay} cuts in replays, {gaps} gaps");
+    assert!(
+        only.is_some() || (cuts_in_replay > 100 && gaps > 100 && stalls > 1000),
+        "{cuts_in_replay} cuts in replays, {gaps} gaps, {stalls} stalls"
+    );
 }

@@ -108,6 +108,7 @@ impl CursorStream {
                 }
                 Received::Notice(name, data) if name == "closing" && data["reason"] == "replay-complete" => break,
                 Received::Live => break,
+                Received::Cursor => {}
                 other => panic!("{other:?} in a replay"),
             }
         }

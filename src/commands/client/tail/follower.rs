@@ -33,8 +33,10 @@ pub(super) enum FeedEnd {
 enum CursorPhase {
     /// It has none.
     Unused,
-    /// It is replaying, and the cursor does not move until the replay ends.
-    Replay,
+    /// It is replaying. Unless its first cursor was exact, later ones may still precede events that were printed.
+    Replay {
+        began_exact: bool,
+    },
     Live,
 }
 
@@ -92,7 +94,7 @@ impl<'a> Follower<'a> {
 
     /// Reads a feed with cursors, which has opened at `cursor`.
     pub(super) fn read_from(&mut self, feed: &mut Feed, cursor: String) -> io::Result<FeedEnd> {
-        (self.cursor, self.phase) = (Some(cursor), CursorPhase::Replay);
+        (self.cursor, self.phase) = (Some(cursor), CursorPhase::Replay { began_exact: self.is_cursor_exact });
         let end = self.read(feed, &mut |_| true);
         self.phase = CursorPhase::Unused;
         end
@@ -189,10 +191,12 @@ impl<'a> Follower<'a> {
                 self.retry = retry_delay(received).or(self.retry);
                 if self.phase != CursorPhase::Unused
                     && let Some(mark) = CursorMark::read(received, &parsed)
-                    && (mark.ends_replay || self.phase == CursorPhase::Live)
                 {
-                    self.phase = CursorPhase::Live;
-                    self.set_cursor(Some(mark.cursor.into_owned()), true);
+                    if mark.ends_replay {
+                        self.phase = CursorPhase::Live;
+                    }
+                    let is_exact = self.phase != CursorPhase::Replay { began_exact: false };
+                    self.set_cursor(Some(mark.cursor.into_owned()), is_exact);
                 }
                 if self.left == 0 {
                     break;

@@ -45,6 +45,15 @@ impl SessionId {
     pub(crate) fn generation(self) -> u64 {
         self.generation
     }
+
+    /// Returns the id as numbers, for a message that comes back to this directory.
+    pub(crate) fn parts(self) -> (u32, u64) {
+        (self.slot, self.generation)
+    }
+
+    pub(crate) fn from_parts((slot, generation): (u32, u64)) -> Self {
+        Self { slot, generation }
+    }
 }
 
 /// The outcome of writing an event.

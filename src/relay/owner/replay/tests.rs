@@ -56,7 +56,9 @@ impl CatchingUp {
                 PageItem::Session { name: span, .. } => name = std::str::from_utf8(page.slice(*span)).unwrap(),
                 PageItem::Event { arrival, .. } => told.push(format!("{name}{arrival}")),
                 PageItem::Exhausted { .. } => told.push(format!("{name}!")),
-                PageItem::Unknown { .. } | PageItem::Gap(_) => panic!("nothing was asked for"),
+                PageItem::Unknown { .. } | PageItem::Gap(_) | PageItem::Covered(_) => {
+                    panic!("unexpected item: {item:?}")
+                }
             }
         }
         told.join(" ")

@@ -11,9 +11,15 @@ use crate::relay::cursor::{GapReason, LiveCursor};
 use crate::relay::frames::{self, cursor};
 use crate::relay::mail::SubRef;
 use crate::relay::reader::class::{ClassId, ClassMembership};
+use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::Consumers;
+use crate::relay::reader::subscription::{Replay, Subscription};
 
 impl Consumers {
+    pub(crate) fn cursor(&self) -> &LiveCursor {
+        &self.cursor
+    }
+
     pub(crate) fn cursor_mut(&mut self) -> &mut LiveCursor {
         &mut self.cursor
     }
@@ -68,35 +74,76 @@ impl Consumers {
     /// Queues the core's cursor for a consumer with a live cursor subscription. The consumer must have no events
     /// pending in its class. If the consumer is too slow, it gets a cursor once its queue has drained.
     pub(crate) fn send_cursor(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        let is_live =
-            |sub: &SubRef| self.subscriptions.get(*sub).is_some_and(|sub| sub.is_live()) && self.uses_cursors(*sub);
-        if self.subscriptions.of(conn).iter().any(is_live)
-            && let Some(consumer) = self.subscriptions.consumer_mut(conn)
-        {
-            let frame = cursor::position(consumer.binding(), "", self.cursor.text(), false);
+        let subs = || self.subscriptions.of(conn).iter().filter_map(|sub| Some((*sub, self.subscriptions.get(*sub)?)));
+        // The client applies this cursor to every subscription whose first replay has ended.
+        let is_due = subs().any(|(sub, subscription)| subscription.is_live() && self.uses_cursors(sub))
+            && !subs().any(|(_, subscription)| subscription.is_catching_up());
+        if is_due && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
+            let frame = consumer.cursor_message("", self.cursor.text(), false);
             consumer.push_cursor(out, &frame);
         }
     }
 
-    /// Queues the cursor that a subscription begins with. `None` stands for the core's cursor.
-    pub(crate) fn send_opening_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: Option<&str>) {
-        let text = text.map_or_else(|| self.cursor.text().to_vec(), |text| text.as_bytes().to_vec());
-        self.send_notice(out, sub, |binding, id| cursor::position(binding, id, &text, false));
+    /// Queues the cursor that a subscription begins with, or one of its replay. `None` stands for the core's cursor.
+    pub(crate) fn send_own_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: Option<&[u8]>) {
+        let text = text.unwrap_or_else(|| self.cursor.text()).to_vec();
+        self.send_notice(out, sub, |consumer, id| consumer.cursor_message(id, &text, false));
     }
 
     /// Tells a cursor subscription that live events follow.
     pub(crate) fn send_live_marker(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let text = self.cursor.text().to_vec();
-        self.send_notice(out, sub, |binding, id| cursor::position(binding, id, &text, true));
+        self.send_notice(out, sub, |consumer, id| consumer.cursor_message(id, &text, true));
     }
 
     pub(crate) fn send_gap(&mut self, out: &mut dyn Outbox, sub: SubRef, reason: GapReason) {
         self.metrics.replay_exhausted.increment();
-        self.send_notice(out, sub, |binding, id| cursor::gap(binding, id, reason));
+        self.send_notice(out, sub, |consumer, id| cursor::gap(consumer.binding(), id, reason));
+    }
+
+    /// Starts the replay of a registered cursor subscription, with its first cursor and the gap that the owners found.
+    pub(crate) fn open_with_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
+        let Some(Replay { paging, cursors: Some(cursors), live, .. }) = replay else {
+            self.send_own_cursor(out, sub, None);
+            return self.send_live_marker(out, sub);
+        };
+        let (opening, gap) = (cursors.open(paging, *live, &self.cursor), cursors.gap());
+        self.send_own_cursor(out, sub, opening.as_ref().map(String::as_bytes));
+        if let Some(reason) = gap {
+            self.send_gap(out, sub, reason);
+        }
+    }
+
+    /// Continues a cursor subscription's replay after every queued owner has been read.
+    pub(crate) fn on_owners_read(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
+        let (conn, charge) = (subscription.conn(), subscription.replay_charge(self.shared.owners.cores()));
+        let Some(Replay { paging, cursors: Some(cursors), live, .. }) = subscription.replay_mut() else { return };
+        if cursors.is_levelling() {
+            if let Some(text) = cursors.end_pass(paging, *live, &self.cursor) {
+                self.send_own_cursor(out, sub, Some(text.as_bytes()));
+            }
+        } else if *live {
+            let is_catch_up = cursors.is_catch_up();
+            subscription.end_replay();
+            self.shared.remember(&self.metrics, charge, 0);
+            if is_catch_up {
+                self.send_cursor(out, conn)
+            } else {
+                self.send_live_marker(out, sub)
+            }
+            self.update_membership(out, sub);
+        } else {
+            let id = format!("id: {}\n", cursors.last_cursor(&self.cursor));
+            if self.subscriptions.consumer_mut(conn).is_some_and(Consumer::end) {
+                out.end_event_stream(conn, &[id.into_bytes(), cursor::closing("replay-complete", None)].concat());
+            }
+        }
     }
 
     /// Queues a message of a subscription's replay. Like a page, it may exceed the queue's limit.
-    fn send_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, encode: impl FnOnce(Binding, &str) -> Vec<u8>) {
+    fn send_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, encode: impl FnOnce(&Consumer, &str) -> Vec<u8>) {
         let Some((conn, id)) = self.subscriptions.get(sub).map(|sub| (sub.conn(), sub.id().cloned())) else { return };
         let Some(consumer) = self.subscriptions.consumer_mut(conn).filter(|consumer| !consumer.has_ended()) else {
             return;
@@ -104,7 +151,7 @@ impl Consumers {
         if consumer.has_unreported_drops() {
             consumer.announce_dropped(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
-        let frame = encode(consumer.binding(), id.as_deref().unwrap_or_default());
+        let frame = encode(consumer, id.as_deref().unwrap_or_default());
         consumer.count(frames::message::length(&frame));
         consumer.push_page(out, &frame);
     }

@@ -1,0 +1,166 @@
+//! Cursor consumers that stall, or whose connection keeps breaking, still get every buffered event.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::client::{CursorStream, Received};
+use super::{SnapshotFile, relay};
+use crate::support::*;
+
+const SESSIONS: u64 = 5;
+
+/// Publishes `count` events with `bytes` bytes of text each, in turn to several sessions. Every tenth is a warning.
+fn publish(relay: &Relay, count: u64, bytes: usize) {
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(bytes));
+    let build = |seq: u64| {
+        let severity = if seq.is_multiple_of(10) { "warning" } else { "info" };
+        event(&format!("s{}", seq % SESSIONS), seq).severity(severity).data(&data).build()
+    };
+    (0..count).map(build).collect::<Vec<_>>().chunks(50).for_each(|batch| relay.publish(batch));
+}
+
+/// The events that a consumer has received, each once and in its session's order.
+#[derive(Default)]
+struct Seen(BTreeSet<u64>);
+
+impl Seen {
+    /// Records an event. Returns false if it is a repeat.
+    fn add(&mut self, event: &str) -> bool {
+        let seq = event.parse::<Value>().unwrap()["seq"].as_u64().unwrap();
+        assert!(seq < SESSIONS || self.0.contains(&(seq - SESSIONS)), "event {seq} is out of order");
+        self.0.insert(seq)
+    }
+}
+
+fn stalled_stream(relay: &Relay) -> CursorStream {
+    let mut http = Http::connect_narrow(relay);
+    http.send(request("GET", "/stream?cursor=now", &[], b""));
+    let mut stream = CursorStream::accept(http);
+    stream.replay();
+    stream
+}
+
+#[test]
+fn stalled_consumers_catch_up_with_a_32_mb_burst() {
+    let relay = relay(&[("AEP_CORES", "4")]);
+    let mut stream = stalled_stream(&relay);
+    let mut ws = Ws::narrow(&relay, "consumer", "dashboard", "{}");
+    ws.subscribe("all", r#""cursor":"now""#);
+    let idle_bytes = relay.metric("remembered_bytes", "");
+    publish(&relay, 4000, 8000);
+    assert_eq!(relay.metric("replays", ""), 2, "both consumers are catching up");
+    assert!(relay.metric("remembered_bytes", "") > idle_bytes, "the catch-ups count against the memory limit");
+    let mut seen = Seen::default();
+    while seen.0.len() < 4000 {
+        match stream.message().unwrap() {
+            Received::Event(event) => assert!(seen.add(&event), "an event was repeated"),
+            other => assert_eq!(other, Received::Cursor),
+        }
+    }
+    let mut seen = Seen::default();
+    while seen.0.len() < 4000 {
+        let message = ws.message();
+        assert!(message.starts_with(r#"{"type":"cursor""#) || seen.add(&message), "an event was repeated");
+    }
+    let live = [event("later", 0).build()];
+    relay.publish(&live);
+    assert_eq!(stream.events(1), live);
+    assert_eq!((relay.metric("dropped", ""), relay.metric("slow_consumers", "")), (0, 0));
+}
+
+#[test]
+fn a_stalled_consumer_gets_a_gap_and_the_remaining_events_if_some_were_evicted() {
+    let relay = relay(&[("AEP_BUFFER", "10")]);
+    let mut stream = stalled_stream(&relay);
+    publish(&relay, 4000, 8000);
+    let (mut missing, mut gaps): (BTreeSet<u64>, _) = ((4000 - 10 * SESSIONS..4000).collect(), 0);
+    while !missing.is_empty() {
+        match stream.message().unwrap() {
+            Received::Event(event) => {
+                let was_buffered = missing.remove(&event.parse::<Value>().unwrap()["seq"].as_u64().unwrap());
+                assert!(!was_buffered || gaps > 0, "the gap must precede the events after it");
+            }
+            Received::Notice(name, data) => {
+                assert_eq!((&*name, &data["reason"]), ("gap", &"evicted".into()));
+                gaps += 1;
+            }
+            other => assert_eq!(other, Received::Cursor),
+        }
+    }
+}
+
+#[test]
+fn a_stalled_consumer_is_told_how_many_events_without_a_session_it_lost() {
+    let relay = relay(&[]);
+    let mut stream = stalled_stream(&relay);
+    let (data, mut sent) = (format!(r#"{{"text":"{}"}}"#, "x".repeat(8000)), 0);
+    wait_until("events are dropped", || {
+        relay.publish(
+            &(sent..sent + 50)
+                .map(|id| agent_event("agent.heartbeat").id(&format!("e{id}")).data(&data).build())
+                .collect::<Vec<_>>(),
+        );
+        sent += 50;
+        relay.metric("dropped", "") > 0
+    });
+    let (mut received, mut dropped) = (0, 0);
+    while received + dropped < sent {
+        match stream.message().unwrap() {
+            Received::Event(_) => received += 1,
+            Received::Notice(name, data) if name == "dropped" => dropped += data["count"].as_u64().unwrap(),
+            other => assert_eq!(other, Received::Cursor),
+        }
+    }
+    assert!(dropped > 0 && received + dropped == sent);
+}
+
+/// Resumes from `cursor`, and breaks the connection after 300 kB. Returns the last cursor and the number of repeats.
+fn read_until_the_link_breaks(relay: &Relay, cursor: &str, seen: &mut Seen) -> (String, usize) {
+    let (mut stream, mut bytes, mut repeats) = (CursorStream::resume(relay, "{}", cursor), 0, 0);
+    while bytes < 300_000 {
+        match stream.message().unwrap() {
+            Received::Event(event) => {
+                (bytes, repeats) = (bytes + event.len(), repeats + usize::from(!seen.add(&event)))
+            }
+            Received::Live => break,
+            Received::Notice(name, data) => assert_eq!((&*name, &data["reason"]), ("gap", &"unknown-cursor".into())),
+            Received::Cursor => {}
+        }
+    }
+    (stream.cursor, repeats)
+}
+
+#[test]
+fn a_backlog_of_1_mb_gets_through_a_link_that_breaks_every_300_kb() {
+    let unknown = CursorStream::now(&relay(&[]), "{}").cursor;
+    let relay = relay(&[]);
+    let known = CursorStream::now(&relay, "{}").cursor;
+    publish(&relay, 2000, 300);
+    for mut cursor in [known, "start".into(), unknown] {
+        let mut seen = Seen::default();
+        for _ in 0..4 {
+            let repeats;
+            (cursor, repeats) = read_until_the_link_breaks(&relay, &cursor, &mut seen);
+            assert_eq!(repeats, 0);
+        }
+        assert_eq!(seen.0.len(), 2000);
+    }
+}
+
+#[test]
+fn an_interrupted_replay_continues_after_restarts_with_other_core_counts() {
+    let snapshot = SnapshotFile::new("interrupted");
+    let mut relay = snapshot.relay(&[("AEP_CORES", "4")]);
+    let (mut cursor, mut seen) = (CursorStream::now(&relay, "{}").cursor, Seen::default());
+    publish(&relay, 2000, 300);
+    for cores in ["1", "3", "2"].into_iter().cycle().take(12) {
+        (cursor, _) = read_until_the_link_breaks(&relay, &cursor, &mut seen);
+        if seen.0.len() == 2000 {
+            return;
+        }
+        assert!(relay.term().success());
+        relay = snapshot.relay(&[("AEP_CORES", cores)]);
+    }
+    panic!("only {} events arrived", seen.0.len());
+}
