@@ -47,11 +47,11 @@ fn a_database_crash_within_the_lease_only_delays_the_202() {
     postgres.control("stop -m immediate -D primary");
     thread::scope(|scope| {
         let post = scope.spawn(|| server.accept("s", &tasks[1..]));
-        // Delivery does not wait for the commit, so this shows that the relay has the request.
-        stream.expect(&tasks);
+        wait_until("the relay has the request", || server.stat("pending") == 2);
         assert!(!post.is_finished());
         postgres.control(&format!("start -D primary -o -p{}", postgres.port));
     });
+    stream.expect(&tasks);
     assert_eq!((stored(&postgres), server.metric("lease_losses", "")), (ids(&tasks), 0));
 }
 
