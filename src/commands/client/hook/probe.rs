@@ -13,7 +13,7 @@ use super::content::ContentPolicy;
 use super::mapping::json;
 use super::{listener, origin, session};
 use crate::commands::client::compose;
-use crate::commands::client::error::{LinkError, RelayRefusal};
+use crate::commands::client::error::LinkError;
 use crate::commands::client::link::RelayLink;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, HookCommand};
@@ -67,13 +67,12 @@ struct TokenProbe {
 
 impl TokenProbe {
     fn run(&self) -> Result<TokenVerdict, LinkError> {
-        let has_atomic_batches = self.post_invalid_batch("")?.code == "invalid-json";
         let session = format!("{}{}", self.command.session_prefix, Uuid::now_v7());
         let mut refused = Vec::new();
-        for kind in SAMPLE_TYPES.into_iter().filter(|_| has_atomic_batches) {
+        for kind in SAMPLE_TYPES {
             match self.post_invalid_batch(&self.sample(kind, &session)) {
                 Err(LinkError::Refused(refusal)) if refusal.status == 403 => refused.push(kind),
-                result => drop(result?),
+                result => result?,
             }
         }
         if refused.len() == SAMPLE_TYPES.len() {
@@ -96,11 +95,9 @@ impl TokenProbe {
     }
 
     /// Posts `first_line` and an invalid line, which the relay must refuse. Any other response is an error.
-    fn post_invalid_batch(&self, first_line: &str) -> Result<RelayRefusal, LinkError> {
+    fn post_invalid_batch(&self, first_line: &str) -> Result<(), LinkError> {
         match self.link.publish(format!("{first_line}\n{INVALID_LINE}").as_bytes(), "application/x-ndjson") {
-            Err(LinkError::Refused(refusal)) if matches!(refusal.code.as_str(), "invalid-json" | "bad-json") => {
-                Ok(refusal)
-            }
+            Err(LinkError::Refused(refusal)) if refusal.code == "invalid-json" => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Err(LinkError::Failed(format!("{} does not respond like a relay", self.command.url))),
         }
