@@ -112,6 +112,21 @@ fn sessions_are_named_and_show_their_activity() {
 }
 
 #[test]
+fn checkouts_with_one_name_show_their_machine_and_branch() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    for (number, machine, label) in [(1, "desk%207", "api (main)"), (2, "laptop", "api (fix)")] {
+        let started = event(&format!("pay-{}", uuid(number)), 0).kind("session.started");
+        let started = started.text("source", &format!("aep://{machine}/agent/coder"));
+        relay.publish(&[started.data(&json!({ "label": label }).to_string()).build()]);
+    }
+    let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
+    page.wait_for("#sessions li", "coder · desk 7 · pay-…00000001");
+    page.press("#sessions button", "api (fix)");
+    page.wait_for("#line-title", "laptop");
+}
+
+#[test]
 fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
     let Some(program) = Chromium::find() else { return };
     let relay = Relay::plain();
