@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::guard::Denial;
 use super::protocols::MailOf;
-use super::{Gateway, Handler, HandlerOf, routes};
+use super::{Gateway, Handler, HandlerOf, cross_origin, routes};
 use crate::auth::policy::ScopedToken;
 use crate::engine::service::{ConnId, HttpFault, Outbox, Post, Response, Service, Verdict};
 use crate::ops::auth::presented;
@@ -20,6 +20,9 @@ use crate::protocol::routes::{Auth, Match, Route};
 use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::{Target, authority};
+
+const AMBIENT_TOKEN: &str = "a page of another origin may not use the token that a proxy adds for the user; send the \
+                             page's own token, or add its origin to AEP_ORIGINS";
 
 /// A request that has passed every check.
 struct AdmittedRequest<'a, H> {
@@ -42,7 +45,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             guard.leave(conn);
         }
         let target = Target::parse(head.target);
-        let mut verdict = match self.admit(out, conn, head, target) {
+        let stripped = self.must_ignore_header(head).then(|| head.without_field("authorization"));
+        let head = stripped.as_ref().unwrap_or(head);
+        let mut verdict = match self.admit(out, conn, head, target, stripped.is_some()) {
             Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
                 let request = Request { head, target, segment, is_foreign: !self.cors.admits(head) };
                 self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref())
@@ -69,6 +74,15 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         verdict
     }
 
+    /// Returns whether the request's bearer header must not count, because a proxy added it for another origin's page.
+    fn must_ignore_header(&self, head: &RequestHead<'_>) -> bool {
+        if !cross_origin::has_ambient_token(head, &self.config.origins) {
+            return false;
+        }
+        // A link may lead to any page of data, but opening a session's stream affects its deliveries.
+        !cross_origin::is_navigation(head) || self.label(head) == Some(Endpoint::SessionEvents)
+    }
+
     /// Runs all checks. Fails with the response to send, or with [`Verdict::Defer`] while a JWT is being verified.
     fn admit<'a>(
         &mut self,
@@ -76,6 +90,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         conn: ConnId,
         head: &RequestHead<'_>,
         target: Target<'a>,
+        is_header_ignored: bool,
     ) -> Result<AdmittedRequest<'a, HandlerOf<A, B, C>>, Verdict> {
         let refused =
             |code, detail: &'static str| Err(Verdict::Respond(Refusal::new(code, detail).response(Vec::new())));
@@ -97,6 +112,9 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             }
         };
 
+        if is_header_ignored && self.needs_header(head, target, auth) {
+            return refused(HttpCode::ForbiddenOrigin, AMBIENT_TOKEN);
+        }
         let token = if self.guard.is_some() { self.scoped_token(out.out(), conn, head, target, auth)? } else { None };
         if token.is_none() {
             self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
@@ -106,6 +124,16 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             self.check_connection_limits(out.out(), conn, head, target, token)?;
         }
         Ok(AdmittedRequest { handler, segment, principal })
+    }
+
+    /// Returns whether the route needs a token, and the request has none in its query.
+    fn needs_header(&self, head: &RequestHead<'_>, target: Target<'_>, auth: Auth) -> bool {
+        let needs_token = match auth {
+            Auth::Open => false,
+            Auth::Own => true,
+            Auth::Token | Auth::TokenOrForbidden => self.config.access.control_enabled(),
+        };
+        needs_token && !(self.accepts_query_token(head, target) && target.first_lossy("access_token").is_some())
     }
 
     /// Returns whether the request's host is allowed. A request without `Host` (HTTP/1.0) passes, because browsers

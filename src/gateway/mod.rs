@@ -13,6 +13,7 @@
 mod absent;
 mod admission;
 mod cors;
+mod cross_origin;
 pub(crate) mod guard;
 mod live;
 mod page;
@@ -178,8 +179,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         principal: Option<&Principal>,
     ) -> Response {
         match (endpoint, principal.map(|principal| principal.inspect)) {
-            (routes::OwnEndpoint::Health, Some(inspect)) => self.health(out, inspect),
-            (routes::OwnEndpoint::Health, None) if self.is_authorized(head, target) => self.health(out, true),
+            (routes::OwnEndpoint::Health, Some(inspect)) => self.health(out, head, inspect),
+            (routes::OwnEndpoint::Health, None) if self.is_authorized(head, target) => self.health(out, head, true),
             (routes::OwnEndpoint::Health, None) => json_response(200, Vec::new(), &b"{\"ok\":true}"[..]),
             (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_response(AccessRefusal::NO_INSPECT),
             (routes::OwnEndpoint::Metrics, _) => self.exposition(head),
@@ -188,14 +189,15 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Builds `/healthz` for an authorized client. The web pages detect a valid token by the presence of `uptime_s`.
-    fn health(&self, out: &dyn Outbox, with_counts: bool) -> Response {
+    fn health(&self, out: &dyn Outbox, head: &RequestHead<'_>, with_counts: bool) -> Response {
         let mut members = ObjectWriter::with_capacity(128);
         members.raw("ok", b"true");
         if with_counts {
             self.protocols.health(&mut members);
         }
         members.number("uptime_s", out.now().0 / 1000);
-        json_response(200, Vec::new(), members.finish())
+        let key = cross_origin::page_key(head).map(|key| (cross_origin::PAGE_KEY_HEADER, Cow::Owned(key)));
+        json_response(200, key.into_iter().collect(), members.finish())
     }
 
     fn exposition(&self, head: &RequestHead<'_>) -> Response {

@@ -1,6 +1,7 @@
 //! A relay with an `[auth]` table, and clients that present a given token.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -98,11 +99,15 @@ impl Guarded {
         response.status == 202
     }
 
-    /// Returns whether `/readyz` succeeds. The configuration must have `admin = 0`.
-    pub fn is_ready(&self) -> bool {
+    /// Returns the admin listener's address. The configuration must have `admin = 0`.
+    pub fn admin_address(&self) -> SocketAddr {
         wait_until("the admin address is printed", || self.relay.stdout().ends_with('\n'));
-        let address = self.relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap();
-        let mut http = Http::to(address);
+        self.relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap()
+    }
+
+    /// Returns whether `/readyz` succeeds.
+    pub fn is_ready(&self) -> bool {
+        let mut http = Http::to(self.admin_address());
         http.send("GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n");
         http.response().status == 200
     }

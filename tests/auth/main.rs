@@ -18,6 +18,7 @@ mod limits;
 #[path = "../cluster/nats.rs"]
 mod nats;
 mod oidc;
+mod origins;
 mod providers;
 mod recipes;
 mod rules;

@@ -76,6 +76,12 @@ impl<'a> RequestHead<'a> {
         self.fields.iter().filter(move |(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| *v)
     }
 
+    /// Returns a copy without the headers named `name`.
+    pub(crate) fn without_field(&self, name: &str) -> Self {
+        let fields = self.fields.iter().filter(|(own, _)| !own.eq_ignore_ascii_case(name)).copied().collect();
+        Self { fields, ..*self }
+    }
+
     /// Parses complete CRLF-terminated lines, of which the last is blank.
     fn from_lines(lines: &'a [u8]) -> Result<Self, HeadFault> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADER_FIELDS_MAX];

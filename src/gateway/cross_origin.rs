@@ -1,0 +1,87 @@
+//! Detects a request from another origin's page whose `Authorization` header was added by a proxy.
+//!
+//! A sign-on proxy turns the user's cookie into a bearer token, and browsers send that cookie whichever page makes the
+//! request. The token then identifies the user, but does not show that the user trusts the page (`docs/security.md`).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use subtle::ConstantTimeEq;
+
+use crate::ops::auth::{hash, presented};
+use crate::ops::origins::Origins;
+use crate::wire::http1::RequestHead;
+use crate::wire::url::Target;
+
+/// The response header that carries the [`page_key`]. CORS does not expose it, so other origins cannot read it.
+pub(super) const PAGE_KEY_HEADER: &str = "aep-page-key";
+const PAGE_KEY_PARAMETER: &str = "page_key";
+
+/// Returns whether the request has a bearer header, comes from a page of another origin that `origins` does not list,
+/// and that page cannot have set the header itself.
+pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins) -> bool {
+    if presented(head.field("authorization"), None).is_none() {
+        return false;
+    }
+    let origin = head.field("origin");
+    // Browsers omit `Sec-Fetch-Site` over plain HTTP, and Chromium omits it on WebSockets.
+    let is_foreign = match head.field("sec-fetch-site") {
+        Some(site) => !matches!(site, b"same-origin" | b"none"),
+        None => origin.is_some_and(|origin| !is_own_origin(head, origin)),
+    };
+    let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
+    is_foreign && !is_listed() && !may_have_set_header(head) && !has_page_key(head)
+}
+
+/// Returns whether the request loads a URL in a tab, as a link does. The linking page cannot read the response.
+pub(super) fn is_navigation(head: &RequestHead<'_>) -> bool {
+    head.method == "GET" && head.field("sec-fetch-dest") == Some(b"document")
+}
+
+/// Returns the key with which a page shows that it has the relay's origin, even if a proxy rewrites `Host`.
+///
+/// The key is derived from the bearer header, so it differs between users and is valid on every relay of a cluster.
+pub(super) fn page_key(head: &RequestHead<'_>) -> Option<String> {
+    let token = presented(head.field("authorization"), None)?;
+    Some(URL_SAFE_NO_PAD.encode(hash(&[b"page key\0", token].concat())))
+}
+
+fn has_page_key(head: &RequestHead<'_>) -> bool {
+    let sent = Target::parse(head.target).first_lossy(PAGE_KEY_PARAMETER);
+    sent.zip(page_key(head)).is_some_and(|(sent, key)| sent.as_bytes().ct_eq(key.as_bytes()).into())
+}
+
+/// Returns whether the sender of a cross-origin request can have set its `Authorization` header.
+///
+/// A page can do so only with a CORS request. That request has no cookies, because the relay's preflight response
+/// never allows credentials. A program can set any header.
+fn may_have_set_header(head: &RequestHead<'_>) -> bool {
+    if head.field("cookie").is_some() {
+        return false;
+    }
+    // Some proxies remove their cookie, so its absence proves nothing.
+    if head.field("sec-websocket-key").is_none() {
+        return head.field("sec-fetch-mode").is_none_or(|mode| mode == b"cors");
+    }
+    let is_website = |origin: &[u8]| origin == b"null" || split_origin(origin).is_some();
+    let is_browser = head.field("user-agent").is_some_and(|agent| agent.starts_with(b"Mozilla/"))
+        && head.field("origin").is_some_and(is_website);
+    !is_browser && head.field("sec-fetch-site").is_none()
+}
+
+/// Returns whether `origin` has the host and port that the browser connected to. Pages cannot set these headers.
+fn is_own_origin(head: &RequestHead<'_>, origin: &[u8]) -> bool {
+    let first = |name| head.field(name)?.split(|byte| *byte == b',').next().map(<[u8]>::trim_ascii);
+    let Some((is_secure, authority)) = split_origin(origin) else { return false };
+    if !is_secure && matches!(first("x-forwarded-proto"), Some(b"https" | b"wss")) {
+        return false;
+    }
+    let default_port: &[u8] = if is_secure { b":443" } else { b":80" };
+    let mut hosts = ["host", "x-forwarded-host"].into_iter().filter_map(first);
+    hosts.any(|host| host.strip_suffix(default_port).unwrap_or(host).eq_ignore_ascii_case(authority))
+}
+
+/// Returns whether a website's origin uses HTTPS, and its host and port.
+fn split_origin(origin: &[u8]) -> Option<(bool, &[u8])> {
+    let secure = origin.strip_prefix(b"https://").map(|authority| (true, authority));
+    secure.or_else(|| Some((false, origin.strip_prefix(b"http://")?)))
+}

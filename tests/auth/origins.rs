@@ -1,0 +1,188 @@
+//! Requests from pages of other origins, as they reach the relay directly and through a sign-on proxy.
+
+use serde_json::json;
+
+use crate::fixture::*;
+use crate::support::*;
+
+type Headers = &'static [(&'static str, &'static str)];
+
+const HOST: (&str, &str) = ("Host", "relay.example");
+const OWN: (&str, &str) = ("Origin", "https://relay.example");
+const OTHER: (&str, &str) = ("Origin", "https://relay.example:8443");
+const COOKIE: (&str, &str) = ("Cookie", "_oauth2_proxy=session");
+const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64)");
+const SAME_SITE: (&str, &str) = ("Sec-Fetch-Site", "same-site");
+
+/// Every route of the three protocols and the gateway that needs a token.
+const ROUTES: &[&str] = &[
+    "GET /events",
+    "POST /events",
+    "GET /.well-known/aep",
+    "GET /stream",
+    "GET /socket",
+    "GET /history",
+    "GET /connections",
+    "GET /metrics",
+    "GET /aep/events",
+    "POST /aep/events",
+    "GET /aep/api/stats",
+    "GET /aep/api/pending",
+    "GET /aep/api/subscriptions",
+    "DELETE /aep/api/subscriptions/x",
+    "GET /aep/api/dlq",
+    "POST /aep/api/dlq/x/redrive",
+    "DELETE /aep/api/dlq/x",
+    "GET /devices/socket",
+    "GET /api/devices",
+    "POST /api/devices",
+    "PUT /api/devices/push-token",
+    "PATCH /api/devices/x",
+    "DELETE /api/devices/x",
+    "POST /api/logout",
+];
+
+fn start(settings: &str) -> Guarded {
+    Guarded::start(&format!("{settings}\nsessions = true\ndevices = true\n{HS256}devices = true"))
+}
+
+/// Returns a new JWT that may do everything.
+fn user_token() -> String {
+    let grants = json!({"read": true, "publish": true, "command": true, "inspect": true, "tenant": true});
+    signed(json!({"aep": grants, "jti": now().to_string()}))
+}
+
+/// Sends a request with exactly these headers, and [`HOST`] unless they have a `Host`. An empty token sends none.
+fn send(mut http: Http, token: &str, line: &str, headers: &[(&str, &str)]) -> Http {
+    let bearer = format!("Bearer {token}");
+    let mut headers = headers.to_vec();
+    headers.extend(headers.iter().all(|(name, _)| *name != "Host").then_some(HOST));
+    headers.extend((!token.is_empty()).then_some(("Authorization", &*bearer)));
+    headers.extend(UPGRADE.iter().filter(|_| line.contains("/socket")));
+    let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    http.send(format!("{line} HTTP/1.1\r\n{headers}Content-Length: 0\r\n\r\n"));
+    http
+}
+
+fn status(server: &Guarded, token: &str, line: &str, headers: &[(&str, &str)]) -> u16 {
+    send(Http::connect(&server.relay), token, line, headers).response_head().status
+}
+
+#[test]
+fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
+    let server = start("");
+    let foreign: [Headers; 4] = [
+        &[OTHER, COOKIE],
+        &[("Origin", "null"), COOKIE],
+        &[OTHER, COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "cors")],
+        // A form or an image, through a proxy that removes its cookie.
+        &[SAME_SITE, ("Sec-Fetch-Mode", "no-cors")],
+    ];
+    for line in ROUTES {
+        let token = user_token();
+        for headers in foreign {
+            assert_eq!(status(&server, &token, line, headers), 403, "{line} {headers:?}");
+            let guess = format!("{line}?access_token=guess&page_key=guess");
+            assert!(matches!(status(&server, &token, &guess, headers), 401 | 403), "{guess} {headers:?}");
+        }
+        assert_eq!(status(&server, "", line, &[]), 401, "{line} exists and needs a token");
+        assert!(!matches!(status(&server, &token, line, &[OWN, COOKIE]), 401 | 403), "{line}");
+    }
+    let get = |line| send(Http::connect(&server.relay), &user_token(), line, &[OTHER, COOKIE]).response();
+    get("GET /history").expect_refusal(403, "forbidden-origin");
+    let health = get("GET /healthz");
+    assert_eq!((health.json(), health.field("aep-page-key")), (json!({"ok": true}), None));
+}
+
+#[test]
+fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
+    let (server, token) = (start(""), user_token());
+    let cases: [(Headers, u16); 14] = [
+        (&[], 101),
+        (&[OTHER], 101),
+        (&[("Origin", "app://desktop"), BROWSER], 101),
+        (&[OWN, COOKIE, BROWSER], 101),
+        (&[OWN, COOKIE, BROWSER, ("Host", "Relay.example:443")], 101),
+        (&[OWN, COOKIE, BROWSER, ("Host", "127.0.0.1:8787"), ("X-Forwarded-Host", "relay.example, inner")], 101),
+        (&[OTHER, COOKIE, BROWSER, ("Sec-Fetch-Site", "same-origin")], 101),
+        (&[OTHER, BROWSER], 403),
+        (&[OTHER, SAME_SITE], 403),
+        (&[("Origin", "null"), BROWSER], 403),
+        (&[("Origin", "file://"), COOKIE], 403),
+        (&[("Origin", "https://relay.example.test"), COOKIE], 403),
+        (&[OWN, COOKIE, ("Host", "relay.example:8443")], 403),
+        (&[("Origin", "http://relay.example"), COOKIE, ("X-Forwarded-Proto", "https")], 403),
+    ];
+    for (headers, expected) in cases {
+        for line in ["GET /socket", "GET /devices/socket"] {
+            let headers = [headers, &[("X-Client-Type", "desktop")]].concat();
+            assert_eq!(status(&server, &token, line, &headers), expected, "{line} {headers:?}");
+        }
+    }
+}
+
+#[test]
+fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
+    let (server, user) = (start(""), user_token());
+    let fetch = [OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")];
+    for line in ROUTES.iter().filter(|line| !line.contains("/socket")) {
+        assert!(!matches!(status(&server, &user_token(), line, &fetch), 401 | 403), "{line}");
+    }
+    let reader = granting(json!({"read": true}));
+    // The browser sends the cookie with or without a proxy that turns it into a header.
+    for added in ["", &user] {
+        for (path, expected) in [("/socket", 101), ("/devices/socket", 101), ("/stream", 200), ("/metrics", 403)] {
+            let line = format!("GET {path}?access_token={reader}");
+            let headers = [OTHER, COOKIE, BROWSER, ("X-Client-Type", "desktop")];
+            assert_eq!(status(&server, added, &line, &headers), expected, "{path}");
+        }
+    }
+}
+
+#[test]
+fn the_page_key_identifies_the_relays_own_page_if_a_proxy_rewrites_the_host() {
+    let (server, token) = (start(""), user_token());
+    let health = send(Http::connect(&server.relay), &token, "GET /healthz", &[COOKIE]).response();
+    assert_eq!(health.field("access-control-expose-headers"), None);
+    let line = format!("GET /socket?page_key={}", health.field("aep-page-key").unwrap());
+    let headers = [OWN, COOKIE, BROWSER, ("Host", "127.0.0.1:8787")];
+    assert_eq!(status(&server, &token, "GET /socket", &headers), 403);
+    assert_eq!(status(&server, &token, &line, &headers), 101);
+    assert_eq!(status(&server, &signed(json!({"sub": "bob"})), &line, &headers), 403, "the key is another user's");
+}
+
+#[test]
+fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
+    let (server, token) = (start(""), user_token());
+    let open = |line, destination| {
+        let headers = [COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "navigate"), ("Sec-Fetch-Dest", destination)];
+        status(&server, &token, line, &headers)
+    };
+    assert_eq!([open("GET /history", "document"), open("GET /history", "iframe")], [200, 403]);
+    assert_eq!([open("GET /aep/events", "document"), open("POST /api/logout", "document")], [403, 403]);
+}
+
+#[test]
+fn listed_origins_and_relays_without_a_token_are_not_restricted() {
+    let (server, token) = (start("origins = 'https://relay.example:8443'"), user_token());
+    assert_eq!(status(&server, &token, "GET /socket", &[OTHER, COOKIE]), 101);
+    assert_eq!(status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
+    assert_eq!(status(&Guarded::start(""), "added", "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
+}
+
+#[test]
+fn the_shared_token_and_the_admin_token_are_protected_too() {
+    let server = Guarded::start("admin = 0\ntoken-file = 'DIR/one'\nadmin-token-file = 'DIR/two'");
+    assert_eq!(status(&server, "secret-one", "GET /socket", &[OTHER, COOKIE]), 403);
+    assert_eq!(status(&server, "added", "GET /socket?access_token=secret-one", &[OTHER, COOKIE]), 101);
+
+    let local = ("Host", "localhost");
+    let ask = |line, headers: &[(&str, &str)]| {
+        send(Http::to(server.admin_address()), "secret-two", line, &[headers, &[local]].concat()).response_head().status
+    };
+    assert_eq!(ask("GET /state", &[("Origin", "http://localhost"), COOKIE, ("Sec-Fetch-Site", "same-origin")]), 200);
+    for line in ["GET /state", "GET /tail", "GET /metrics", "GET /accounts", "POST /drain", "DELETE /tokens/x"] {
+        assert_eq!(ask(line, &[("Origin", "http://localhost:3000")]), 403, "{line}");
+        assert_eq!(ask(line, &[COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "no-cors")]), 403, "{line}");
+    }
+}
