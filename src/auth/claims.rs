@@ -1,6 +1,7 @@
 //! Finds claims by name, and tests conditions on them.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use crate::ops::scoped::ClaimCondition;
 use crate::wire::json::{self, Kind, Value};
@@ -41,18 +42,38 @@ impl<'a> JwtClaims<'a> {
         Ok(self.find(name)?.filter(|value| value.kind != Kind::Null))
     }
 
-    /// Returns a claim's non-empty values as text: the claim itself, the members of an array, or the words of a scope.
-    /// A missing or ambiguous claim has none.
+    /// Returns the non-empty text of a claim, or of the members of an array. A missing or ambiguous claim has none.
+    pub(super) fn scalars(self, name: &str) -> Vec<Cow<'a, str>> {
+        let claim = self.find(name).ok().flatten();
+        claim.into_iter().flat_map(items).filter_map(scalar_text).filter(|value| !value.is_empty()).collect()
+    }
+}
+
+/// The claims as conditions and placeholders see them: each is a list of values.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClaimLists<'a> {
+    pub(super) claims: JwtClaims<'a>,
+    pub(super) separators: &'a BTreeMap<String, String>,
+}
+
+impl<'a> ClaimLists<'a> {
+    /// Returns a claim's non-empty values: the claim itself, the members of an array, the parts of a separated string,
+    /// or the roles in an object. A missing or ambiguous claim has none.
     pub(super) fn values(self, name: &str) -> Vec<Cow<'a, str>> {
-        let mut values: Vec<Cow<'a, str>> = match self.find(name) {
-            Ok(Some(claim)) if claim.kind == Kind::Array => claim.elements().filter_map(scalar_text).collect(),
-            Ok(Some(claim)) if matches!(name, "scope" | "scp") => {
-                let words = scalar_text(claim).unwrap_or_default();
-                words.split(' ').map(|word| word.to_owned().into()).collect()
+        let Ok(Some(claim)) = self.claims.find(name) else { return Vec::new() };
+        let separator = self.separators.get(name);
+        let is_scope = matches!(name, "scope" | "scp") && claim.kind != Kind::Array;
+        let mut values = Vec::<Cow<'a, str>>::new();
+        for item in items(claim) {
+            match (scalar_text(item), separator) {
+                (Some(text), Some(separator)) => {
+                    values.extend(text.split(separator).map(|part| part.trim().to_owned().into()));
+                }
+                (Some(text), None) if is_scope => values.extend(text.split(' ').map(|word| word.to_owned().into())),
+                (Some(text), None) => values.push(text),
+                (None, _) => values.extend(roles(item)),
             }
-            Ok(claim) => claim.and_then(scalar_text).into_iter().collect(),
-            Err(AmbiguousClaim) => Vec::new(),
-        };
+        }
         values.retain(|value| !value.is_empty());
         values
     }
@@ -63,6 +84,19 @@ impl<'a> JwtClaims<'a> {
             !self.values(&condition.claim).iter().any(|value| condition.values.iter().any(|wanted| wanted == value))
         })
     }
+}
+
+/// Returns the members of an array, or else the value itself.
+pub(super) fn items(value: Value<'_>) -> impl Iterator<Item = Value<'_>> {
+    value.elements().chain((value.kind != Kind::Array).then_some(value))
+}
+
+/// Returns the keys of an object whose values are objects or `true`.
+///
+/// Other keys do not name something that the user has: `{"admin":false}` denies a role, and `{"id":7}` is a record.
+fn roles(object: Value<'_>) -> impl Iterator<Item = Cow<'_, str>> {
+    let held = object.members().filter(|member| matches!(member.value.kind, Kind::Object | Kind::True));
+    held.filter_map(|member| json::unescape(member.name).ok())
 }
 
 /// Providers differ in whether they quote numbers and booleans, so all scalars are compared as text.
@@ -81,8 +115,10 @@ mod tests {
     fn values_come_from_strings_arrays_scopes_and_nested_objects() {
         let payload = br#"{"name":"a b","scope":" a  b","scp":["a b"],"n":65,"ok":true,"none":null,"empty":"",
             "list":["a","",1,null,["x"],{"y":1}],"https:\/\/x.example/roles":["r"],"kubernetes.io":{"pod":{"name":"p"}},
-            "twice":"a","twice":"b","a.b":"flat","a":{"b":"nested"}}"#;
-        let claims = JwtClaims::parse(payload).unwrap();
+            "twice":"a","twice":"b","a.b":"flat","a":{"b":"nested"},
+            "roles":{"r":{"1":"org"},"s":true,"no":false,"none":null,"id":"7"},"csv":"a b, c,,","csvs":["a,b","c"]}"#;
+        let separators = ["csv", "csvs"].map(|claim| (claim.to_owned(), ",".to_owned())).into();
+        let claims = ClaimLists { claims: JwtClaims::parse(payload).unwrap(), separators: &separators };
         for (name, expected) in [
             ("name", &["a b"][..]),
             ("scope", &["a", "b"]),
@@ -92,10 +128,13 @@ mod tests {
             ("list", &["a", "1"]),
             ("https://x.example/roles", &["r"]),
             ("kubernetes.io.pod.name", &["p"]),
+            ("roles", &["r", "s"]),
+            ("csv", &["a b", "c"]),
+            ("csvs", &["a", "b", "c"]),
         ] {
             assert_eq!(claims.values(name), expected, "{name}");
         }
-        for name in ["none", "empty", "absent", "nam", "name.x", "kubernetes.io", "twice", "a.b"] {
+        for name in ["none", "empty", "absent", "nam", "name.x", "kubernetes.io.pod", "twice", "a.b"] {
             assert!(claims.values(name).is_empty(), "{name}");
         }
     }

@@ -12,7 +12,7 @@ use crate::base::excerpt::excerpt;
 use crate::base::text;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::https;
-use crate::ops::scoped::{KeyLocation, RemoteKeys, is_protected};
+use crate::ops::scoped::{KeyLocation, RemoteKeys, bearer_token, is_protected};
 use crate::wire::json;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,10 +24,9 @@ struct DiscoveryDocument {
     jwks_uri: String,
 }
 
-/// Checks the proxy URL and the bearer token's file, without a request.
+/// Checks the proxy URL, without a request.
 pub(super) fn validate(remote: &RemoteKeys) -> Result<(), String> {
-    remote.proxy.as_deref().map(proxy).transpose()?;
-    remote.bearer_file.as_deref().map(authorization).transpose().map(drop)
+    remote.proxy.as_deref().map(proxy).transpose().map(drop)
 }
 
 /// Fetches a key set. Discovery is repeated each time, because a provider may move its keys.
@@ -89,10 +88,5 @@ fn proxy(url: &str) -> Result<Proxy, String> {
 fn authorization(path: &Path) -> Result<String, String> {
     let content = File::open(path).and_then(|file| text::read(file, 4 * JWT_BYTES_MAX as u64));
     let content = content.map_err(|error| format!("cannot read bearer-token-file {}: {error}", path.display()))?;
-    match text::trim(&content) {
-        token if !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Ok(format!("Bearer {token}"))
-        }
-        _ => Err("bearer-token-file must hold one token of visible ASCII characters".to_owned()),
-    }
+    Ok(format!("Bearer {}", bearer_token(&content)?))
 }

@@ -199,7 +199,8 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
         Some(OwnedValue::String(id)) => given(Some(id)),
         _ => None,
     };
-    let verifies = given(r#use).is_none_or(|purpose| purpose == "sig")
+    // A SPIFFE bundle marks its keys for JWTs with `jwt-svid`, and those of its CAs with `x509-svid`.
+    let verifies = given(r#use).is_none_or(|purpose| matches!(&*purpose, "sig" | "jwt-svid"))
         && key_ops.is_none_or(|uses| uses.is_empty() || uses.iter().any(|operation| operation == "verify"));
     verifies.then_some(JwtKey { id, algorithm, ..key })
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::claims::JwtClaims;
+use super::claims::{ClaimLists, JwtClaims};
 use super::grants::{self, TokenGrants};
 use super::jwt::TokenFault;
 use super::template;
@@ -42,12 +42,13 @@ pub(super) fn evaluate(
     claims: JwtClaims<'_>,
     trace: &mut Trace<'_>,
 ) -> Result<TokenGrants, TokenFault> {
-    check_audience(&settings.audiences, claims)?;
+    check_audience(settings, claims)?;
+    let claims = ClaimLists { claims, separators: &settings.separators };
     if let Some(unmet) = claims.unmet(&settings.require) {
         trace(format_args!("require: not met: {}", mismatch(unmet, claims)));
         return Err(UNMET_REQUIREMENT);
     }
-    let mut parts = vec![base_grants(settings, claims, trace)?];
+    let mut parts = vec![base_grants(settings, claims.claims, trace)?];
     for (number, rule) in (1_usize..).zip(&settings.rules) {
         if let Some(unmet) = claims.unmet(&rule.when) {
             trace(format_args!("rule {number}: no match: {}", mismatch(unmet, claims)));
@@ -85,19 +86,28 @@ fn base_grants(settings: &ClaimSettings, claims: JwtClaims<'_>, trace: &mut Trac
     Ok(settings.default_grants.clone())
 }
 
-fn check_audience(accepted: &[String], claims: JwtClaims<'_>) -> Result<(), TokenFault> {
-    if accepted.is_empty() {
-        // RFC 7519 §4.1.3: a token that names an audience is meant for that audience only.
-        let is_absent = |claim: Value<'_>| claim.kind == Kind::Array && claim.elements().next().is_none();
-        let has_none = claims.present("aud").is_ok_and(|claim| claim.is_none_or(is_absent));
-        return if has_none { Ok(()) } else { Err(UNEXPECTED_AUDIENCE) };
+/// Checks `aud`. A token that names an audience is meant for that audience only (RFC 7519 §4.1.3).
+fn check_audience(settings: &ClaimSettings, claims: JwtClaims<'_>) -> Result<(), TokenFault> {
+    let is_absent = |claim: Value<'_>| claim.kind == Kind::Array && claim.elements().next().is_none();
+    let has_none = claims.present("aud").is_ok_and(|claim| claim.is_none_or(is_absent));
+    let is_included = claims.scalars("aud").iter().any(|own| settings.audiences.iter().any(|accepted| accepted == own));
+    if is_included || (has_none && settings.is_audience_optional) {
+        Ok(())
+    } else {
+        Err(if settings.audiences.is_empty() { UNEXPECTED_AUDIENCE } else { WRONG_AUDIENCE })
     }
-    let is_included = claims.values("aud").iter().any(|own| accepted.iter().any(|audience| audience == own));
-    if is_included { Ok(()) } else { Err(WRONG_AUDIENCE) }
 }
 
 /// Describes an unmet condition. The text is only built if it is shown.
-fn mismatch<'a>(condition: &'a ClaimCondition, claims: JwtClaims<'a>) -> impl fmt::Display + 'a {
+fn mismatch<'a>(condition: &'a ClaimCondition, claims: ClaimLists<'a>) -> impl fmt::Display + 'a {
     let ClaimCondition { claim, values } = condition;
-    fmt::from_fn(move |f| write!(f, "{claim} must have one of {values:?}, but has {:?}", claims.values(claim)))
+    fmt::from_fn(move |f| {
+        let actual = claims.values(claim);
+        write!(f, "{claim} must have one of {values:?}, but has {actual:?}")?;
+        let mut parts = actual.iter().flat_map(|text| text.split([',', ';', ' ', '|']));
+        if parts.any(|part| values.iter().any(|wanted| wanted == part)) {
+            write!(f, "; if this claim is a list in one string, add it to separators")?;
+        }
+        Ok(())
+    })
 }

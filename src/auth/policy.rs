@@ -48,7 +48,7 @@ enum TokenProof {
 #[derive(Debug)]
 struct JwtProof {
     jwt: VerifiedJwt,
-    /// The token's `iss`.
+    /// The token's `iss`, or else its SPIFFE trust domain.
     issuer: String,
     /// The latest [`IssuerPolicy::mapping_id`] that is known to give the token all its grants.
     mapping_id: AtomicU64,
@@ -201,7 +201,13 @@ impl AccessPolicy {
 
     /// Returns the issuer that the claims name, and the name that they use for it.
     fn issuer_of(&self, claims: JwtClaims<'_>) -> Option<(&IssuerPolicy, &str)> {
-        let named = claims.values("iss");
+        let mut named = claims.scalars("iss");
+        if matches!(claims.present("iss"), Ok(None)) {
+            // A SPIFFE token needs no `iss`. Its issuer is the trust domain in its subject.
+            named.extend(
+                claims.scalars("sub").first().and_then(|id| trust_domain(id)).map(|domain| domain.to_owned().into()),
+            );
+        }
         self.issuers.iter().find_map(|issuer| {
             Some((issuer, issuer.settings.names().find(|name| named.iter().any(|own| own == name))?))
         })
@@ -230,4 +236,10 @@ impl AccessPolicy {
             !owner.revoked_subjects.contains(subject) && jwt_id.is_none_or(|id| !owner.revoked_ids.contains(id))
         })
     }
+}
+
+/// Returns the start of a SPIFFE ID that names its trust domain, such as `spiffe://example.org`.
+fn trust_domain(id: &str) -> Option<&str> {
+    let path = id.strip_prefix("spiffe://")?.trim_start_matches(|c| c != '/');
+    id.strip_suffix(path)
 }

@@ -6,11 +6,13 @@
 
 use std::borrow::Cow;
 
+use super::claims::items;
+use crate::ops::scoped::placeholders;
 use crate::wire::json::{self, Kind, ObjectWriter, Value};
 
 /// The most alternatives that one string can give. A token that exceeds it is refused.
 const ALTERNATIVES_MAX: usize = 1024;
-const BRACE_RULE: &str = "write {NAME} to insert a claim, and {{ or }} for a brace";
+const BRACE_RULE: &str = "write {NAME} without spaces to insert a claim, and {{ or }} for a brace";
 
 /// Returns the values of the claim with the given name.
 pub(super) type ClaimValues<'a> = dyn Fn(&str) -> Vec<Cow<'a, str>> + 'a;
@@ -29,7 +31,7 @@ pub(super) fn expand(grants: &str, claims: &ClaimValues<'_>) -> Result<String, S
             _ => filter(entry, claims),
         };
         Ok(Some(match (name, grant.kind) {
-            ("tenant", Kind::String | Kind::Array) => json::array(alternatives(grant, claims, false)?),
+            ("tenant", Kind::String | Kind::Array) => json::array(tenants(grant, claims)?),
             (_, Kind::Array) => {
                 json::array(grant.elements().map(entry).collect::<Result<Vec<_>, _>>()?.into_iter().flatten())
             }
@@ -57,36 +59,69 @@ fn map_members<'v>(object: Value<'v>, map: impl Fn(&str, Value<'v>) -> Expansion
 }
 
 fn filter(filter: Value<'_>, claims: &ClaimValues<'_>) -> Expansion {
-    map_members(filter, |_, rule| {
-        if !matches!(rule.kind, Kind::String | Kind::Array) || !rule.text.contains(['{', '}']) {
+    map_members(filter, |attribute, rule| {
+        if items(rule).all(|item| FilterTemplate::of(item).is_none()) {
             return copy(rule);
         }
-        let any = alternatives(rule, claims, true)?;
+        if matches!(attribute, "epoch" | "severity" | "capture") {
+            return Err(format!("a claim cannot be inserted into {attribute}"));
+        }
+        let mut any = Vec::new();
+        for item in items(rule) {
+            match FilterTemplate::of(item) {
+                Some(template) => any.extend(template.expand(claims)?),
+                None => any.push(item.text.into()),
+            }
+        }
         Ok((!any.is_empty()).then(|| json::array(any)))
     })
 }
 
-/// Expands a string, or each element of an array, into JSON values.
-fn alternatives(list: Value<'_>, claims: &ClaimValues<'_>, is_filter: bool) -> Result<Vec<Vec<u8>>, String> {
-    let mut any = Vec::new();
-    for item in list.elements().chain((list.kind != Kind::Array).then_some(list)) {
-        let Some(template) = item.string().filter(|text| text.contains(['{', '}'])) else {
-            any.push(item.text.into());
-            continue;
-        };
-        if !is_filter {
-            any.extend(fill(&template, claims)?.iter().map(|name| json::quoted(name)));
-            continue;
+/// A filter's value that contains placeholders or escaped braces.
+struct FilterTemplate<'a> {
+    /// `exact` or `prefix` if the value is an object, in which `*` is literal.
+    form: Option<&'a str>,
+    text: Cow<'a, str>,
+}
+
+impl<'a> FilterTemplate<'a> {
+    fn of(value: Value<'a>) -> Option<Self> {
+        if let Some(text) = value.string() {
+            return text.contains(['{', '}']).then_some(Self { form: None, text });
         }
-        let (form, template) = template.strip_suffix('*').map_or(("exact", &*template), |start| ("prefix", start));
-        if template.contains('*') {
+        let mut members = value.members();
+        let only = members.next().filter(|only| matches!(only.name, "exact" | "prefix") && members.next().is_none())?;
+        let text = only.value.string().filter(|text| placeholders(text).next().is_some())?;
+        Some(Self { form: Some(only.name), text })
+    }
+
+    /// Returns the alternatives as JSON values.
+    fn expand(&self, claims: &ClaimValues<'_>) -> Result<Vec<Vec<u8>>, String> {
+        let (form, text) = match (self.form, self.text.strip_suffix('*')) {
+            (Some(form), _) => (form, &*self.text),
+            (None, Some(start)) => ("prefix", start),
+            (None, None) => ("exact", &*self.text),
+        };
+        if self.form.is_none() && text.contains('*') {
             return Err("the wildcard \"*\" is allowed only at the end of a value".to_owned());
         }
-        any.extend(fill(template, claims)?.iter().map(|text| {
+        let literal = |text: &String| {
             let mut literal = ObjectWriter::default();
             literal.string(form, text);
             literal.finish()
-        }));
+        };
+        Ok(fill(text, claims)?.iter().map(literal).collect())
+    }
+}
+
+/// Expands a tenant's name, or each name in an array, into JSON values.
+fn tenants(list: Value<'_>, claims: &ClaimValues<'_>) -> Result<Vec<Vec<u8>>, String> {
+    let mut any = Vec::new();
+    for item in items(list) {
+        match item.string().filter(|text| text.contains(['{', '}'])) {
+            Some(template) => any.extend(fill(&template, claims)?.iter().map(|name| json::quoted(name))),
+            None => any.push(item.text.into()),
+        }
     }
     Ok(any)
 }
@@ -101,8 +136,8 @@ fn fill(mut template: &str, claims: &ClaimValues<'_>) -> Result<Vec<String>, Str
             }
             Some(0) => {
                 let placeholder = template.strip_prefix('{').and_then(|rest| rest.split_once('}'));
-                let (name, rest) =
-                    placeholder.filter(|(name, _)| !name.is_empty() && !name.contains('{')).ok_or(BRACE_RULE)?;
+                let is_name = |name: &str| !name.is_empty() && !name.contains('{') && name.trim() == name;
+                let (name, rest) = placeholder.filter(|(name, _)| is_name(name)).ok_or(BRACE_RULE)?;
                 let mut values: Vec<Cow<'_, str>> = claims(name);
                 values.retain(|value| !value.contains(char::is_control));
                 (values, rest)
@@ -154,7 +189,7 @@ mod tests {
 
     #[test]
     fn malformed_and_oversized_templates_are_errors() {
-        for session in ["{sub", "sub}", "{}", "{a{b}", "*{sub}", "{many}{many}"] {
+        for session in ["{sub", "sub}", "{}", "{a{b}", "{ sub }", "*{sub}", "{many}{many}"] {
             assert!(expanded(&format!(r#"{{"publish":[{{"session":"{session}"}}]}}"#)).is_err(), "{session}");
         }
     }

@@ -1,6 +1,6 @@
 //! The settings for scoped tokens and per-client limits, as plain data. The `auth` module interprets them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::auth::TokenHash;
 use super::proxies::TrustedProxies;
+use crate::base::text;
 
 /// The `[auth]` table of the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,8 +19,30 @@ pub(crate) struct AuthSettings {
 }
 
 impl AuthSettings {
-    /// Returns a warning for each issuer that gives grants to every one of its users.
+    /// Returns warnings about settings that are valid, but probably mistakes.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.open_issuers().chain(self.literal_placeholders())
+    }
+
+    /// Returns a warning for each `{claim}` outside a rule, where it is ordinary text.
+    fn literal_placeholders(&self) -> impl Iterator<Item = String> {
+        let tokens = self.tokens.iter().map(|token| ("auth.token", &token.name, "its grants", &token.grants));
+        let issuers = self.issuers.iter().flat_map(|issuer| {
+            let prefix = issuer.account_prefix.iter().map(|prefix| ("account-prefix", prefix));
+            let places = prefix.chain([("default-grants", &issuer.claims.default_grants)]);
+            places.map(|(place, text)| ("auth.jwt", &issuer.issuer, place, text))
+        });
+        tokens.chain(issuers).filter_map(|(table, name, place, text)| {
+            let found = placeholders(text).next()?;
+            Some(format!(
+                "{table} {name:?} has {found:?} in {place}, where it is literal text; claims are inserted only into \
+                 the grants of an [[auth.jwt.rule]]"
+            ))
+        })
+    }
+
+    /// Returns a warning for each issuer that gives grants to every one of its users.
+    fn open_issuers(&self) -> impl Iterator<Item = String> {
         self.issuers.iter().filter(|issuer| issuer.claims.require.is_empty()).filter_map(|issuer| {
             let is_granting = |grants: &str| grants.trim() != "{}";
             let is_open = |rule: &ClaimRule| rule.when.is_empty() && is_granting(&rule.grants);
@@ -70,8 +93,12 @@ impl JwtSettings {
 /// Which claims a token needs, and which grants they give it. Grants are JSON text.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClaimSettings {
-    /// The accepted values of `aud`. If there are none, a token must not have that claim.
+    /// The accepted values of `aud`.
     pub(crate) audiences: Vec<String>,
+    /// Whether a token without `aud` is accepted.
+    pub(crate) is_audience_optional: bool,
+    /// The text between the values, for each claim that holds several values in one string.
+    pub(crate) separators: BTreeMap<String, String>,
     pub(crate) require: Vec<ClaimCondition>,
     /// The claim in which a token lists its own grants.
     pub(crate) grants_claim: Option<String>,
@@ -93,6 +120,16 @@ pub(crate) struct ClaimRule {
     pub(crate) when: Vec<ClaimCondition>,
     /// JSON text whose strings may contain `{claim}`.
     pub(crate) grants: String,
+}
+
+/// Returns the parts of the text that look like `{claim}`. A UUID in braces, as Bitbucket writes its IDs, is not one.
+pub(crate) fn placeholders(text: &str) -> impl Iterator<Item = &str> {
+    text.match_indices('{').filter_map(|(start, _)| {
+        let rest = text.get(start + 1..)?;
+        let (name, after) = rest.split_at(rest.find(['{', '}', '"'])?);
+        let is_claim = after.starts_with('}') && !name.is_empty() && uuid::Uuid::try_parse(name).is_err();
+        text.get(start..start + name.len() + 2).filter(|_| is_claim)
+    })
 }
 
 /// Where an issuer's keys are fetched, or the content of a key file.
@@ -126,6 +163,13 @@ impl fmt::Debug for RemoteKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RemoteKeys(..)")
     }
+}
+
+/// Returns the token in the content of a `bearer-token-file`.
+pub(crate) fn bearer_token(content: &str) -> Result<&str, &'static str> {
+    let token = text::trim(content);
+    let is_valid = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid.then_some(token).ok_or("bearer-token-file must hold one token of visible ASCII characters")
 }
 
 #[derive(PartialEq, Eq)]

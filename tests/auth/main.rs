@@ -19,6 +19,7 @@ mod limits;
 mod nats;
 mod oidc;
 mod origins;
+mod placeholders;
 mod providers;
 mod recipes;
 mod rules;

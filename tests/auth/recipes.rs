@@ -8,6 +8,8 @@ use crate::fixture::*;
 use crate::issuer::*;
 use crate::support::Certificate;
 
+const ZITADEL_ROLES: &str = "urn:zitadel:iam:org:project:roles";
+
 struct Recipe {
     heading: &'static str,
     /// The members of the JWK besides `kty`, `kid`, `n` and `e`.
@@ -20,7 +22,7 @@ struct Recipe {
     variants: Vec<(Value, u16)>,
 }
 
-fn recipes(key: &RsaKey) -> [Recipe; 6] {
+fn recipes(key: &RsaKey) -> [Recipe; 8] {
     let (id, tenant) = ("5f0c3a52-6a0e-4d0b-9b53-0c1f6f1d2a11", "aaaabbbb-0000-cccc-1111-dddd2222eeee");
     let google = "1234567890-abc.apps.googleusercontent.com";
     [
@@ -39,7 +41,8 @@ fn recipes(key: &RsaKey) -> [Recipe; 6] {
             variants: vec![
                 (json!({"realm_access": {"roles": ["offline_access"]}}), 403),
                 (json!({"aud": "account"}), 401),
-                (json!({"typ": "ID"}), 401),
+                (json!({"typ": "ID", "aud": "aep-relay", "azp": "aep-relay", "scope": null}), 202),
+                (json!({"typ": "Refresh"}), 401),
             ],
         },
         Recipe {
@@ -81,12 +84,13 @@ fn recipes(key: &RsaKey) -> [Recipe; 6] {
                 "iss": "https://accounts.google.com", "azp": google, "aud": google, "sub": "100000000000000000001",
                 "hd": "example.com", "email": "user@example.com", "email_verified": true, "at_hash": "h", "nonce": "n",
             }),
-            sessions: ["user@example.com/1", "other@example.com/1"],
+            sessions: ["100000000000000000001/1", "user@example.com/1"],
             variants: vec![
                 (json!({"iss": "accounts.google.com", "email_verified": "true"}), 202),
                 (json!({"hd": null}), 401),
                 (json!({"email_verified": false}), 401),
-                (json!({"email": null}), 403),
+                (json!({"email": "renamed@example.com"}), 202),
+                (json!({"sub": "100000000000000000002"}), 403),
             ],
         },
         Recipe {
@@ -102,7 +106,38 @@ fn recipes(key: &RsaKey) -> [Recipe; 6] {
             variants: vec![
                 (json!({"cognito:groups": null}), 403),
                 (json!({"client_id": "another"}), 401),
+                (json!({"aud": "https://relay.example.com"}), 202),
+                (json!({"aud": "https://other.example.com"}), 401),
+                (json!({"iss": "https://issuer-cognito-idp.eu-west-1.amazonaws.com/eu-west-1_example"}), 202),
                 (json!({"token_use": "id", "aud": "1example23456789", "client_id": null}), 401),
+            ],
+        },
+        Recipe {
+            heading: "Zitadel",
+            jwk: json!({"alg": "RS256", "use": "sig"}),
+            header: json!({"typ": "JWT"}),
+            claims: json!({
+                "iss": "https://example.zitadel.cloud", "aud": ["234567890123456789", "123456789012345678"], "jti": id,
+                "sub": "345678901234567890", ZITADEL_ROLES: {"payments": {"456": "example.zitadel.cloud"}},
+            }),
+            sessions: ["pay-1", "ops-1"],
+            variants: vec![
+                (json!({ZITADEL_ROLES: [{"payments": {"456": "example.zitadel.cloud"}}]}), 202),
+                (json!({ZITADEL_ROLES: {"search": {"payments": "example.zitadel.cloud"}}}), 403),
+                (json!({ZITADEL_ROLES: {"payments": false}}), 403),
+                (json!({"aud": {"123456789012345678": {}}}), 401),
+            ],
+        },
+        Recipe {
+            heading: "SPIFFE",
+            jwk: json!({"use": "jwt-svid"}),
+            header: json!({"typ": "JWT"}),
+            claims: json!({"aud": ["aep-relay"], "sub": "spiffe://example.org/payments/agent"}),
+            sessions: ["pay-1", "ops-1"],
+            variants: vec![
+                (json!({"sub": "spiffe://example.org/search/agent"}), 403),
+                (json!({"sub": "spiffe://example.org.test/payments/agent"}), 401),
+                (json!({"iss": "https://other.example.org"}), 401),
             ],
         },
         Recipe {
@@ -138,6 +173,7 @@ fn each_provider_recipe_admits_its_own_users_only() {
         let issuer = Issuer::start(&[encryption_key, key.jwk(jwk)]);
         let recipe = documented(heading).strip_prefix("[[auth.jwt]]\n").unwrap();
         assert!(!recipe.contains("[[auth.jwt]]"), "a second issuer would fetch from the real provider");
+        let recipe = recipe.replace("jwks-url", "# jwks-url");
         let server = Guarded::start(&format!("[[auth.jwt]]\njwks-url = '{}/keys'\n{recipe}", issuer.url));
         let claims = changed(claims, json!({"iat": now() as u64, "exp": now() as u64 + 300}));
         let token = key.sign(header.clone(), &claims);
@@ -149,4 +185,18 @@ fn each_provider_recipe_admits_its_own_users_only() {
         }
         assert!(!server.relay.stderr().contains("no require"), "{heading}");
     }
+}
+
+#[test]
+fn a_spiffe_bundles_certificate_authorities_do_not_verify_jwts() {
+    let (files, [authority, signer]) = (Files::new(), [None, Some("k1")].map(EdKey::new));
+    let keys =
+        [changed(authority.jwk(), json!({"use": "x509-svid"})), changed(signer.jwk(), json!({"use": "jwt-svid"}))];
+    let bundle = json!({"keys": keys, "spiffe_sequence": 1, "spiffe_refresh_hint": 300});
+    std::fs::write(files.0.join("bundle"), bundle.to_string()).unwrap();
+    let config = documented("SPIFFE").replace("jwks-url", "jwks-file = 'DIR/bundle'\n#");
+    let server = Guarded::with(files, &config, |_| {});
+    let claims = json!({"aud": "aep-relay", "sub": "spiffe://example.org/payments/agent", "exp": now() + 300.0});
+    assert!(server.may_publish(&signer.sign(&claims), "pay-1"));
+    assert_eq!(server.status(&authority.sign(&claims), "POST /events"), 401);
 }

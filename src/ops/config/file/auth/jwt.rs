@@ -1,5 +1,6 @@
 //! Reads the issuers of JWTs: one `[auth.jwt]` table, or several `[[auth.jwt]]` entries.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
@@ -7,7 +8,8 @@ use toml::de::{DeTable, DeValue};
 use super::{AuthReader, TomlNode, grants_json};
 use crate::ops::config::setting::ConfigError;
 use crate::ops::scoped::{
-    ClaimCondition, ClaimRule, ClaimSettings, JwtSettings, KeyLocation, KeySource, RemoteKeys, is_protected,
+    ClaimCondition, ClaimRule, ClaimSettings, JwtSettings, KeyLocation, KeySource, RemoteKeys, bearer_token,
+    is_protected, placeholders,
 };
 use crate::ops::tls::parse_certificates;
 
@@ -16,6 +18,7 @@ const JWT_KEYS: &[&str] = &[
     "audience",
     "require",
     "rule",
+    "separators",
     "grants-claim",
     "default-grants",
     "jwks-url",
@@ -104,6 +107,9 @@ impl AuthReader<'_> {
             _ => return Err(self.error(node, &format!("set exactly one of {choice}, or none for OpenID discovery"))),
         };
         let roots = self.optional(node, "ca-file", Self::file)?.map(|text| parse_certificates(&text)).transpose();
+        if let Some(content) = self.optional(node, "bearer-token-file", Self::file)? {
+            bearer_token(&content).map_err(|problem| self.error(node, problem))?;
+        }
         let bearer_file = self.optional(node, "bearer-token-file", Self::setting)?;
         Ok(KeySource::Remote(Arc::new(RemoteKeys {
             location,
@@ -115,11 +121,7 @@ impl AuthReader<'_> {
 
     fn claim_settings(&self, node: &TomlNode<'_>, table: &DeTable<'_>) -> Result<ClaimSettings, ConfigError> {
         let is_off = |key: &str| table.get(key).and_then(|value| value.get_ref().as_bool()) == Some(false);
-        let audiences = if is_off("audience") {
-            Vec::new()
-        } else {
-            self.names(node, "audience", "a non-empty string, a list of them, or false if the tokens have no aud")?
-        };
+        let (audiences, is_audience_optional) = self.audiences(node)?;
         let grants_claim = if is_off("grants-claim") {
             None
         } else {
@@ -129,6 +131,8 @@ impl AuthReader<'_> {
             self.list(table.get("rule"), "rule must be an array of tables; start each entry with [[auth.jwt.rule]]")?;
         Ok(ClaimSettings {
             audiences,
+            is_audience_optional,
+            separators: self.separators(table)?,
             require: self.conditions(table, "require")?,
             grants_claim,
             default_grants: table
@@ -138,27 +142,82 @@ impl AuthReader<'_> {
         })
     }
 
+    /// Returns the accepted values of `aud`, and whether `false` is among them.
+    fn audiences(&self, table: &TomlNode<'_>) -> Result<(Vec<String>, bool), ConfigError> {
+        const RULE: &str = "audience must be set to a non-empty string, to false if the tokens have no aud, or to a \
+                            list of them";
+        let node = table.get_ref().get("audience");
+        let audience =
+            |item: &DeValue<'_>| if item.as_bool() == Some(false) { Some(None) } else { non_empty(item).map(Some) };
+        let all = node.and_then(|node| one_or_more(node, audience));
+        let all = all.ok_or_else(|| self.error(node.unwrap_or(table), RULE))?;
+        Ok((all.iter().flatten().cloned().collect(), all.contains(&None)))
+    }
+
+    fn separators(&self, table: &DeTable<'_>) -> Result<BTreeMap<String, String>, ConfigError> {
+        const RULE: &str =
+            "separators must be a table, such as { groups = \",\" }, that gives each claim a non-empty string";
+        let separator =
+            |(claim, node)| Ok((claim, non_empty(TomlNode::get_ref(node)).ok_or_else(|| self.error(node, RULE))?));
+        self.claim_table(table, "separators", RULE)?.into_iter().map(separator).collect()
+    }
+
     fn rule(&self, node: &TomlNode<'_>) -> Result<ClaimRule, ConfigError> {
         let table = self.table(node, "[[auth.jwt.rule]]", &["when", "grants"])?;
         let grants = table.get("grants").ok_or_else(|| self.error(node, "a rule must have grants"))?;
         Ok(ClaimRule { when: self.conditions(table, "when")?, grants: grants_json(grants.get_ref()) })
     }
 
-    /// Reads a table of claims and their required values. The keys of nested tables are joined with dots.
-    fn conditions(&self, table: &DeTable<'_>, key: &str) -> Result<Vec<ClaimCondition>, ConfigError> {
+    /// Reads a table whose keys name claims, sorted by claim. The keys of nested tables are joined with dots.
+    fn claim_table<'n, 't>(
+        &self,
+        table: &'n DeTable<'t>,
+        key: &str,
+        rule: &str,
+    ) -> Result<Vec<(String, &'n TomlNode<'t>)>, ConfigError> {
         let Some(node) = table.get(key) else { return Ok(Vec::new()) };
+        let claims = node.get_ref().as_table().ok_or_else(|| self.error(node, rule))?;
+        let mut pending: Vec<_> = claims.iter().map(|(name, value)| (name.get_ref().to_string(), value)).collect();
+        let mut entries = Vec::new();
+        while let Some((claim, value)) = pending.pop() {
+            if let Some(nested) = value.get_ref().as_table().filter(|nested| !nested.is_empty()) {
+                pending.extend(nested.iter().map(|(name, value)| (format!("{claim}.{}", name.get_ref()), value)));
+            } else {
+                entries.push((self.literal(value, key, &claim)?, value));
+            }
+        }
+        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        Ok(entries)
+    }
+
+    /// Returns text in which no claim is inserted. `{NAME}` is an error, and `{{NAME}}` stands for that literal text.
+    fn literal(&self, node: &TomlNode<'_>, key: &str, text: &str) -> Result<String, ConfigError> {
+        let (mut literal, mut rest) = (String::new(), text);
+        for found in placeholders(text) {
+            let escaped = rest
+                .split_once(found)
+                .and_then(|(before, after)| before.strip_suffix('{').zip(after.strip_prefix('}')));
+            let Some((before, after)) = escaped else {
+                let problem = format!(
+                    "{key} contains {found}, but claims are inserted only into grants; write {{{found}}} if you mean \
+                     that literal text"
+                );
+                return Err(self.error(node, &problem));
+            };
+            literal.extend([before, found]);
+            rest = after;
+        }
+        Ok(literal + rest)
+    }
+
+    /// Reads a table of claims and their required values.
+    fn conditions(&self, table: &DeTable<'_>, key: &str) -> Result<Vec<ClaimCondition>, ConfigError> {
         let rule = format!(
             "{key} must be a table, such as {{ groups = \"admins\" }}, that gives each claim a non-empty string, an \
              integer, true, false, or a non-empty list of them"
         );
-        let claims = node.get_ref().as_table().ok_or_else(|| self.error(node, &rule))?;
-        let mut pending: Vec<_> = claims.iter().map(|(name, value)| (name.get_ref().to_string(), value)).collect();
         let mut conditions = Vec::new();
-        while let Some((claim, value)) = pending.pop() {
-            if let Some(nested) = value.get_ref().as_table().filter(|nested| !nested.is_empty()) {
-                pending.extend(nested.iter().map(|(name, value)| (format!("{claim}.{}", name.get_ref()), value)));
-                continue;
-            }
+        for (claim, value) in self.claim_table(table, key, &rule)? {
             let values = one_or_more(value, |item| match item {
                 DeValue::Integer(number) => {
                     i128::from_str_radix(number.as_str(), number.radix()).ok().map(|number| number.to_string())
@@ -166,9 +225,10 @@ impl AuthReader<'_> {
                 DeValue::Boolean(value) => Some(value.to_string()),
                 other => non_empty(other),
             });
-            conditions.push(ClaimCondition { claim, values: values.ok_or_else(|| self.error(value, &rule))? });
+            let values = values.ok_or_else(|| self.error(value, &rule))?;
+            let values = values.iter().map(|text| self.literal(value, key, text)).collect::<Result<_, _>>()?;
+            conditions.push(ClaimCondition { claim, values });
         }
-        conditions.sort_by(|a, b| a.claim.cmp(&b.claim));
         Ok(conditions)
     }
 
@@ -190,7 +250,7 @@ impl AuthReader<'_> {
 }
 
 /// Converts a value, or each item of a non-empty array.
-fn one_or_more(node: &TomlNode<'_>, convert: impl Fn(&DeValue<'_>) -> Option<String>) -> Option<Vec<String>> {
+fn one_or_more<T>(node: &TomlNode<'_>, convert: impl Fn(&DeValue<'_>) -> Option<T>) -> Option<Vec<T>> {
     let items = node.get_ref().as_array().map_or(std::slice::from_ref(node), |items| &**items);
     items.iter().map(|item| convert(item.get_ref())).collect::<Option<Vec<_>>>().filter(|values| !values.is_empty())
 }
