@@ -1,4 +1,4 @@
-//! Reloads the configuration. Either all changed settings are applied, or none.
+//! Reloads the configuration. A reload applies either all changed settings or none.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,7 +12,7 @@ use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
 use crate::gateway::guard::tokens::AuthLink;
 use crate::ops::auth::Token;
-use crate::ops::config::files::FileStamp;
+use crate::ops::config::files::FileGroup;
 use crate::ops::config::{Config, ConfigError, ListedSetting, ReloadError};
 use crate::ops::log;
 use crate::ops::metrics::{Metrics, ReloadOutcome};
@@ -104,22 +104,27 @@ impl ConfigReloader {
         reloaded
     }
 
-    /// Applies the watched files if they still have the versions `stamps`. Does not report the error `known` again.
-    pub(super) fn renew(&self, stamps: &[Option<FileStamp>], known: Option<&ReloadError>) -> Result<(), ReloadError> {
-        let renewed = self.try_reload(|config| {
-            let read = config.read_renewed();
+    /// Applies the given files, unless they have changed again. Reports a change, but leaves an error to the caller.
+    pub(super) fn renew(&self, groups: &[&FileGroup]) -> Result<(), ReloadError> {
+        let changed = self.try_reload(|config| {
+            let read = config.read_renewed(groups);
             // A file that has changed meanwhile may be half-written.
-            if config.stamps_now() == stamps { read.map(Some) } else { Ok(None) }
-        });
-        let should_report = match &renewed {
-            Ok(changed) => !changed.is_empty(),
-            Err(error) => Some(error) != known && *error != ReloadError::Draining,
-        };
-        if should_report {
-            tracing::info!("a certificate, key or token file has changed");
-            self.report(&renewed);
+            if groups.iter().all(|group| group.is_current()) { read.map(Some) } else { Ok(None) }
+        })?;
+        if !changed.is_empty() {
+            self.report_renewal(&Ok(changed));
         }
-        renewed.map(drop)
+        Ok(())
+    }
+
+    pub(super) fn report_renewal(&self, renewed: &Result<Vec<&'static str>, ReloadError>) {
+        tracing::info!("a certificate, key or token file has changed");
+        self.report(renewed);
+    }
+
+    /// Sets the metric for the changed files that the relay has refused.
+    pub(super) fn set_unusable_files(&self, count: usize) {
+        self.metrics.extra_thread(RELOAD).unusable_files.set(count as u64);
     }
 
     /// Logs, counts and remembers the result of a reload.

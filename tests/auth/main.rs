@@ -22,6 +22,7 @@ mod origins;
 mod placeholders;
 mod providers;
 mod recipes;
+mod renewal;
 mod rules;
 mod settings;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]

@@ -1,14 +1,16 @@
 //! Remembers the files that the settings were read from, so that the relay can notice when a secret is renewed.
 //!
-//! A renewal is a reload that reads only the watched files again. For the others it reuses the earlier content, so it
-//! neither applies an unfinished edit of the configuration file nor fails because such an edit needs a restart.
+//! A renewal is a reload that reads only some of the watched files again. For all other files it reuses the earlier
+//! content. It therefore neither applies an unfinished edit of the configuration file, nor fails because of a file that
+//! it was not asked to read.
 
 use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Config, ReloadError};
 
@@ -17,9 +19,12 @@ use super::{Config, ReloadError};
 const UNWATCHED: [&str; 5] =
     ["config", "tls-ca", "database-url-file", "session-database-url-file", "cluster-password-file"];
 
+/// The settings whose files are only valid together.
+const TLS_PAIR: [&str; 2] = ["tls-cert", "tls-key"];
+
 /// Identifies one version of a file. It follows symbolic links, so it changes when Kubernetes swaps `..data`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileStamp {
+struct FileStamp {
     inode: (u64, u64),
     bytes: u64,
     changed: (i64, i64),
@@ -30,6 +35,26 @@ impl FileStamp {
     fn of(file: &Metadata) -> Option<Self> {
         let (inode, changed) = ((file.dev(), file.ino()), (file.ctime(), file.ctime_nsec()));
         file.is_file().then_some(Self { inode, bytes: file.len(), changed })
+    }
+
+    /// Returns the current version of a file. A missing file has none.
+    fn at(path: &Path) -> Option<Self> {
+        Self::of(&fs::metadata(path).ok()?)
+    }
+}
+
+/// Watched files that are renewed together, with their versions: the TLS certificate and key, or any other single file.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct FileGroup(BTreeMap<PathBuf, Option<FileStamp>>);
+
+impl FileGroup {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.0.keys()
+    }
+
+    /// Returns whether the files still have these versions.
+    pub(crate) fn is_current(&self) -> bool {
+        self.0.iter().all(|(path, stamp)| FileStamp::at(path) == *stamp)
     }
 }
 
@@ -46,8 +71,9 @@ struct ReadFile {
 #[derive(Clone, Default)]
 pub(super) struct ReadFiles {
     files: Vec<ReadFile>,
-    /// Whether a reload of this configuration is a renewal.
-    is_renewal: bool,
+    tls_paths: Vec<PathBuf>,
+    /// The files to read again, if a reload of this configuration is a renewal.
+    renewed: Option<Vec<PathBuf>>,
 }
 
 impl fmt::Debug for ReadFiles {
@@ -59,20 +85,24 @@ impl fmt::Debug for ReadFiles {
 /// Reads and records the files while settings are resolved.
 #[derive(Default)]
 pub(super) struct FileReader {
-    reused: Vec<ReadFile>,
+    /// Keyed by setting and path.
+    reused: HashMap<(String, PathBuf), ReadFile>,
     read: RefCell<Vec<ReadFile>>,
 }
 
 impl FileReader {
     /// Returns the reader for a reload of the configuration that was read from `earlier`.
     pub(super) fn after(earlier: &ReadFiles) -> Self {
-        let reused = earlier.files.iter().filter(|file| earlier.is_renewal && file.stamp.is_none());
-        Self { reused: reused.cloned().collect(), read: RefCell::default() }
+        let is_reused = |file: &&ReadFile| {
+            earlier.renewed.as_ref().is_some_and(|paths| file.stamp.is_none() || !paths.contains(&file.path))
+        };
+        let entry = |file: &ReadFile| ((file.setting.clone(), file.path.clone()), file.clone());
+        Self { reused: earlier.files.iter().filter(is_reused).map(entry).collect(), read: RefCell::default() }
     }
 
     /// Reads a whole file. Fails if it is larger than `bytes_max`, without reading the rest.
     pub(super) fn read(&self, setting: &str, path: PathBuf, bytes_max: u64) -> io::Result<Vec<u8>> {
-        let file = match self.reused.iter().find(|file| file.setting == setting && file.path == path) {
+        let file = match self.reused.get(&(setting.to_owned(), path.clone())) {
             Some(reused) => reused.clone(),
             None => {
                 let file = File::open(&path)?;
@@ -91,15 +121,14 @@ impl FileReader {
 
     /// Returns the record of the files that have been read. `name_of` maps a flag to its `Setting::name`, if it is set.
     pub(super) fn finish(&self, name_of: impl Fn(&str) -> Option<String>) -> ReadFiles {
-        let unwatched: Vec<_> = UNWATCHED.into_iter().filter_map(name_of).collect();
+        let unwatched: Vec<_> = UNWATCHED.into_iter().filter_map(&name_of).collect();
+        let pair: Vec<_> = TLS_PAIR.into_iter().filter_map(&name_of).collect();
         let mut files = self.read.take();
         for file in &mut files {
             file.stamp.take_if(|_| unwatched.contains(&file.setting));
-            if file.stamp.is_some() {
-                file.content = Vec::new();
-            }
         }
-        ReadFiles { files, is_renewal: false }
+        let tls_paths = files.iter().filter(|file| pair.contains(&file.setting)).map(|file| file.path.clone());
+        ReadFiles { tls_paths: tls_paths.collect(), files, renewed: None }
     }
 }
 
@@ -109,21 +138,23 @@ impl Config {
         !self.files.files.is_empty()
     }
 
-    /// Returns the versions of the watched files that this configuration was read from.
-    pub(crate) fn stamps_read(&self) -> Vec<Option<FileStamp>> {
-        self.files.files.iter().filter_map(|file| file.stamp).map(Some).collect()
+    /// Returns the groups in which a watched file differs from the version that this configuration was read from.
+    pub(crate) fn changed_files(&self) -> Vec<FileGroup> {
+        // The key is `None` for the TLS pair.
+        let mut groups = BTreeMap::<Option<&Path>, (FileGroup, bool)>::new();
+        for file in self.files.files.iter().filter(|file| file.stamp.is_some()) {
+            let key = (!self.files.tls_paths.contains(&file.path)).then_some(&*file.path);
+            let ((group, has_changed), stamp) = (groups.entry(key).or_default(), FileStamp::at(&file.path));
+            group.0.insert(file.path.clone(), stamp);
+            *has_changed |= stamp != file.stamp;
+        }
+        groups.into_values().filter_map(|(group, has_changed)| has_changed.then_some(group)).collect()
     }
 
-    /// Returns the current versions of the same files. A missing file has none.
-    pub(crate) fn stamps_now(&self) -> Vec<Option<FileStamp>> {
-        let watched = self.files.files.iter().filter(|file| file.stamp.is_some());
-        watched.map(|file| FileStamp::of(&fs::metadata(&file.path).ok()?)).collect()
-    }
-
-    /// Like [`Self::read_anew`], but reads only the watched files again.
-    pub(crate) fn read_renewed(&self) -> Result<(Self, Vec<&'static str>), ReloadError> {
+    /// Like [`Self::read_anew`], but reads only the files of `groups` again.
+    pub(crate) fn read_renewed(&self, groups: &[&FileGroup]) -> Result<(Self, Vec<&'static str>), ReloadError> {
         let mut renewing = self.clone();
-        renewing.files.is_renewal = true;
+        renewing.files.renewed = Some(groups.iter().flat_map(|group| group.paths()).cloned().collect());
         renewing.read_anew()
     }
 }

@@ -1,0 +1,70 @@
+//! Renewing certificate, key and token files while other files are missing or invalid.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::fixture::*;
+use crate::issuer::*;
+use crate::support::*;
+
+#[test]
+fn unusable_files_keep_their_content_and_stop_no_other_renewal() {
+    if Certificate::unavailable() {
+        return;
+    }
+    let (files, issuer) = (Files::new(), Issuer::start(&[]));
+    let directory = files.0.clone();
+    let write = |name: &str, content: &str| fs::write(directory.join(name), content).unwrap();
+    let [withdrawn, kept] = [Some("k1"), Some("k2")].map(EdKey::new);
+    write("keys", &json!({"keys": [withdrawn.jwk(), kept.jwk()]}).to_string());
+    for name in ["full", "bearer", "busy"] {
+        write(name, &format!("secret-{name}"));
+    }
+    let [served, renewed] = [2, 20].map(|days| Certificate::issue(Certificate::P256, days));
+    let config = format!(
+        "token-file = 'DIR/full'\n{}{}bearer-token-file = 'DIR/bearer'\n{}\
+         [[auth.jwt]]\nissuer = 'file'\naudience = 'relay'\njwks-file = 'DIR/keys'\n",
+        ["one", "two", "busy"].map(|name| named(name, "inspect = true")).concat(),
+        issuer.config(),
+        HS256.replace("[auth.jwt]", "[[auth.jwt]]"),
+    );
+    let server = Guarded::with(files, &config, |options| _ = options.tls(&served));
+    let metric = |name: &str| -> u64 {
+        let text = server.ask("secret-full", "GET /metrics", "").text();
+        let samples = text.lines().filter(|line| line.starts_with(&format!("aep_relay_{name}")));
+        samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+    let works = |token: &str| server.status(token, "GET /metrics") == 200;
+    let claims = changed(issuer.claims(), json!({"iss": "file", "aep": {"inspect": true}}));
+    let mut stream = server.stream(&withdrawn.sign(&changed(claims.clone(), json!({"aep": {"read": true}}))), &[]);
+    let first_expiry = metric("tls_certificate_expiry_seconds");
+
+    fs::remove_file(directory.join("one")).unwrap();
+    fs::remove_file(directory.join("bearer")).unwrap();
+    write("full", "");
+    write("secret", "too short");
+    write("two", "replaced-two");
+    write("keys", &json!({"keys": [kept.jwk()]}).to_string());
+    fs::copy(&renewed.cert, &served.cert).unwrap();
+    fs::copy(&renewed.key, &served.key).unwrap();
+    wait_until("the usable files are applied while another keeps changing", || {
+        write("busy", "secret-busy");
+        metric("unusable_files") == 4
+            && metric("tls_certificate_expiry_seconds") > first_expiry
+            && works("replaced-two")
+    });
+    assert_eq!(stream.comment(), "token-revoked");
+    assert_eq!(["secret-two", &withdrawn.sign(&claims)].map(works), [false; 2]);
+    assert_eq!(["secret-one", &kept.sign(&claims), &granting(json!({"inspect": true}))].map(works), [true; 3]);
+
+    // The metric counts the files that are still unusable after each repair.
+    write("one", "repaired-one");
+    wait_until("the repaired token is applied", || works("repaired-one") && metric("unusable_files") == 3);
+    assert_eq!(server.relay.stderr().matches("the file is empty").count(), 1, "an error is logged once");
+    write("full", "secret-full");
+    write("bearer", "secret-bearer");
+    write("secret", SECRET);
+    server.reload(&config);
+    wait_until("no file is unusable", || metric("unusable_files") == 0);
+}
