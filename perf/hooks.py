@@ -1,7 +1,7 @@
 """Measures how long `aep-relay hook` keeps an agent waiting, from the start of the process to its exit.
 
 The script runs the hooks of tool calls against a local relay, in a new session and in a long one, at the default
-capture level and at `redacted`. It exits with status 1 if a 99th percentile exceeds the target.
+capture level and at `redacted`, there also with output that needs every masking rule. It exits with status 1 if a 99th percentile exceeds the target.
 
     python3 perf/hooks.py target/release/aep-relay
 """
@@ -19,6 +19,7 @@ from pathlib import Path
 TARGET_MS = 15.0
 TIMEOUT = 30
 OUTPUT = "test parser::reads_a_long_line ... ok\n" * 100
+SENSITIVE = "API_KEY=made-up ada@example.org +49 30 1234567 postgres://ada:made-up@db\n" * 10
 
 
 def payload(session: str, number: int) -> bytes:
@@ -33,7 +34,7 @@ def payload(session: str, number: int) -> bytes:
         "tool_input": {"command": "cargo test --workspace"},
     }
     if number % 2:
-        hook["tool_response"] = OUTPUT
+        hook["tool_response"] = OUTPUT + (SENSITIVE if session == "masked" else "")
     return json.dumps(hook).encode()
 
 
@@ -66,7 +67,8 @@ def main() -> int:
                 command = [binary, "hook", "codex", f"--url={url}", f"--token-file={token_file}", "--timeout=10s"]
                 for number in range(arguments.length):
                     run_hook(command, home, payload("long", number))
-                cases = {"new": command, "long": command, "redacted": [*command, "--capture=redacted"]}
+                redacted = [*command, "--capture=redacted"]
+                cases = {"new": command, "long": command, "redacted": redacted, "masked": redacted}
                 times: dict[str, list[float]] = {session: [] for session in cases}
                 for number in range(arguments.runs):
                     for session, case in cases.items():

@@ -88,7 +88,7 @@ fn form_values(fields: &[FormField], values: Value<'_>, filter: ContentFilter<'_
         let shown = items.iter().filter_map(|item| match item.kind {
             Kind::String if !is_choice(field, *item) => {
                 let text = filter.text(&attribute_text(*item))?;
-                Some(quoted(filter.mask_for_key(&field.id).as_deref().unwrap_or(&text)))
+                Some(quoted(filter.mask_for_key(&field.id).unwrap_or(&text)))
             }
             _ => Some(item.text.as_bytes().to_vec()),
         });

@@ -1,11 +1,10 @@
 //! Decides how much of a hook's content an event carries: capture levels, truncation and digests (AEP-0003, section 9).
 
-use std::borrow::Cow;
 use std::env;
 
 use sha2::{Digest, Sha256};
 
-use super::redaction::{self, Redactor};
+use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
 use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::{Config, HookCommand};
 use crate::relay::event::Capture;
@@ -32,8 +31,6 @@ impl ContentPolicy {
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
         let mut secrets: Vec<String> = named.filter(|value| !value.is_empty()).collect();
         secrets.extend(token.filter(|token| token.len() >= TOKEN_BYTES_MIN));
-        // Mask the longest first, because one secret may contain another.
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
         Self {
             events: level.unwrap_or(Capture::Metadata),
@@ -62,40 +59,45 @@ pub(super) struct ContentFilter<'a> {
 impl ContentFilter<'_> {
     /// Returns free text as this level allows it, or `None` below `redacted`.
     pub(super) fn text(self, text: &str) -> Option<String> {
-        self.text_within(text, CONTENT_BYTES_MAX)
+        Some(self.text_within(text, TextKind::Prose, CONTENT_BYTES_MAX)?.text)
     }
 
     /// Returns free text like [`Self::text`], truncated to about `bytes_max`.
-    pub(super) fn text_within(self, text: &str, bytes_max: usize) -> Option<String> {
+    pub(super) fn text_within(self, text: &str, kind: TextKind, bytes_max: usize) -> Option<RedactedText> {
         // Redaction sees more than is kept, so that it recognizes a secret that crosses the limit.
         let read = &text[..text.floor_char_boundary(bytes_max + STRING_BYTES_MAX)];
         let mut shown = match self.level {
             Capture::None | Capture::Metadata => return None,
-            Capture::Redacted => self.redactor.redact(read),
-            Capture::Full => read.to_owned(),
+            Capture::Redacted => self.redactor.redact(read, kind, bytes_max),
+            Capture::Full => RedactedText { text: read.to_owned(), is_doubtful: false },
         };
-        if read.len() < text.len() || shown.len() > bytes_max {
-            shown.truncate(shown.floor_char_boundary(bytes_max));
-            shown.push_str(&format!("… [truncated from {} bytes]", text.len()));
+        if text.len().max(shown.text.len()) > bytes_max {
+            shown.text.truncate(shown.text.floor_char_boundary(bytes_max));
+            shown.text.push_str(&format!("… [truncated from {} bytes]", text.len()));
         }
         Some(shown)
     }
 
     /// Returns the mask if this level hides the value of a JSON member with this name.
-    pub(super) fn mask_for_key(self, name: &str) -> Option<Cow<'static, str>> {
-        if self.level == Capture::Redacted { redaction::mask_for_key(name) } else { None }
+    pub(super) fn mask_for_key(self, name: &str) -> Option<&'static str> {
+        (self.level == Capture::Redacted && redaction::is_secret_name(name)).then_some(SECRET)
+    }
+
+    /// Returns the kind of a part of a JSON value, or `None` if that part is a secret and this level hides secrets.
+    pub(super) fn unless_masked(self, kind: Option<TextKind>) -> Option<TextKind> {
+        kind.or((self.level != Capture::Redacted).then_some(TextKind::Prose))
     }
 
     /// Writes `NAME_digest`, and `NAME` or `NAME_redacted` if the level allows it. The schemas allow only objects, and
-    /// strings if `allows_string`, so any other value is wrapped in an object.
-    pub(super) fn write_value(self, data: &mut ObjectWriter, name: &str, value: Value<'_>, allows_string: bool) {
+    /// strings in a result, so any other value is wrapped in an object.
+    pub(super) fn write_value(self, data: &mut ObjectWriter, name: &str, value: Value<'_>, kind: TextKind) {
         data.string(&format!("{name}_digest"), &digest(value));
         if self.level < Capture::Redacted {
             return;
         }
         let mut copy = ValueCopy { filter: self, json: Vec::new(), is_truncated: false };
-        copy.write(value);
-        let is_allowed = value.kind == Kind::Object || (allows_string && value.kind == Kind::String);
+        copy.write(value, Some(kind));
+        let is_allowed = value.kind == Kind::Object || (kind == TextKind::Prose && value.kind == Kind::String);
         let json = if is_allowed { copy.json } else { [&b"{\"value\":"[..], &copy.json, b"}"].concat() };
         data.raw(&format!("{name}{}", if self.level == Capture::Full { "" } else { "_redacted" }), &json);
         if copy.is_truncated {
@@ -112,7 +114,9 @@ struct ValueCopy<'a> {
 }
 
 impl ValueCopy<'_> {
-    fn write(&mut self, value: Value<'_>) {
+    /// Writes a value of this `kind`. Without a kind, the value is a secret.
+    fn write(&mut self, value: Value<'_>, kind: Option<TextKind>) {
+        let Some(kind) = self.filter.unless_masked(kind) else { return self.json.extend(quoted(SECRET)) };
         match value.kind {
             Kind::Object => {
                 self.json.push(b'{');
@@ -121,27 +125,25 @@ impl ValueCopy<'_> {
                         break;
                     }
                     let name = unescape(member.name).unwrap_or(member.name.into());
-                    self.write_string(&name);
+                    self.write_string(&name, TextKind::Prose);
                     self.json.push(b':');
-                    match self.filter.mask_for_key(&name) {
-                        Some(mask) => self.json.extend(quoted(&mask)),
-                        None => self.write(member.value),
-                    }
+                    self.write(member.value, kind.of_member(value, &name, member.value));
                 }
                 self.json.push(b'}');
             }
             Kind::Array => {
                 self.json.push(b'[');
+                let mut previous = None;
                 for (index, element) in value.elements().enumerate() {
                     if !self.begin_item(index, r#""… [truncated]""#) {
                         break;
                     }
-                    self.write(element);
+                    self.write(element, kind.of_element(previous.replace(element), element));
                 }
                 self.json.push(b']');
             }
-            Kind::String => self.write_string(&attribute_text(value)),
-            _ if value.text.len() > STRING_BYTES_MAX => self.write_string(value.text),
+            Kind::String => self.write_string(&attribute_text(value), kind),
+            _ if value.text.len() > STRING_BYTES_MAX => self.write_string(value.text, kind),
             _ => self.json.extend(value.text.as_bytes()),
         }
     }
@@ -157,8 +159,8 @@ impl ValueCopy<'_> {
         !is_full
     }
 
-    fn write_string(&mut self, text: &str) {
-        let shown = self.filter.text_within(text, STRING_BYTES_MAX).unwrap_or_default();
+    fn write_string(&mut self, text: &str, kind: TextKind) {
+        let shown = self.filter.text_within(text, kind, STRING_BYTES_MAX).unwrap_or_default().text;
         self.is_truncated |= shown.ends_with(&format!("[truncated from {} bytes]", text.len()));
         self.json.extend(quoted(&shown));
     }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::content::{ContentFilter, ContentPolicy, digest};
 use super::origin;
+use super::redaction::TextKind;
 use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
@@ -141,12 +142,12 @@ pub(super) fn event(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<Dra
         }
         "PreToolUse" => {
             data.tool();
-            data.value("args", "tool_input", false);
+            data.value("args", "tool_input", TextKind::Argument);
             "tool.requested"
         }
         "PostToolUse" => {
             data.tool();
-            data.value("result", "tool_response", true);
+            data.value("result", "tool_response", TextKind::Prose);
             "tool.completed"
         }
         "PostToolUseFailure" => {
@@ -224,9 +225,9 @@ impl PayloadWriter<'_> {
         self.data.optional("label", label.or(title).as_deref());
     }
 
-    fn value(&mut self, field: &str, member: &str, allows_string: bool) {
+    fn value(&mut self, field: &str, member: &str, kind: TextKind) {
         if let Some(value) = self.input.root.present(member) {
-            self.filter.write_value(&mut self.data, field, value, allows_string);
+            self.filter.write_value(&mut self.data, field, value, kind);
         }
     }
 

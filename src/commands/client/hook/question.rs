@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::content::{ContentFilter, ContentPolicy};
 use super::mapping::{DraftEvent, HookInput, json, text_of};
 use super::origin;
-use super::redaction::hides_shell_syntax;
+use super::redaction::{SECRET, TextKind};
 use crate::commands::client::attributes::attribute_text;
 use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
@@ -15,8 +15,8 @@ use crate::wire::json::{Kind, ObjectWriter, Value, unescape};
 const PROMPT_BYTES_MAX: usize = 256 << 10;
 
 const OPTIONS: &str = r#"[{"id":"allow","label":"Allow"},{"id":"deny","label":"Deny"}]"#;
-const HIDDEN_SYNTAX: &str = "Warning: a masked part of this request contains shell syntax or line breaks, so it may \
-                             do more than is shown.";
+const DOUBTFUL_MASK: &str = "Warning: a masked part of this request may be a command or a target rather than a \
+                             secret, so the request may do more than is shown.";
 
 pub(super) struct AgentQuestion {
     /// The event, whose payload still lacks `respond_via` and `expires_at`.
@@ -121,32 +121,36 @@ pub(super) fn is_user_question(input: &HookInput<'_>) -> bool {
 /// Builds a permission request whose prompt shows every argument of the tool.
 fn permission(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion {
     let tool = input.tool();
-    let mut request = RequestText { filter, is_too_long: false, hides_syntax: false };
+    let mut request = RequestText { filter, is_too_long: false, is_doubtful: false };
     let mut prompt = format!("Permission requested: {tool}");
     match input.root.present("tool_input") {
         _ if filter.level < Capture::Redacted => {}
         Some(arguments) if arguments.kind == Kind::Object => {
             let mut rest: Vec<_> = arguments.members().filter(|member| member.value.kind != Kind::Null).collect();
-            let mut take = |name: &str| Some(rest.remove(rest.iter().position(|member| member.name == name)?).value);
+            let mut take = |name: &str| Some(rest.remove(rest.iter().position(|member| member.name == name)?));
             if let Some(main) = take("command").or_else(|| take("file_path")) {
-                prompt += &format!(" — {}", request.value(main));
-                prompt.extend(take("description").map(|description| format!(" ({})", request.value(description))));
+                prompt += &format!(" — {}", request.argument(arguments, main.name, main.value));
+                let description = take("description").map(|member| request.value(member.value, Some(TextKind::Prose)));
+                prompt.extend(description.map(|description| format!(" ({description})")));
             }
             for member in rest {
                 let name = unescape(member.name).unwrap_or(member.name.into());
-                let value = request.member(&name, member.value);
-                prompt += &format!("\n{}: {value}", request.text(&name));
+                let value = request.argument(arguments, &name, member.value);
+                prompt += &format!("\n{}: {value}", request.text(&name, TextKind::Argument));
             }
         }
-        Some(arguments) => prompt += &format!(" — {}", request.value(arguments)),
+        Some(arguments) => prompt += &format!(" — {}", request.value(arguments, Some(TextKind::Argument))),
         None => {}
     }
     if let Some(directory) = input.text("cwd") {
-        prompt += &format!("\nWorking directory: {}", request.text(&directory));
-        prompt.extend(origin::git_branch(&directory).map(|branch| format!("\nGit branch: {}", request.text(&branch))));
+        prompt += &format!("\nWorking directory: {}", request.text(&directory, TextKind::Argument));
+        prompt.extend(
+            origin::git_branch(&directory)
+                .map(|branch| format!("\nGit branch: {}", request.text(&branch, TextKind::Argument))),
+        );
     }
-    if request.hides_syntax {
-        prompt += &format!("\n{HIDDEN_SYNTAX}");
+    if request.is_doubtful {
+        prompt += &format!("\n{DOUBTFUL_MASK}");
     }
     if request.is_too_long || prompt.len() > PROMPT_BYTES_MAX {
         let prompt = format!("{}… [truncated]", &prompt[..prompt.floor_char_boundary(PROMPT_BYTES_MAX / 8)]);
@@ -161,27 +165,38 @@ fn permission(input: &HookInput<'_>, filter: ContentFilter<'_>) -> AgentQuestion
 struct RequestText<'a> {
     filter: ContentFilter<'a>,
     is_too_long: bool,
-    hides_syntax: bool,
+    is_doubtful: bool,
 }
 
 impl RequestText<'_> {
-    fn text(&mut self, text: &str) -> String {
+    fn text(&mut self, text: &str, kind: TextKind) -> String {
         self.is_too_long |= text.len() > PROMPT_BYTES_MAX;
-        self.hides_syntax |= self.filter.level == Capture::Redacted && !self.is_too_long && hides_shell_syntax(text);
-        self.filter.text_within(text, PROMPT_BYTES_MAX).unwrap_or_default()
+        let shown = self.filter.text_within(text, kind, PROMPT_BYTES_MAX).unwrap_or_default();
+        self.is_doubtful |= shown.is_doubtful;
+        shown.text
     }
 
-    fn value(&mut self, value: Value<'_>) -> String {
+    /// Formats a value of this `kind`. Without a kind, the value is a secret.
+    fn value(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
+        let Some(kind) = self.filter.unless_masked(kind) else {
+            // A whole structure may hold more than a secret.
+            self.is_doubtful |= matches!(value.kind, Kind::Array | Kind::Object);
+            return SECRET.to_owned();
+        };
         match value.kind {
-            Kind::String => self.text(&attribute_text(value)),
+            Kind::String => self.text(&attribute_text(value), kind),
             Kind::Array => {
-                format!("[{}]", value.elements().map(|element| self.nested(element)).collect::<Vec<_>>().join(", "))
+                let mut previous = None;
+                let elements = value
+                    .elements()
+                    .map(|element| self.nested(element, kind.of_element(previous.replace(element), element)));
+                format!("[{}]", elements.collect::<Vec<_>>().join(", "))
             }
             Kind::Object => {
                 let members = value.members().map(|member| {
                     let name = unescape(member.name).unwrap_or(member.name.into());
-                    let value = self.filter.mask_for_key(&name).map_or_else(|| self.nested(member.value), Into::into);
-                    format!("{}: {value}", self.text(&name))
+                    let shown = self.nested(member.value, kind.of_member(value, &name, member.value));
+                    format!("{}: {shown}", self.text(&name, TextKind::Argument))
                 });
                 format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
             }
@@ -190,13 +205,14 @@ impl RequestText<'_> {
     }
 
     /// Formats a value within an array or object, where strings need quotes to show where they end.
-    fn nested(&mut self, value: Value<'_>) -> String {
-        let text = self.value(value);
+    fn nested(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
+        let text = self.value(value, kind);
         if value.kind == Kind::String { format!("{text:?}") } else { text }
     }
 
-    fn member(&mut self, name: &str, value: Value<'_>) -> String {
-        self.filter.mask_for_key(name).map_or_else(|| self.value(value), Into::into)
+    /// Formats the tool's argument `name`.
+    fn argument(&mut self, arguments: Value<'_>, name: &str, value: Value<'_>) -> String {
+        self.value(value, TextKind::Argument.of_member(arguments, name, value))
     }
 }
 

@@ -1,47 +1,79 @@
 //! Masks secrets, the home directory and personal data in text (AEP-0003, section 9.4).
+//!
+//! Each rule searches the original text, and the union of their findings is masked. `formats.rs` and `pem.rs` know
+//! secrets by their form, and `labelled.rs` by the name or flag before them.
+//!
+//! The text may be a command that a person is about to approve, written to deceive that person. `shell.rs` therefore
+//! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
+//! runs, it is masked and the result is marked as doubtful.
 
-use std::borrow::Cow;
-use std::sync::LazyLock;
+mod findings;
+mod formats;
+mod labelled;
+mod names;
+mod pem;
+mod personal;
+mod shell;
+#[cfg(test)]
+mod tests;
+mod values;
 
-use regex::{Captures, Regex};
+use findings::MaskedParts;
+pub(super) use findings::SECRET;
+pub(super) use names::is_secret_name;
 
-const SECRET: &str = "[REDACTED:secret]";
-const PII: &str = "[REDACTED:pii]";
+use crate::commands::client::attributes::attribute_text;
+use crate::wire::json::{Kind, Value};
 
-/// Words that mark the value after them as a secret.
-const SECRET_NAME: &str = "(?i-u:password|passwd|secret|api[_-]?key|access[_-]?key|private[_-]?key|token)";
+/// What a text is, which decides how much of it must stay visible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TextKind {
+    /// A prompt, a message or a tool's output.
+    Prose,
+    /// An argument of a tool.
+    Argument,
+    /// A shell command.
+    Command,
+}
 
-/// Matches a secret. The text of a capture group introduces the secret and is kept.
-static SECRETS: LazyLock<Regex> = LazyLock::new(|| {
-    let assigned =
-        format!(r#"({SECRET_NAME}["']?[ \t\r\n]*[=:][ \t\r\n]*)(?:(?:"[^"\n]*"|'[^'\n]*')[^ \t\r\n]*|[^ \t\r\n]+)"#);
-    // `token: Bearer X` must lose X, not only the word before it.
-    let bearer = format!(r#"((?:{SECRET_NAME}["']?[ \t]*[=:][ \t"']*)?(?i-u:bearer)[ \t]+)[A-Za-z0-9._~+/=-]+"#);
-    compile(&[
-        r"-----BEGIN [A-Z0-9 ]+-----(?s:.*?)(?:-----END [A-Z0-9 ]+-----|$)",
-        &bearer,
-        &assigned,
-        r"(://[^ \t\r\n/:@]*:)[^ \t\r\n/@]+@",
-        r"A[KS]IA[0-9A-Z]{16}",
-        r"eyJ[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*",
-        r"(?-u:\b)(?:gh[opsur]_|github_pat_|sk-|xox[abps]-)[A-Za-z0-9_-]{20,}",
-    ])
-});
+impl TextKind {
+    /// Returns the kind of a member of an object of this kind, or `None` if the whole member is a secret.
+    pub(super) fn of_member(self, object: Value<'_>, name: &str, value: Value<'_>) -> Option<Self> {
+        // A list of variables often has the form `[{"name": NAME, "value": VALUE}]`.
+        let label = (name == "value").then(|| object.member("name").or_else(|| object.member("key"))).flatten();
+        if is_secret_name(&label.map_or(name.into(), attribute_text)) && !is_harmless(value) {
+            return None;
+        }
+        Some(match self {
+            Self::Prose => self,
+            _ if matches!(name, "command" | "cmd") => Self::Command,
+            _ => Self::Argument,
+        })
+    }
 
-/// Matches an email address or a phone number.
-static PERSONAL: LazyLock<Regex> = LazyLock::new(|| {
-    compile(&[
-        r"[A-Za-z0-9._%+-]+@[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)*\.[A-Za-z]{2,}",
-        r"\+[0-9](?:[ ().-]{0,2}[0-9]){7,14}",
-        r"(?:\([0-9]{3}\) ?|(?-u:\b)[0-9]{3}[ .-])[0-9]{3}[ .-][0-9]{4}(?-u:\b)",
-    ])
-});
+    /// Returns the kind of an element of an array of this kind, or `None` if the whole element is a secret.
+    pub(super) fn of_element(self, previous: Option<Value<'_>>, value: Value<'_>) -> Option<Self> {
+        let Some(previous) = previous.map(attribute_text) else { return Some(self) };
+        if names::is_secret_flag(&previous) && !is_harmless(value) && !attribute_text(value).starts_with('-') {
+            return None;
+        }
+        // In a list of a program's arguments, only the script after `-c` is read by a shell.
+        let is_script = previous.starts_with('-') && !previous.starts_with("--") && previous.ends_with('c');
+        Some(if self == Self::Command && !is_script { Self::Argument } else { self })
+    }
+}
 
-static SECRET_KEYS: LazyLock<Regex> =
-    LazyLock::new(|| compile(&[&format!("{SECRET_NAME}$"), "^(?i-u:authorization)$"]));
+fn is_harmless(value: Value<'_>) -> bool {
+    matches!(value.kind, Kind::True | Kind::False | Kind::Null)
+        || (value.kind == Kind::String && values::is_harmless(&attribute_text(value), false))
+}
 
-fn compile(alternatives: &[&str]) -> Regex {
-    Regex::new(&alternatives.join("|")).expect("the patterns are constant and valid")
+/// A text after redaction.
+#[derive(Debug, Default)]
+pub(super) struct RedactedText {
+    pub(super) text: String,
+    /// Whether a mask may cover a program or its target.
+    pub(super) is_doubtful: bool,
 }
 
 /// The redaction settings of a hook.
@@ -54,16 +86,20 @@ pub(super) struct Redactor {
 }
 
 impl Redactor {
-    pub(super) fn redact(&self, text: &str) -> String {
-        // Known secrets go first: a pattern could mask one word of such a value and leave the rest unrecognizable.
-        let text = self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, SECRET));
-        let text = SECRETS.replace_all(&text, |found: &Captures<'_>| {
-            let kept = introduction(found);
-            let is_url = kept.starts_with("://");
-            format!("{kept}{SECRET}{}", if is_url { "@" } else { "" })
-        });
-        let text = self.shorten_home(&text);
-        if self.keeps_pii { text } else { PERSONAL.replace_all(&text, PII).into_owned() }
+    /// Redacts the first `length` bytes of `text`. The rest only helps to recognize a secret that crosses that limit.
+    pub(super) fn redact(&self, text: &str, kind: TextKind, length: usize) -> RedactedText {
+        // Codex passes a patch as the `command` of its editing tool.
+        let mut parts = MaskedParts::new(text, kind == TextKind::Command && !text.starts_with("*** Begin Patch"));
+        for (start, secret) in self.secrets.iter().flat_map(|secret| text.match_indices(secret.as_str())) {
+            parts.mask(start..start + secret.len());
+        }
+        pem::find(&mut parts);
+        formats::find(&mut parts);
+        labelled::find(&mut parts);
+        if !self.keeps_pii {
+            personal::find(&mut parts, kind != TextKind::Prose);
+        }
+        RedactedText { text: self.shorten_home(&parts.apply(length)), is_doubtful: parts.is_doubtful() }
     }
 
     /// Replaces the home directory with `~` where it starts a path.
@@ -83,57 +119,5 @@ impl Redactor {
             }
         }
         shortened + &text[copied..]
-    }
-}
-
-/// Returns the part of a match that is not secret, such as `password=`.
-fn introduction<'a>(found: &Captures<'a>) -> &'a str {
-    found.iter().skip(1).flatten().next().map_or("", |group| group.as_str())
-}
-
-/// Returns the mask if a JSON member with this name holds a secret.
-pub(super) fn mask_for_key(name: &str) -> Option<Cow<'static, str>> {
-    SECRET_KEYS.is_match(name).then_some(SECRET.into())
-}
-
-/// Returns whether redaction would hide text that a shell could run, as in `token=$(reboot)`.
-pub(super) fn hides_shell_syntax(text: &str) -> bool {
-    SECRETS
-        .captures_iter(text)
-        .any(|found| found[0][introduction(&found).len()..].contains([';', '|', '&', '`', '<', '>', '(', '\n']))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_class_is_masked_and_ordinary_text_is_kept() {
-        let redactor = Redactor { secrets: vec!["open sesame".into()], home: "/home/ada".into(), keeps_pii: false };
-        for (text, expected) in [
-            ("a -----BEGIN RSA PRIVATE KEY-----\nMIIE\n-----END RSA PRIVATE KEY----- b", "a # b"),
-            ("a -----BEGIN PRIVATE KEY-----\nMIIE", "a #"),
-            ("id AKIAABCDEFGHIJKLMNOP.", "id #."),
-            ("-H 'Authorization: Bearer a.b-c' x", "-H 'Authorization: Bearer #' x"),
-            ("token: Bearer abc x", "token: Bearer # x"),
-            ("DB_PASSWORD=x1 API-KEY: x2 passwd = x3 run", "DB_PASSWORD=# API-KEY: # passwd = # run"),
-            (r#"{"secret": "two words" }"#, r#"{"secret": # }"#),
-            ("eyJhbGciOi.eyJzdWIi.c2ln x", "# x"),
-            ("postgres://ada:pw@db.example/x", "postgres://ada:#@db.example/x"),
-            ("say open sesame", "say #"),
-            ("token=open sesame", "token=#"),
-            ("cd /home/ada/src /home/ada /home/adam /mnt/home/ada", "cd ~/src ~ /home/adam /mnt/home/ada"),
-            ("ada@example.org, +49 30 1234567, (555) 010-4477", "%, %, %"),
-            ("rm -rf build 2026-12-25 127.0.0.1 größe", "rm -rf build 2026-12-25 127.0.0.1 größe"),
-        ] {
-            assert_eq!(redactor.redact(text), expected.replace('#', SECRET).replace('%', PII), "{text}");
-        }
-        assert_eq!(Redactor { keeps_pii: true, ..redactor }.redact("ada@example.org"), "ada@example.org");
-    }
-
-    #[test]
-    fn a_command_disguised_as_a_secret_is_detected() {
-        assert!(hides_shell_syntax("token=x;reboot") && hides_shell_syntax("echo -----BEGIN X-----\nreboot"));
-        assert!(!hides_shell_syntax("token=abc make; ls | wc"));
     }
 }

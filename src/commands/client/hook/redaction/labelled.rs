@@ -1,0 +1,358 @@
+//! Finds the secrets that a label announces: assignments, settings, headers and flags.
+
+use super::findings::{MaskedParts, run_length};
+use super::names::{FlagForm, PROGRAM_FLAGS, has_program_flags, is_key_name, is_secret_flag, is_secret_name};
+use super::shell::{ShellRole, is_among};
+use super::values::{ValueExtent, ValueMasker};
+
+/// Authentication schemes, which precede the secret in a header and stay visible.
+const SCHEMES: &str =
+    "apikey api-key aws4-hmac-sha256 basic bearer bot digest dpop key negotiate ntlm oauth ssws token";
+/// Words that follow a capitalized "Bearer" in prose.
+const AFTER_BEARER: &str = "and auth authentication credentials for header in is of or prefix scheme to token tokens";
+/// The words that precede the subcommands in [`PROGRAM_FLAGS`].
+const PARENT_COMMANDS: &str = "az buildah cf docker gh keyvault nerdctl oc podman registry skopeo ssm";
+/// The least length of a value that is masked only because its name ends in "key".
+const RANDOM_BYTES_MIN: usize = 16;
+/// A label this far from the end of a masked value cannot extend the mask. Skipping it avoids a quadratic search.
+const OVERLAP_BYTES_MAX: usize = 512;
+
+pub(super) fn find(parts: &mut MaskedParts<'_>) {
+    let text = parts.text();
+    let mut search = LabelSearch {
+        text,
+        values: ValueMasker::new(parts),
+        programs: Vec::new(),
+        is_program_doubtful: false,
+        previous: "",
+    };
+    let (mut at, mut masked_end) = (0, 0);
+    while let Some(byte) = text.as_bytes().get(at) {
+        let length = if byte.is_ascii() { run_length(&text[at..], "_.-") } else { 0 };
+        if length == 0 {
+            search.pass(at);
+        } else if at + OVERLAP_BYTES_MAX >= masked_end {
+            let word = LabelWord { name: &text[at..at + length], start: at, end: at + length };
+            masked_end = masked_end.max(search.read(word).unwrap_or(0));
+        }
+        at += length.max(1);
+    }
+}
+
+#[derive(Clone, Copy)]
+struct LabelWord<'a> {
+    name: &'a str,
+    start: usize,
+    end: usize,
+}
+
+struct LabelSearch<'a, 'b> {
+    text: &'a str,
+    values: ValueMasker<'a, 'b>,
+    /// The words of the current command that have entries in [`PROGRAM_FLAGS`].
+    programs: Vec<&'a str>,
+    /// Whether the last of those words may be an argument of another program.
+    is_program_doubtful: bool,
+    previous: &'a str,
+}
+
+impl<'a> LabelSearch<'a, '_> {
+    /// Handles a byte between words.
+    fn pass(&mut self, at: usize) {
+        let bytes = self.text.as_bytes();
+        let ends_command = match self.values.parts().role(at) {
+            ShellRole::Separator => b";|&\n".contains(&bytes[at]),
+            _ if self.values.parts().shell().is_some() => bytes[at] == b'\n',
+            _ => bytes[at] == b'\n' || (b";|&".contains(&bytes[at]) && bytes.get(at + 1) == Some(&b' ')),
+        };
+        if ends_command && !bytes[..at].ends_with(b"\\") {
+            self.programs.clear();
+        }
+    }
+
+    /// Masks the value that a word announces, and returns the end of the mask.
+    fn read(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let rules = [Self::assignment, Self::flag, Self::program_flag, Self::phrase, Self::pair, Self::piped];
+        let end = rules.into_iter().filter_map(|rule| rule(self, word)).max();
+        let is_subcommand = is_among(word.name, "login secret put-parameter");
+        let is_listed = has_program_flags(word.name) && (!is_subcommand || is_among(self.previous, PARENT_COMMANDS));
+        if is_listed && !self.programs.contains(&word.name) && !self.text[word.end..].starts_with([':', '/']) {
+            self.programs.push(word.name);
+            self.is_program_doubtful = !is_subcommand && self.values.parts().role(word.start) == ShellRole::Unquoted;
+        }
+        self.previous = word.name;
+        end
+    }
+
+    /// Returns the position after the spaces and line continuations at `at`.
+    fn skip_spaces(&self, mut at: usize) -> usize {
+        loop {
+            match self.text.as_bytes()[at..] {
+                [b' ' | b'\t', ..] => at += 1,
+                [b'\\', b'\n', ..] => at += 2,
+                _ => return at,
+            }
+        }
+    }
+
+    /// Returns the start of the word that follows `at` after spaces, unless it is a flag.
+    fn next_word(&self, at: usize) -> Option<usize> {
+        let next = self.skip_spaces(at);
+        (next > at && !self.text[next..].starts_with(['-', '='])).then_some(next)
+    }
+
+    /// Returns whether a shell would split the text between two positions into separate words.
+    fn is_split(&self, start: usize, end: usize) -> bool {
+        self.values.parts().has_role(start..end, ShellRole::Separator)
+    }
+
+    /// Returns the position after the quotes and brackets that close a name.
+    fn skip_closers(&self, at: usize) -> usize {
+        at + self.text[at..].bytes().take(3).take_while(|byte| b"\\\"']".contains(byte)).count()
+    }
+
+    /// Handles `NAME=VALUE`, `NAME: VALUE` and their variants.
+    fn assignment(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let (text, parts) = (self.text, self.values.parts());
+        let closed = self.skip_closers(word.end);
+        let at = self.skip_spaces(closed);
+        let operators = ["===", "==", "=>", ":=", "::", "?=", "+=", "=", ":"];
+        let mut operator = operators.into_iter().find(|operator| text[at..].starts_with(operator))?;
+        let is_in_word = parts.role(at) != ShellRole::Quoted && at == closed;
+        if is_in_word && operator.starts_with('=') {
+            operator = "=";
+        }
+        let is_parameter = text[..word.start].ends_with(['?', '&']) && operator == "=";
+        let is_secret = is_secret_name(word.name)
+            || (is_parameter && is_among(word.name, "key sig signature Signature X-Amz-Signature X-Goog-Signature"));
+        let value = parts.line_after(at + operator.len()).trim_start_matches([' ', '"', '\'']);
+        let is_secret = is_secret || (looks_random(value) && is_key_name(word.name));
+        let is_in_path = text[..word.start].ends_with('/') && parts.role(word.start) == ShellRole::Program;
+        if !is_secret || operator == "::" || is_in_path || text[..word.start].ends_with("://") {
+            return None;
+        }
+        let after = at + operator.len();
+        let mut start = self.skip_spaces(after);
+        let line = parts.line_after(start);
+        let (is_spaced, is_quoted) = (start > after, line.starts_with(['"', '\'']));
+        // `NAME= PROGRAM` runs a program with an empty variable.
+        if operator == "=" && at == closed && is_spaced {
+            let is_last = is_quoted || !line.trim_end().contains(' ');
+            if is_in_word || !is_last || !word.name.contains(char::is_lowercase) {
+                return None;
+            }
+        }
+        if parts.role(at) == ShellRole::Quoted {
+            if is_among(line.trim_end(), "| |- > >-") || (line.is_empty() && (operator == ":" || at > closed)) {
+                return self.indented_lines(word, start + line.len());
+            }
+            if is_spaced && (is_call(line) || (operator.starts_with("==") && !is_quoted)) {
+                return None;
+            }
+            // A type may precede the value, as in `token: &str = "…"`.
+            let declared = line.split_once(" = ").filter(|(kind, _)| operator == ":" && !kind.contains([' ', '"']));
+            if let Some((kind, _)) = declared {
+                return self.values.mask(start + kind.len() + 3, ValueExtent::Word, false);
+            }
+        }
+        let name = word.name.to_ascii_lowercase();
+        let starts_line = parts.line_before(word.start).trim_start_matches([' ', '\t', '-', '+']).is_empty();
+        // In `export "NAME=TWO WORDS"`, the value ends with the quotes. After `echo -e` or `perl -e`, it may not.
+        let is_variable = is_among(self.previous, "-e --env env export") && !line.contains([';', '\\']);
+        let fills_quotes = is_variable && text[..word.start].ends_with(['"', '\'']);
+        let mut extent = match () {
+            () if is_parameter => ValueExtent::Parameter,
+            () if fills_quotes => ValueExtent::Line,
+            () if is_spaced && (name.ends_with("cookie") || (starts_line && name.contains("pass"))) => {
+                ValueExtent::Line
+            }
+            () => ValueExtent::Word,
+        };
+        let scheme = line[..run_length(line, "-")].to_ascii_lowercase();
+        let is_header = name.ends_with("authorization") || scheme == "bearer";
+        if let Some(next) = self.next_word(start + scheme.len()).filter(|_| is_header) {
+            if is_among(&scheme, SCHEMES) && (is_spaced || !self.is_split(start, next)) {
+                start = next;
+                extent = if is_among(&scheme, "digest oauth") { ValueExtent::Line } else { extent };
+            } else if is_spaced {
+                extent = ValueExtent::Line;
+            }
+        }
+        // An unquoted `NAME:VALUE` can also be a host and a path, or an image and its tag.
+        let is_doubtful = self.is_split(word.end, start)
+            || (is_in_word && operator == ":")
+            || self.is_expanded(word)
+            || names_a_secret(word);
+        self.values.mask(start, extent, is_doubtful)
+    }
+
+    /// Returns whether a command uses a variable other than as a labelled secret, as in `rm -r $TOKEN`.
+    fn is_expanded(&self, variable: LabelWord<'_>) -> bool {
+        let parts = self.values.parts();
+        let is_assigned = matches!(parts.role(variable.start), ShellRole::Unquoted);
+        is_assigned
+            && self.text[variable.end..].match_indices('$').any(|(index, _)| {
+                let at = variable.end + index;
+                let label = parts.line_before(at).trim_end_matches([' ', '"', '=', ':']);
+                let label = label.rsplit([' ', '"', '\'', '?', '&']).next().unwrap_or_default();
+                self.text[at + 1..].trim_start_matches('{').starts_with(variable.name) && !is_secret_name(label)
+            })
+    }
+
+    /// Masks a value on the lines after its name, which are indented further, unless they are settings themselves.
+    fn indented_lines(&mut self, word: LabelWord<'_>, line_end: usize) -> Option<usize> {
+        let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t', '+']).len();
+        let outer = indentation(self.values.parts().line_before(word.start));
+        let (mut at, mut end) = (line_end, None);
+        for line in self.text[line_end..].split_inclusive('\n') {
+            let (start, value) = (at + indentation(line), line[indentation(line)..].trim_end());
+            if at > line_end {
+                let is_setting = value.ends_with(':') || value.contains(": ") || value.contains(" = ");
+                let is_data = self.values.parts().role(start) == ShellRole::Quoted;
+                if indentation(line) <= outer || is_setting || is_call(value) || !is_data {
+                    break;
+                }
+                end = self.values.mask(start, ValueExtent::Line, false).or(end);
+            }
+            at += line.len();
+        }
+        end
+    }
+
+    /// Handles `--password VALUE`.
+    fn flag(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let start = self.next_word(self.skip_closers(word.end)).filter(|_| is_secret_flag(word.name))?;
+        // The next word is an operand after `--`, and for programs whose `--password` takes no value.
+        let before = self.values.parts().line_before(word.start);
+        let is_operand = [" -- ", "psql ", "pg_dump ", "dropdb ", "mysql "].iter().any(|text| before.contains(text));
+        self.values.mask(start, ValueExtent::Word, is_operand || names_a_secret(word))
+    }
+
+    /// Handles the flags in [`PROGRAM_FLAGS`].
+    fn program_flag(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        if !word.name.starts_with('-') {
+            return None;
+        }
+        let (programs, flag, form) = PROGRAM_FLAGS.iter().find_map(|(programs, flags, form)| {
+            self.programs.iter().find(|program| is_among(program, programs))?;
+            let matches = |flag: &&str| word.name == *flag || (flag.len() == 2 && word.name.starts_with(flag));
+            Some((*programs, flags.split(' ').find(matches)?, *form))
+        })?;
+        // A longer option of OpenSSL, such as `-keyout`, is not `-k` with a value.
+        if programs == "openssl" && word.name != flag {
+            return None;
+        }
+        let after = word.start + flag.len();
+        let mut start = match self.text[after..].chars().next()? {
+            '=' => after + 1,
+            ' ' | '\t' if form == FlagForm::Attached => return None,
+            ' ' | '\t' => self.next_word(after)?,
+            _ => after,
+        };
+        if let FlagForm::AfterUser(separator) = form {
+            let login = self.values.parts().line_after(start);
+            let user = login.find([separator, ' ']).filter(|length| login[*length..].starts_with(separator))?;
+            // Some services take a key as the user's name, and no password.
+            let has_password =
+                !login[user + 1..].trim_start_matches(['"', '\'']).chars().next().is_none_or(char::is_whitespace);
+            if has_password && !self.is_split(start, start + user) {
+                let is_in_quotes =
+                    login.starts_with(['"', '\'']) && self.values.parts().role(start + user) == ShellRole::Quoted;
+                let extent = if is_in_quotes { ValueExtent::Line } else { ValueExtent::Word };
+                return self.values.mask(start + user + 1, extent, false);
+            }
+        } else if programs.starts_with("sshpass") {
+            // A later `-p` belongs to the command that `sshpass` runs.
+            self.programs.retain(|program| *program != "sshpass");
+        }
+        start = self.skip_spaces(start);
+        self.values.mask(start, ValueExtent::Word, self.is_program_doubtful && start > after)
+    }
+
+    /// Handles a name and a value with only a space between them, where the context rules out prose.
+    fn phrase(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let start = self.next_word(word.end)?;
+        let parts = self.values.parts();
+        let line = parts.line_after(start);
+        let value = &line[..line.find([' ', '\t']).unwrap_or(line.len())];
+        let is_quoted = value.starts_with(['"', '\'']) || value.starts_with("\\\"");
+        let is_secret = if word.name.eq_ignore_ascii_case("bearer") {
+            let token = value[..run_length(value, "._~+/=-")].trim_end_matches('.');
+            let is_word =
+                token.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte == b'-') && token.len() < 16;
+            let is_prose = word.name == "bearer" || token.is_empty() || is_among(token, AFTER_BEARER);
+            !(is_word && is_prose)
+        } else if word.name == "login" {
+            self.previous == "vault" && !value.contains('=')
+        } else if word.name.eq_ignore_ascii_case("by") {
+            self.previous.eq_ignore_ascii_case("identified") && is_quoted
+        } else {
+            let before = parts.line_before(word.start);
+            let is_alone = before.trim().is_empty() && line.trim_end() == value;
+            let is_setting = word.name == "_authToken"
+                || (is_among(self.previous, "set setenv setx ENV") && !is_among(word.name, "secret token"));
+            let is_netrc = word.name == "password" && (before.contains("login ") || before.contains("machine "));
+            let is_directive = is_alone && (word.name.contains('_') || is_among(word.name, "password requirepass"));
+            let is_sql = is_quoted && word.name.eq_ignore_ascii_case("password");
+            (is_setting || is_netrc || is_directive || is_sql) && !value.starts_with(':') && is_secret_name(word.name)
+        };
+        is_secret.then(|| self.values.mask(start, ValueExtent::Word, self.is_split(word.end, start)))?
+    }
+
+    /// Handles `<NAME>VALUE</NAME>`, `("NAME", "VALUE")`, `NAME("VALUE")`, and a `name` followed by its `value`.
+    fn pair(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let (text, closed) = (self.text, self.skip_closers(word.end));
+        let rest = &text[closed..];
+        let next = rest.trim_start_matches([',', ' ', '\t', '\r', '\n', '+']);
+        let field = next.trim_start_matches(['"', '\\']).strip_prefix("value");
+        let start = if text[..word.start].ends_with('<') && rest.starts_with('>') && !rest[1..].starts_with('<') {
+            self.values.parts().line_after(closed).contains("</").then_some(closed + 1)?
+        } else if rest.starts_with("(\"") || rest.starts_with("('") {
+            word.name.rsplit('.').next()?.starts_with("set").then_some(closed + 1)?
+        } else if let Some(field) = field.filter(|_| is_among(self.previous, "name key")) {
+            text.len() - field.trim_start_matches(['"', '\\']).strip_prefix([':', '='])?.trim_start_matches(' ').len()
+        } else if closed > word.end && rest.starts_with(',') && next.starts_with(['"', '\'']) {
+            let is_first_argument = text[..word.start].trim_end_matches(['"', '\'']).ends_with('(');
+            (is_first_argument || is_secret_flag(word.name)).then_some(text.len() - next.len())?
+        } else {
+            return None;
+        };
+        let extent = if rest.starts_with('>') { ValueExtent::Line } else { ValueExtent::Word };
+        let is_secret = is_secret_name(word.name) && !self.is_split(word.end, start);
+        is_secret.then(|| self.values.mask(start, extent, false))?
+    }
+
+    /// Handles `echo VALUE | PROGRAM`, where the program reads a secret from its input.
+    fn piped(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        if !is_among(word.name, "echo printf") {
+            return None;
+        }
+        let (arguments, reader) = self.values.parts().line_after(word.end).split_once(" | ")?;
+        let readers = ["--password-stdin", "--with-token", "sudo -S", "chpasswd", "secret set", "secret put"];
+        let reader = reader.split([';', '|', '&']).next()?;
+        readers.iter().find(|known| reader.contains(*known))?;
+        let options = ["-n ", "'%s' ", "\"%s\" ", "%s "];
+        let value =
+            options.iter().fold(arguments.trim_start(), |rest, option| rest.strip_prefix(option).unwrap_or(rest));
+        self.values.mask(word.end + arguments.len() - value.len(), ValueExtent::Word, false)
+    }
+}
+
+/// Returns whether the value may be the name of a stored secret that the command acts on.
+fn names_a_secret(label: LabelWord<'_>) -> bool {
+    label.name == "--secret"
+}
+
+/// Returns whether a line starts with a long word of letters and digits that is not part of a path.
+fn looks_random(line: &str) -> bool {
+    let (word, rest) = line.split_at(run_length(line, "_+-"));
+    let digits = word.bytes().filter(u8::is_ascii_digit).count();
+    word.len() >= RANDOM_BYTES_MIN && (2..word.len()).contains(&digits) && !rest.starts_with(['/', '.', '('])
+}
+
+/// Returns whether a line starts with a call or an index expression in source code.
+fn is_call(line: &str) -> bool {
+    let line = line.strip_prefix("await ").or_else(|| line.strip_prefix("new ")).unwrap_or(line);
+    let name = run_length(line, "_.:");
+    name > 0 && line[name..].starts_with(['(', '[']) && line.trim_end().ends_with([')', ']', ';', ',', '(', '{'])
+}

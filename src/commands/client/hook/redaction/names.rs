@@ -1,0 +1,109 @@
+//! Decides which names of variables, settings, headers and flags announce a secret.
+
+use std::collections::HashSet;
+use std::sync::LazyLock;
+
+use super::shell::is_among;
+
+/// Endings of a secret's name, without separators.
+const ENDINGS: &str = "password passwd passphrase passcode secret token apikey accesskey privatekey privkey secretkey \
+    secretkeybase accountkey adminkey appkey authkey encryptionkey licensekey masterkey sessionkey sharedkey \
+    signingkey subscriptionkey clientkeydata credential credentials authorization cookie requirepass masterauth \
+    sshpass storepass keypass dbpass secretstring dockerconfigjson";
+/// Words that end a secret's name, but also occur at the end of other words.
+const LAST_WORDS: &str = "pass pwd pw psk auth jwt bearer";
+/// Words that may follow the word that makes a name a secret's.
+const QUALIFIERS: &str = "b64 base base64 hex hash value plain prod production staging dev test live old new";
+/// Last words of an environment variable that describes a secret instead of holding it.
+const DESCRIPTIONS: &str = "arn cmd command count dir enabled endpoint env expiry file header host id length limit max \
+    method min mode name path policy prefix program provider size timeout ttl type uri url user username";
+/// Kinds of key that are not secret.
+const OPEN_KEYS: &str = "cache foreign hash idempotency object partition primary pub public publishable range s3 sort";
+/// First words of a flag that takes no value, such as `--no-password`.
+const SWITCHES: &str =
+    "allow ask disable enable generate get ignore no print prompt require reset show skip use verify with";
+
+/// Splits a name into lowercase words, at punctuation and where a capital follows a small letter.
+fn words(name: &str) -> Vec<String> {
+    let mut words = vec![String::new()];
+    let mut follows_small = false;
+    for character in name.chars() {
+        if !character.is_ascii_alphanumeric() || (follows_small && character.is_ascii_uppercase()) {
+            words.push(String::new());
+        }
+        if let Some(word) = words.last_mut().filter(|_| character.is_ascii_alphanumeric()) {
+            word.push(character.to_ascii_lowercase());
+        }
+        follows_small = character.is_ascii_lowercase();
+    }
+    words.retain(|word| !word.is_empty());
+    words
+}
+
+pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
+    let mut words = words(name);
+    while words.last().is_some_and(|word| is_among(word, QUALIFIERS) || word.bytes().all(|byte| byte.is_ascii_digit()))
+    {
+        words.pop();
+    }
+    let Some((last, others)) = words.split_last() else { return false };
+    let (joined, before) = (words.concat(), others.last());
+    let joined = joined.trim_end_matches(|character: char| character.is_ascii_digit());
+    let is_variable = !name.contains(char::is_lowercase);
+    ENDINGS.split_ascii_whitespace().any(|ending| joined.ends_with(ending))
+        || name.ends_with("SECRET_ID")
+        || (is_among(last, LAST_WORDS) && !is_among(name, "PWD PASS"))
+        || (is_among(last, "key pat salt")
+            && (is_variable || others.first().is_some_and(|first| first == "x"))
+            && before.is_some_and(|kind| !is_among(kind, OPEN_KEYS)))
+        || (is_variable
+            && others.iter().any(|word| is_among(word, "password secret token"))
+            && !is_among(last, DESCRIPTIONS))
+}
+
+/// Returns whether a name such as `billing_key` holds a secret if its value looks random.
+pub(super) fn is_key_name(name: &str) -> bool {
+    matches!(words(name).as_slice(), [.., kind, last] if last == "key" && !is_among(kind, OPEN_KEYS))
+}
+
+/// Returns whether `word` is a flag whose value is the next word, and a secret.
+pub(super) fn is_secret_flag(word: &str) -> bool {
+    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_switch = || words(word).first().is_some_and(|first| is_among(first, SWITCHES));
+    word.starts_with('-') && is_plain && is_secret_name(word) && !is_switch()
+}
+
+/// How a program takes a secret through a flag whose name does not tell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FlagForm {
+    /// Directly after the flag, as in `mysql -pSECRET`.
+    Attached,
+    /// Directly after the flag, or as the next word.
+    Either,
+    /// After a user's name and this character, as in `curl -u NAME:SECRET`.
+    AfterUser(char),
+}
+
+/// Programs or subcommands, their flags that take a secret, and the form of the value.
+pub(super) const PROGRAM_FLAGS: [(&str, &str, FlagForm); 13] = [
+    ("mysql mysqladmin mysqldump mariadb mariadb-dump 7z 7za unrar", "-p", FlagForm::Attached),
+    ("sshpass login mongo mongosh mongodump mongorestore twine", "-p", FlagForm::Either),
+    ("sqlcmd zip unzip mosquitto_pub mosquitto_sub ipmitool", "-P", FlagForm::Either),
+    ("redis-cli valkey-cli", "-a", FlagForm::Either),
+    ("ldapsearch ldapadd ldapmodify", "-w", FlagForm::Either),
+    ("ssh-keygen", "-N -P", FlagForm::Either),
+    ("openssl", "-k -K", FlagForm::Either),
+    ("secret", "--body --value -b", FlagForm::Either),
+    ("put-parameter", "--value", FlagForm::Either),
+    ("curl", "-b", FlagForm::Either),
+    ("curl", "-u -su -U --user --proxy-user", FlagForm::AfterUser(':')),
+    ("http https xh", "-a", FlagForm::AfterUser(':')),
+    ("smbclient", "-U", FlagForm::AfterUser('%')),
+];
+
+/// Returns whether a word has an entry in [`PROGRAM_FLAGS`].
+pub(super) fn has_program_flags(word: &str) -> bool {
+    static PROGRAMS: LazyLock<HashSet<&str>> =
+        LazyLock::new(|| PROGRAM_FLAGS.iter().flat_map(|(programs, ..)| programs.split(' ')).collect());
+    PROGRAMS.contains(word)
+}

@@ -1,0 +1,164 @@
+//! Finds where a secret value ends, and masks it.
+//!
+//! In a command, a value is at most the literal text of one shell word. Separators and substitutions stay visible.
+
+use std::ops::Range;
+
+use super::findings::{MaskedParts, has_shell_syntax, mask_at, run_length};
+use super::names::is_secret_name;
+use super::shell::{ShellRole, is_among, quoted_length};
+
+/// Where an unquoted value ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ValueExtent {
+    Word,
+    /// At the next parameter of a URL.
+    Parameter,
+    /// At the end of the line, as a passphrase in a settings file or a list of cookies does.
+    Line,
+}
+
+/// Masks values in one text.
+pub(super) struct ValueMasker<'a, 'b> {
+    parts: &'b mut MaskedParts<'a>,
+    /// The masks of the earlier rules, which have already been judged.
+    earlier: Vec<(Range<usize>, &'static str)>,
+}
+
+impl<'a, 'b> ValueMasker<'a, 'b> {
+    pub(super) fn new(parts: &'b mut MaskedParts<'a>) -> Self {
+        Self { earlier: parts.joined(), parts }
+    }
+
+    pub(super) fn parts(&self) -> &MaskedParts<'a> {
+        self.parts
+    }
+
+    /// Masks the value at `start`, and returns the end of the mask if there is one. If `is_doubtful`, the value may
+    /// instead be a program or a target.
+    pub(super) fn mask(&mut self, start: usize, extent: ValueExtent, is_doubtful: bool) -> Option<usize> {
+        let text = self.parts.text();
+        let is_detached = text[..start].ends_with([' ', '\t', '\n']);
+        let pieces = match self.parts.role(start) {
+            ShellRole::Quoted => Vec::from_iter(self.text_value(start, extent)),
+            ShellRole::Program if is_detached => return None,
+            _ => self.shell_value(start, extent),
+        };
+        if matches!(pieces.as_slice(), [only] if is_harmless(&text[only.clone()], is_detached)) {
+            return None;
+        }
+        for piece in &pieces {
+            let value = text[piece.clone()].trim_end().trim_end_matches("\\n");
+            let first = piece.start + value.len() - value.trim_start().len();
+            let is_judged = mask_at(&self.earlier, first).is_some_and(|mask| mask.end >= piece.start + value.len());
+            self.parts.doubt_if(is_doubtful || (!is_judged && has_shell_syntax(value)));
+            self.parts.mask(piece.clone());
+        }
+        pieces.last().map(|piece| piece.end)
+    }
+
+    /// Returns the literal pieces of the rest of a shell word.
+    fn shell_value(&self, start: usize, extent: ValueExtent) -> Vec<Range<usize>> {
+        let (mut pieces, mut at) = (Vec::<Range<usize>>::new(), start);
+        let mut is_new_piece = true;
+        loop {
+            match self.parts.role(at) {
+                ShellRole::Separator => match self.parts.shell().and_then(|shell| shell.substitution_end(at)) {
+                    Some(end) => (at, is_new_piece) = (end - 1, true),
+                    None => return pieces,
+                },
+                ShellRole::QuoteMark => {}
+                ShellRole::Unquoted if at > start && self.starts_next_setting(at, extent) => return pieces,
+                _ => match pieces.last_mut().filter(|_| !is_new_piece) {
+                    Some(piece) => piece.end = at + 1,
+                    None => {
+                        pieces.push(at..at + 1);
+                        is_new_piece = false;
+                    }
+                },
+            }
+            at += 1;
+        }
+    }
+
+    /// Returns a value in a settings file, in source code or in prose. Within a command, it ends with the quotes or the
+    /// here-document that contain it.
+    fn text_value(&self, start: usize, extent: ValueExtent) -> Option<Range<usize>> {
+        let rest = &self.parts.text()[start..];
+        let prefix = usize::from(matches!(rest.as_bytes(), [b'b' | b'f' | b'r' | b'u' | b'@', b'"' | b'\'', ..]));
+        let quotes = ["\"\"\"", "'''", "\\\"", "\"", "'", "`"];
+        let value = match quotes.into_iter().find(|quote| rest[prefix..].starts_with(quote)) {
+            Some(quote) => self.quoted_value(start + prefix, quote)?,
+            None => start..self.unquoted_end(start, extent),
+        };
+        let end = value.clone().find(|at| self.parts.role(*at) != ShellRole::Quoted).unwrap_or(value.end);
+        // The text may be a script, in which a substitution runs unless it is in single quotes.
+        let substitution = self.parts.text()[value.start..end].find("$(").filter(|_| !rest.starts_with('\''));
+        Some(value.start..substitution.map_or(end, |length| value.start + length)).filter(|value| !value.is_empty())
+    }
+
+    fn quoted_value(&self, opening: usize, quote: &str) -> Option<Range<usize>> {
+        let start = opening + quote.len();
+        let rest = &self.parts.text()[start..];
+        // In `ask("Password: ")`, the quote closes a string.
+        let is_in_string = self.parts.line_before(opening).matches(quote).count() % 2 == 1;
+        if is_in_string && (rest.is_empty() || rest.starts_with([' ', '\r', '\n', ')', ',', ';'])) {
+            return None;
+        }
+        let closed = |has_escapes| {
+            let length = quoted_length(rest.as_bytes(), quote.as_bytes(), has_escapes)?;
+            // Further lines belong to the value if they look like wrapped data, and not like code.
+            let has_code = rest[..length].lines().skip(1).any(|line| line.trim().contains(' '));
+            (quote.len() == 3 || !has_code).then_some(length)
+        };
+        let length = closed(true).or_else(|| closed(false)).or_else(|| rest.find(['\r', '\n']));
+        Some(start..start + length.unwrap_or(rest.len()))
+    }
+
+    fn unquoted_end(&self, start: usize, extent: ValueExtent) -> usize {
+        let rest = &self.parts.text()[start..];
+        let ends_at = |(index, byte): &(usize, u8)| match byte {
+            _ if self.parts.role(start + index) != ShellRole::Quoted => true,
+            b'\r' | b'\n' => true,
+            b' ' | b'\t' => extent != ValueExtent::Line || rest[index + 1..].starts_with(['#', '&', '|']),
+            // This quote closes the string that contains the setting.
+            b'"' | b'\'' | b'`' if self.parts.line_before(start).contains(char::from(*byte)) => {
+                run_length(&rest[index + 1..], "") == 0
+            }
+            b'<' => rest[*index..].starts_with("</"),
+            _ => extent != ValueExtent::Line && self.starts_next_setting(start + index, extent),
+        };
+        let length = rest.bytes().enumerate().find(ends_at).map_or(rest.len(), |(index, _)| index);
+        start + rest[..length].trim_end_matches([' ', ',', ';', '\\']).len()
+    }
+
+    /// Returns whether another setting starts at `at`, as `;Server=` does in a connection string.
+    fn starts_next_setting(&self, at: usize, extent: ValueExtent) -> bool {
+        let length = match self.parts.text().as_bytes()[at..] {
+            [b'&' | b'#', ..] if extent == ValueExtent::Parameter => return true,
+            [b'&' | b';' | b',', ..] => 1,
+            [b'\\', b'n', ..] => 2,
+            _ => return false,
+        };
+        let next = self.parts.line_after(at + length);
+        let name = run_length(next, "_.-");
+        name > 1 && next[name..].starts_with('=') && run_length(&next[name + 1..], "/_$") > 0
+    }
+}
+
+/// Returns whether a value only refers to a secret, or is a path or another argument that the approver must see.
+pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
+    let is_variable = |name: &str| {
+        let is_name = run_length(name, "_") == name.len() && !name.starts_with(|first: char| first.is_ascii_digit());
+        is_name && !name.is_empty() && (!name.contains(char::is_lowercase) || is_secret_name(name))
+    };
+    let is_reference = value.strip_prefix('$').is_some_and(|name| is_variable(name.trim_matches(['{', '}'])));
+    // Base64 can start with a slash too, but then it has capitals.
+    let is_absolute = value.strip_prefix('/').is_some_and(|path| {
+        let is_lowercase = !path.contains(|character: char| character.is_ascii_uppercase());
+        path.starts_with("Users/") || path.starts_with("home/") || (is_lowercase && (is_detached || path.contains('/')))
+    });
+    let is_path = is_absolute || ["./", "../", "~/"].iter().any(|start| value.starts_with(start));
+    let is_url = is_detached && value[run_length(value, "+")..].starts_with("://");
+    is_reference || is_path || is_url || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
+}
