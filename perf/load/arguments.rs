@@ -425,7 +425,8 @@ pub(crate) struct ConsumerArgs {
     /// Offer compression: gzip for SSE, permessage-deflate for WebSocket
     #[arg(long)]
     pub(crate) compress: bool,
-    /// Subscribe with a cursor, and resume from it instead of from each session's position
+    /// Subscribe with a cursor, and resume from it instead of from each session's position. In `slow`, stalled
+    /// consumers must then receive every event that the relay still holds
     #[arg(long)]
     pub(crate) cursor: bool,
 }

@@ -230,6 +230,19 @@ impl Check {
         tally.damaged += u64::from(ended_mid_message && tally.lost == 0);
         tally
     }
+
+    /// Returns the final counts of a consumer that may lack only the first `evicted` events of each session.
+    pub(crate) fn close_after_eviction(&self, published: &[u64], evicted: &[u64]) -> Tally {
+        let mut tally = self.tally;
+        for (session, sequence) in self.follows.sessions().zip(&self.sequences) {
+            let [published, evicted] =
+                [published, evicted].map(|counts| counts.get(session as usize).map_or(0, |n| *n));
+            let covered = sequence.missing(evicted);
+            tally.covered_by_gaps += covered;
+            tally.lost += sequence.missing(published).saturating_sub(covered);
+        }
+        tally
+    }
 }
 
 impl Sequence {
@@ -267,8 +280,10 @@ impl Sequence {
         self.gaps.iter().map(|gap| gap.end - gap.start).sum()
     }
 
-    fn missing(&self, published: u64) -> u64 {
-        self.within() + (published + 1).saturating_sub(self.next)
+    /// Returns how many of the numbers up to `last` have not been seen.
+    fn missing(&self, last: u64) -> u64 {
+        let within: u64 = self.gaps.iter().map(|gap| gap.end.min(last + 1).saturating_sub(gap.start)).sum();
+        within + (last + 1).saturating_sub(self.next)
     }
 }
 
@@ -290,6 +305,17 @@ mod tests {
         let tally = check.close(&[3, 1], false);
         assert_eq!(tally, Tally { delivered: 4, ..Tally::default() });
         assert!(tally.is_sound());
+    }
+
+    #[test]
+    fn eviction_excuses_only_the_events_that_the_relay_no_longer_holds() {
+        let mut check = Check::new(Follows::all(2));
+        see(&mut check, 0, &[1, 2, 7, 8]);
+        let counts = |evicted: &[u64]| {
+            let tally = check.close_after_eviction(&[9, 3], evicted);
+            (tally.covered_by_gaps, tally.lost)
+        };
+        assert_eq!([counts(&[]), counts(&[5, 0]), counts(&[6, 3]), counts(&[9, 3])], [(0, 8), (3, 5), (7, 1), (8, 0)]);
     }
 
     #[test]

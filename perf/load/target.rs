@@ -1,5 +1,6 @@
 //! The server under test: builds the requests for each kind of server, and makes blocking setup and preflight requests.
 
+use std::collections::HashMap;
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::fd::OwnedFd;
@@ -23,6 +24,8 @@ use super::transport::{TlsClient, Transport};
 
 /// The timeout for blocking connects and reads.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the response to a single request. A page of history holds at least two events.
+const RESPONSE_BYTES_MAX: u64 = 128 << 20;
 /// Any 16 bytes will do, since the key only ties the response to the request.
 const WEBSOCKET_KEY: &str = "YWVwLWxvYWQtd2Vic29jaw==";
 /// The permessage-deflate offer that browsers send.
@@ -231,6 +234,22 @@ impl Target {
         Ok(())
     }
 
+    /// Returns the number of events that the relay holds for each session.
+    pub(crate) fn buffered_events(&self) -> Result<HashMap<String, u64>, Failure> {
+        let (mut counts, mut path) = (HashMap::new(), "/history".to_owned());
+        loop {
+            let page = self.get("GET /history", &path, "\"sessions\":")?;
+            let page: serde_json::Value = serde_json::from_str(&page)
+                .map_err(|error| Failure::WrongProtocol(format!("GET /history returned invalid JSON: {error}")))?;
+            let entries = page["sessions"].as_array().into_iter().flatten();
+            counts.extend(
+                entries.filter_map(|entry| Some((entry["session"].as_str()?.into(), entry["events"].as_u64()?))),
+            );
+            let Some(next) = page["next"].as_str() else { return Ok(counts) };
+            path = format!("/history?before={}", percent_encoded(next));
+        }
+    }
+
     /// Returns the relay's number of pending tracked deliveries.
     pub(crate) fn pending(&self) -> Result<u64, Failure> {
         let stats = self.get("GET /aep/api/stats", "/aep/api/stats", "\"pending\":")?;
@@ -295,7 +314,7 @@ impl Target {
         let mut stream = Transport::new(stream, self.tls.as_ref()).map_err(absent)?;
         stream.write_all(bytes).map_err(absent)?;
         let mut answer = Vec::new();
-        stream.take(1 << 20).read_to_end(&mut answer).map_err(absent)?;
+        stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer).map_err(absent)?;
         let wrong_protocol =
             || Failure::WrongProtocol(format!("{} sent an unexpected response to {request}", self.authority));
         let (head, mut rest) = HeadReader::default().feed(&answer).ok().flatten().ok_or_else(wrong_protocol)?;

@@ -98,6 +98,11 @@ impl Consumer {
         }
     }
 
+    /// Makes a stalled consumer read again.
+    pub(crate) fn end_stall(&mut self) {
+        self.plan.stalls = false;
+    }
+
     pub(crate) fn disconnect(&mut self) {
         self.link = None;
     }
@@ -126,7 +131,7 @@ impl Consumer {
 
     /// Reads a stalled consumer's backlog, subtracting the bytes from the budget `left`, and drops the connection if it
     /// has ended. Returns the number of events reported as dropped.
-    pub(crate) fn catch_up(&mut self, buffer: &mut [u8], left: &mut usize) -> u64 {
+    pub(crate) fn drain(&mut self, buffer: &mut [u8], left: &mut usize) -> u64 {
         let mut shed = 0;
         while let Some(link) = &mut self.link
             && *left > 0

@@ -3,6 +3,7 @@
 //! [`Fleet`] distributes the consumers and merges their results. The threads share only [`Shared`] counters.
 
 mod acks;
+mod catch_up;
 mod consumer;
 mod latencies;
 mod link;
@@ -13,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
@@ -24,6 +26,7 @@ use super::shared::Shared;
 use super::span::nanoseconds;
 use super::target::Target;
 
+pub(crate) use catch_up::CatchUpStats;
 use latencies::Latencies;
 pub(crate) use link::{Link, LinkStatus};
 use stream_check::Outcomes;
@@ -42,6 +45,8 @@ pub(crate) struct Plan {
     pub(crate) filters: Arc<[String]>,
     /// Stops reading once subscribed.
     pub(crate) stalls: bool,
+    /// Set for a stalled consumer with a cursor: how long it waits for a missing event once it reads again.
+    pub(crate) catch_up_timeout: Option<Duration>,
     /// Starts with a replay of the buffered events.
     pub(crate) from_beginning: bool,
     /// Disconnects and resumes after this many events.
@@ -60,6 +65,7 @@ impl Plan {
             follows,
             filters,
             stalls: false,
+            catch_up_timeout: None,
             from_beginning: false,
             cut_every: None,
             session_stream: None,
@@ -150,6 +156,7 @@ pub(crate) struct ConsumerStats {
     pub(crate) stalled_cut: u64,
     /// Events that the server reported as dropped for stalled consumers.
     pub(crate) stalled_shed: u64,
+    pub(crate) caught_up: CatchUpStats,
     /// The outcomes of tracked deliveries. `acknowledging` has the acknowledgements' response times in nanoseconds.
     pub(crate) outcomes: Outcomes,
     pub(crate) acknowledging: Histogram<u64>,
@@ -168,6 +175,7 @@ impl ConsumerStats {
             exhausted: 0,
             stalled_cut: 0,
             stalled_shed: 0,
+            caught_up: CatchUpStats::default(),
             outcomes: Outcomes::default(),
             acknowledging: nanoseconds(),
         }
@@ -184,6 +192,7 @@ impl ConsumerStats {
         self.exhausted += other.exhausted;
         self.stalled_cut += other.stalled_cut;
         self.stalled_shed += other.stalled_shed;
+        self.caught_up.add(&other.caught_up);
         self.outcomes.add(&other.outcomes);
         add_histogram(&mut self.acknowledging, &other.acknowledging);
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mio::{Events, Poll, Token};
 
 use super::acks::Acknowledger;
+use super::catch_up::CatchUp;
 use super::consumer::Consumer;
 use super::{ConsumerStats, LinkStatus, Plan};
 use crate::load::decode::ServerMessage;
@@ -212,7 +213,7 @@ impl ConsumerWorker {
             (status, _) => status,
         };
         self.on_status(index, status);
-        // A disconnect restarts a replay by cursor, so counting repeated events would prevent all progress.
+        // A resume repeats the events after the last cursor, so counting those could prevent all progress.
         self.disconnect_if_due(index, if uses_cursor { summary.delivered } else { summary.events });
     }
 
@@ -275,6 +276,15 @@ impl ConsumerWorker {
 
     /// Finishes every consumer's checks and returns the results.
     fn close(mut self, buffer: &mut [u8]) -> ConsumerStats {
+        if !self.shared.is_stopped() && !self.shared.is_publishing_stopped() {
+            let (target, shared) = (&*self.target, &*self.shared);
+            let catch_up = CatchUp { target, shared, poll: &mut self.poll, verifier: &mut self.reader, buffer };
+            match catch_up.run(&mut self.consumers) {
+                Ok(stats) => self.seen.caught_up = stats,
+                Err(failure) => shared.fail(failure),
+            }
+        }
+        self.consumers.retain(|consumer| consumer.plan.catch_up_timeout.is_none());
         self.drain_stalled(buffer);
         self.acknowledger.close(&mut self.seen);
         let published = self.shared.published();
@@ -296,7 +306,7 @@ impl ConsumerWorker {
         while !stalled.is_empty() && quiet < QUIET_READS && left > 0 {
             let before = left;
             for consumer in &mut stalled {
-                self.seen.stalled_shed += consumer.catch_up(buffer, &mut left);
+                self.seen.stalled_shed += consumer.drain(buffer, &mut left);
             }
             quiet = if left == before { quiet + 1 } else { 0 };
             if quiet > 0 {

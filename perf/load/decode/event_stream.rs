@@ -166,7 +166,7 @@ impl Messages {
     fn on_message(&mut self, message: &[u8], on: MessageHandler<'_>) -> Result<(), ProtocolError> {
         let unrecognized = || ProtocolError::new(format!("received an unrecognized SSE message: {}", excerpt(message)));
         let mut fields = Fields::default();
-        let (mut is_comment, is_relay) = (false, self.dialect != Dialect::Any);
+        let (mut is_comment, mut has_retry, is_relay) = (false, false, self.dialect != Dialect::Any);
         self.joined.clear();
         let mut rest = message.get(..message.len() - 1).unwrap_or_default();
         while let Some(end) = memchr(b'\n', rest) {
@@ -190,7 +190,10 @@ impl Messages {
                     }
                     None
                 }
-                b"retry:" if self.dialect == Dialect::Cursors => None,
+                b"retry:" if is_relay => {
+                    has_retry = true;
+                    None
+                }
                 _ if is_relay => return Err(unrecognized()),
                 _ => None,
             };
@@ -213,6 +216,9 @@ impl Messages {
                 Some(_) => on(ServerMessage::Event(&self.joined, None)),
                 None => {}
             }
+            return Ok(());
+        }
+        if has_retry && matches!(fields, Fields { data: None, id: None, name: None }) {
             return Ok(());
         }
         if self.dialect == Dialect::Cursors {
@@ -306,7 +312,7 @@ mod tests {
             "id: s:0:1\nevent: tool.output\ndata: {\"a\":1}\n\n",
             ": ping\n\n: dropped 12\n\nid: s:0:2\nevent: a.b\ndata: {}\n\n",
             ": replay-exhausted s 0:3\n\n: replay-complete\n\n",
-            ": shutting-down\n\n",
+            "retry: 700\n\nretry: 700\n: shutting-down\n\n",
         ]);
         let expected = [
             "open",

@@ -1,9 +1,10 @@
-//! The `slow` scenario: compares latency without and with consumers that stop reading.
+//! The `slow` scenario: compares latency without and with consumers that stop reading. With `--cursor`, it also
+//! checks that those consumers catch up.
 
 use hdrhistogram::Histogram;
 
 use crate::load::arguments::{Common, ConsumerArgs, LoadArgs};
-use crate::load::consumers::{ConsumerStats, plans};
+use crate::load::consumers::{CatchUpStats, ConsumerStats, plans};
 use crate::load::failure::Failure;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
@@ -23,6 +24,21 @@ pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, sh
     }
     let with = load_once(common, consumers, load, stalled, &mut report)?;
     report.figure("stalled", f64::from(stalled));
+    if consumers.cursor {
+        report_catch_up(&with.caught_up, &mut report);
+    } else {
+        report_drops(&with, &mut report);
+    }
+    let p99 = |times: &Histogram<u64>| times.value_at_percentile(99.0).max(1) as f64;
+    let parts = with.latency.parts().iter().zip(without.parts());
+    let parts = parts.filter(|(with, without)| !with.is_empty() && !without.is_empty());
+    let parts = parts.map(|(with, without)| [p99(with), p99(without)]);
+    report.ratio("p99_with_to_without", [p99(&with.latency.whole()), p99(&without.whole())], parts);
+    Ok(report)
+}
+
+/// Adds what the server did to stalled consumers that have no cursor.
+fn report_drops(with: &ConsumerStats, report: &mut Report) {
     report.figure("stalled_cut_by_server", with.stalled_cut as f64);
     report.figure("stalled_shed_announced", with.stalled_shed as f64);
     if with.stalled_cut + with.stalled_shed == 0 {
@@ -33,12 +49,19 @@ pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, sh
                 .into(),
         );
     }
-    let p99 = |times: &Histogram<u64>| times.value_at_percentile(99.0).max(1) as f64;
-    let parts = with.latency.parts().iter().zip(without.parts());
-    let parts = parts.filter(|(with, without)| !with.is_empty() && !without.is_empty());
-    let parts = parts.map(|(with, without)| [p99(with), p99(without)]);
-    report.ratio("p99_with_to_without", [p99(&with.latency.whole()), p99(&without.whole())], parts);
-    Ok(report)
+}
+
+/// Adds what stalled consumers with a cursor received once they read again. Any delivery error fails the run.
+fn report_catch_up(CatchUpStats { tally, gaps, cuts, shed }: &CatchUpStats, report: &mut Report) {
+    report.figure("stalled_cut_by_server", *cuts as f64);
+    report.figure("stalled_shed_announced", *shed as f64);
+    report.figure("stalled_delivered", tally.delivered as f64);
+    report.figure("stalled_gap_notices", *gaps as f64);
+    report.figure("stalled_evicted", tally.covered_by_gaps as f64);
+    report.figure("stalled_lost", tally.lost as f64);
+    for (what, count) in tally.faults().into_iter().filter(|(_, count)| *count > 0) {
+        report.fault(format!("{count} {what} for stalled consumers"));
+    }
 }
 
 /// Runs the load with `stalled` of the consumers not reading. Only a run with stalled consumers adds the main figures.
@@ -51,8 +74,9 @@ fn load_once(
 ) -> Result<ConsumerStats, Failure> {
     let rig = Rig::for_load(common, load, Some(consumers))?;
     let mut plans = plans(consumers, &rig.shared);
-    if let Some(slow) = plans.get_mut(..stalled as usize) {
-        slow.iter_mut().for_each(|plan| plan.stalls = true);
+    for plan in plans.iter_mut().take(stalled as usize) {
+        plan.stalls = true;
+        plan.catch_up_timeout = plan.uses_cursor.then_some(common.patience);
     }
     let memory = rig.server_memory();
     let fleet = rig.open(plans)?;
