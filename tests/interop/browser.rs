@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::chromium::Chromium;
 use crate::support::http::encode;
 use crate::support::*;
-use crate::watch::wire::Wire;
+use crate::wire::Wire;
 
 /// A browser takes its time to start, and seconds to reconnect.
 const REPORT_DEADLINE: Duration = Duration::from_secs(90);

@@ -26,6 +26,7 @@ mod devtools;
 mod hang;
 #[cfg(feature = "client")]
 mod hooks;
+mod port;
 mod promtool;
 #[cfg(feature = "client")]
 mod proxies;
@@ -35,3 +36,4 @@ mod schemas;
 mod tls;
 mod tool;
 mod watch;
+mod wire;

@@ -9,7 +9,6 @@ mod odd_events;
 #[cfg(feature = "client")]
 mod proxied;
 mod questions;
-pub mod wire;
 
 use std::fs;
 use std::path::PathBuf;

@@ -60,7 +60,7 @@ const RETRY_MAX_MS = 10_000;
 /** A connection that is silent for one interval gets a ping. After three intervals it is replaced. */
 const SILENCE_MS = 15_000;
 const REPLY_TIMEOUT_MS = 10_000;
-/** Maximum events remembered since the last cursor. If a longer replay is cut, its later events repeat. */
+/** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
 const REMEMBERED_MAX = 50_000;
 const ACK_TYPES = ["control.accepted", "control.rejected"];
 const SUBSCRIPTION_ID = "events";
@@ -96,8 +96,10 @@ export class RelayClient {
   /** Ends the current connection attempt, or the delay before the next one. */
   #attempt = new AbortController();
   #failures = 0;
-  /** The events delivered since the last cursor, which a resumed stream sends again. @type {Set<string>} */
-  #delivered = new Set();
+  /** The events received on this connection since the last cursor. @type {Set<string>} */
+  #uncovered = new Set();
+  /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
+  #repeats = new Set();
   /** Requests that wait for a message. @type {Set<(message: Message) => void>} */
   #listeners = new Set();
 
@@ -114,7 +116,8 @@ export class RelayClient {
   connect(subscription = {}) {
     this.#subscription = subscription;
     this.cursor = subscription.cursor ?? "now";
-    this.#delivered.clear();
+    this.#uncovered.clear();
+    this.#repeats.clear();
     this.#failures = 0;
     this.#open();
     this.#report({ state: "connecting" });
@@ -239,7 +242,8 @@ export class RelayClient {
       return;
     }
     const opened = socket;
-    const repeats = new Set(this.#delivered);
+    for (const key of this.#uncovered) this.#repeats.add(key);
+    this.#uncovered.clear();
     socket.onopen = () => {
       const { filter, capture } = this.#subscription;
       const identity = { agent: this.#agent };
@@ -253,7 +257,7 @@ export class RelayClient {
       const message = JSON.parse(data);
       // A listener only resolves a promise, so its request continues after the message has been handled below.
       for (const listener of this.#listeners) listener(message);
-      if (message.type.includes(".")) this.#deliver(/** @type {RelayEvent} */ (message), data, repeats);
+      if (message.type.includes(".")) this.#deliver(/** @type {RelayEvent} */ (message), data);
       else this.#handle(message, opened);
     };
     socket.onclose = ({ reason }) => {
@@ -261,12 +265,12 @@ export class RelayClient {
     };
   }
 
-  /** @param {RelayEvent} event @param {string} json @param {Set<string>} repeats Delivered on earlier connections. */
-  #deliver(event, json, repeats) {
+  /** @param {RelayEvent} event @param {string} json */
+  #deliver(event, json) {
     const key = JSON.stringify([event.session, event.source, event.id]);
-    if (repeats.delete(key)) return;
-    if (this.#delivered.size < REMEMBERED_MAX) this.#delivered.add(key);
-    this.#subscription.onEvent?.(event, json);
+    const isRepeat = this.#repeats.delete(key);
+    if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
+    if (!isRepeat) this.#subscription.onEvent?.(event, json);
   }
 
   /** Handles a protocol frame. @param {Message} frame @param {WebSocket} socket */
@@ -277,11 +281,12 @@ export class RelayClient {
       this.#socket = socket;
       this.#report({ state: "replaying" });
     } else if (type === "cursor") {
-      // Until a replay has ended, its events come after the cursor.
-      if (frame.live || this.status.state === "live") this.#delivered.clear();
+      this.#uncovered.clear();
+      // A connection that advances the cursor works, even if it breaks before the replay ends.
+      if (frame.live || frame.cursor !== this.cursor) this.#failures = 0;
       this.cursor = frame.cursor;
       if (!frame.live) return;
-      this.#failures = 0;
+      this.#repeats.clear();
       this.#report({ state: "live" });
     } else if (type === "gap") this.#subscription.onGap?.({ reason });
     else if (type === "dropped") this.#subscription.onGap?.({ reason: type, count: frame.count });

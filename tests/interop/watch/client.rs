@@ -5,11 +5,11 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::scratch;
-use super::wire::Wire;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
 use crate::support::*;
+use crate::wire::Wire;
 
 /// Records the events that a dashboard shows, and its gap notices.
 const RECORDER: &str = "window.shown = []; window.gaps = 0;
@@ -108,6 +108,27 @@ fn the_client_loses_nothing_and_reports_a_crash() {
         with_client(page, "(window.client = new RelayClient()).connect({ onEvent: show, onGap: reloadEverything })");
         page.wait("the client is live", "client.status.state === 'live'");
     });
+}
+
+#[test]
+fn the_client_delivers_a_backlog_once_over_a_link_that_keeps_breaking() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::plain();
+    let events: Vec<String> = (0..2000)
+        .map(|number| event(&format!("s{}", number % 4), number / 4).text("pad", &"x".repeat(350)).build())
+        .collect();
+    relay.publish(&events);
+    let wire = Wire::breaking_every(100_000, relay.address());
+    let mut page = open_dashboard(&program, &relay, relay.address());
+    let script = format!(
+        "window.client = new RelayClient({{ url: 'http://{}' }});
+         client.connect({{ cursor: 'start', onEvent: show, onGap: reloadEverything }});",
+        wire.address
+    );
+    with_client(&mut page, &script);
+    page.wait("the client is live", "client.status.state === 'live'");
+    assert_eq!(page.evaluate("[shown.length, new Set(shown).size, gaps]"), json!([2000, 2000, 0]));
+    assert!(relay.metric("replays", "") >= 10, "the replay was cut");
 }
 
 #[test]

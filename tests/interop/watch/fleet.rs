@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::wire::Wire;
 use super::{scratch, wait_for_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
+use crate::wire::Wire;
 
 const PERMISSION: &str = r#"{"kind":"permission","prompt":"May I push?","options":[{"id":"allow","label":"Allow"}]}"#;
 
@@ -224,25 +224,39 @@ fn the_recorded_trace_is_listed_and_each_tool_call_is_paired() {
 }
 
 #[test]
-fn a_page_that_falls_behind_says_so_and_still_closes_the_question() {
+fn a_page_that_falls_behind_closes_the_question_and_reports_only_evicted_events() {
     let Some(program) = Chromium::find() else { return };
-    let relay = Relay::start(|options| {
-        options.env("AEP_MAX_BODY", "1MiB");
-    });
-    relay.publish(&[event("s", 0).kind("attention.requested").id("q").data(PERMISSION).build()]);
-    let wire = Wire::to(relay.address());
-    let mut page = Page::open(&program, &relay, &format!("http://{}/", wire.address));
-    page.wait("the title", "document.title === '(1) aep-relay'");
-    wire.stalled_during(|| {
-        let padding = json!({"message": "x".repeat(20_000)}).to_string();
-        let mut seqs = 0..5000;
-        while relay.metric("dropped", "") == 0 {
-            let batch: Vec<_> = seqs.by_ref().take(20).map(|seq| event("noise", seq).data(&padding).build()).collect();
-            assert!(!batch.is_empty(), "the relay dropped nothing");
-            relay.publish(&batch);
+    for (buffer, evicts) in [(10_000, false), (10, true)] {
+        let relay = Relay::start(|options| {
+            options.env("AEP_MAX_BODY", "1MiB").env("AEP_BUFFER", buffer);
+        });
+        relay.publish(&[event("s", 0).kind("attention.requested").id("q").data(PERMISSION).build()]);
+        let wire = Wire::to(relay.address());
+        let mut page = Page::open(&program, &relay, &format!("http://{}/", wire.address));
+        page.wait("the title", "document.title === '(1) aep-relay'");
+        page.wait("the page is live", "document.querySelector('#link').dataset.state === 'live'");
+        wire.stalled_during(|| {
+            let padding = json!({"message": "x".repeat(20_000)}).to_string();
+            let (mut seqs, replays) = (0..5000, relay.metric("replays", ""));
+            let mut publish_noise = || {
+                let batch: Vec<_> =
+                    seqs.by_ref().take(20).map(|seq| event("noise", seq).data(&padding).build()).collect();
+                assert!(!batch.is_empty(), "the page's queue never filled");
+                relay.publish(&batch);
+            };
+            // The relay counts a replay when a queue overflows.
+            while relay.metric("replays", "") == replays {
+                publish_noise();
+            }
+            publish_noise();
+            relay.publish(&[event("s", 1).kind("attention.resolved").text("subject", "q").data(&padding).build()]);
+        });
+        page.wait("the question closes", "document.title === 'aep-relay'");
+        if evicts {
+            page.wait_for("#log .note", "evicted before this page received them");
+            page.wait_for("#log .note", "skips ahead");
+        } else {
+            assert_eq!(page.evaluate("document.querySelectorAll('#log .note').length"), 0);
         }
-        relay.publish(&[event("s", 1).kind("attention.resolved").text("subject", "q").data(&padding).build()]);
-    });
-    page.wait_for("#log .note", "because this page read too slowly");
-    page.wait("the question closes", "document.title === 'aep-relay'");
+    }
 }

@@ -39,7 +39,7 @@ class Follower {
   notifier = new Notifier();
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
-  /** Whether the relay has dropped events because the page could not keep up. */
+  /** Whether the page has lost events because it could not keep up. */
   isOverloaded = false;
   /** Whether the sessions have been listed for the current filter. */
   isListed = false;
@@ -186,8 +186,8 @@ class Follower {
     if (reason === "dropped") this.note(`The relay dropped ${count(dropped, "debug or info event")} here because this page read too slowly.`, true);
     else if (reason === "evicted") this.note("Gap: some events were evicted before this page received them.", true);
     else this.note("Gap: the relay has lost its history, so some events may be missing.", true);
-    if (reason !== "dropped" || this.isSplit) return;
-    // A dropped event may have closed a question.
+    // A gap on a live connection means that the page has fallen behind. A missing event may have closed a question.
+    if (this.isSplit || this.client.status.state !== "live") return;
     this.isOverloaded = true;
     this.note("The page skips ahead to the newest events.", true);
     this.start();
