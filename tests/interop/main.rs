@@ -1,5 +1,5 @@
-//! Programs we did not write, against the running relay: the AEP Python SDK, `curl`, a browser, `promtool`,
-//! nginx, HAProxy, and a clock that is set while it runs.
+//! Third-party software against the running relay: the AEP Python SDK, SSE libraries, `curl`, Chromium, Firefox,
+//! `promtool`, nginx, HAProxy, Caddy, Traefik, and a clock that jumps.
 //!
 //! A test whose tool is missing is reported as skipped. With `AEP_INTEROP=require` it fails instead.
 //! The SDK is found through the interpreter in `AEP_PYTHON` (default `python3`).
@@ -21,8 +21,11 @@ mod codex;
 mod commands;
 mod compression;
 mod curl;
+mod cursors;
+mod default_proxies;
 mod device_browser;
 mod devtools;
+mod firefox;
 mod hang;
 #[cfg(feature = "client")]
 mod hooks;

@@ -1,5 +1,5 @@
-//! nginx and HAProxy in front of the relay, each with the configuration that `aep-relay generate` prints. What a test
-//! changes of it are addresses, paths and times. Each proxy also gets a listener without TLS.
+//! nginx and HAProxy in front of the relay with the configuration that `aep-relay generate` prints, and Caddy with the
+//! manual's recipe. The tests change only addresses, paths and times. Each proxy also gets a listener without TLS.
 
 mod proxy_protocol;
 
@@ -9,6 +9,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use crate::default_proxies::{CADDY_OFFLINE, caddy_command};
 use crate::support::*;
 use crate::tool;
 
@@ -29,7 +30,19 @@ impl Proxy {
     #[track_caller]
     fn start(relay: &Relay, name: &str, lines: &[(&str, &str)], command: impl FnOnce(&Path, &str) -> Command) -> Self {
         let generated = Command::new(env!("CARGO_BIN_EXE_aep-relay")).args(["generate", name]).output().unwrap();
-        let mut site = String::from_utf8(generated.stdout).unwrap();
+        let site = String::from_utf8(generated.stdout).unwrap();
+        Self::with_site(relay, name, site, &[&[("120s", SILENCE)], lines].concat(), command)
+    }
+
+    /// Replaces the relay's address and `lines` in the configuration `site`, and starts the proxy.
+    #[track_caller]
+    fn with_site(
+        relay: &Relay,
+        name: &str,
+        mut site: String,
+        lines: &[(&str, &str)],
+        command: impl FnOnce(&Path, &str) -> Command,
+    ) -> Self {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [address, tls_address] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
         let directory = crate::support::scratch(name);
@@ -39,7 +52,7 @@ impl Proxy {
         let openssl = Command::new("openssl").args(arguments.split(' ')).current_dir(&directory).output().unwrap();
         assert!(openssl.status.success(), "{openssl:?}");
         let relay = relay.address().to_string();
-        for (line, instead) in [("127.0.0.1:8787", relay.as_str()), ("120s", SILENCE)].iter().chain(lines) {
+        for (line, instead) in [("127.0.0.1:8787", relay.as_str())].iter().chain(lines) {
             assert!(site.contains(line), "{line} is in\n{site}");
             let instead = instead.replace("ADDRESS", &address.to_string()).replace("TLS", &tls_address.to_string());
             site = site.replace(line, &instead.replace("DIRECTORY", directory.to_str().unwrap()));
@@ -100,7 +113,7 @@ fn relay() -> Relay {
     })
 }
 
-/// What both promise.
+/// Checks the requirements that the manual lists for a proxy.
 #[track_caller]
 fn check(mut relay: Relay, proxy: &Proxy) {
     // A batch of 2 MiB passes.
@@ -165,7 +178,9 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     let target = query("/healthz", &[("access_token", TOKEN)]);
     let status = proxy.status(&request("GET", &target, &[], b""));
     assert!(["502", "503"].contains(&status.as_str()), "{status}");
-    wait_until("the failure is logged", || proxy.log().contains(&format!(" {status} ")));
+    wait_until("the failure is logged", || {
+        [format!(" {status} "), format!(r#""status":{status}"#)].iter().any(|entry| proxy.log().contains(entry))
+    });
     assert!(!proxy.log().contains(TOKEN) && !proxy.log().contains("access_token"), "{}", proxy.log());
 }
 
@@ -202,6 +217,30 @@ pub fn haproxy(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
         command.arg("-db").arg("-f").arg(path);
         command
     })
+}
+
+fn caddy(relay: &Relay) -> Proxy {
+    let lines = [(
+        "relay.example {",
+        "http://ADDRESS {\n import site\n}\nhttps://TLS {\n import site\n tls tls.pem tls.pem.key\n}\nSITE",
+    )];
+    Proxy::with_site(relay, "caddy", tool::manual_block("deployment.md", "caddyfile"), &lines, |directory, recipe| {
+        let (caddyfile, site) = recipe.split_once("SITE").unwrap();
+        fs::write(directory.join("site"), site.trim_end().strip_suffix('}').unwrap()).unwrap();
+        // The tests' requests name another host than the listener's address.
+        let caddyfile =
+            caddyfile.replace("http://127.0.0.1", "http://").replacen("{\n", &format!("{{\n{CADDY_OFFLINE}"), 1);
+        caddy_command(relay, directory, &caddyfile)
+    })
+}
+
+#[test]
+fn caddy_lets_everything_through_but_metrics_and_logs_no_token() {
+    if has_tools() && tool::has_conda_programs(&["caddy"]) {
+        let relay = relay();
+        let proxy = caddy(&relay);
+        check(relay, &proxy);
+    }
 }
 
 #[test]
@@ -252,8 +291,8 @@ fn uuid(number: u32) -> String {
 }
 
 #[test]
-fn all_500_sessions_can_be_resumed_through_either_proxy() {
-    if !has_tools() {
+fn all_500_sessions_can_be_resumed_through_each_proxy() {
+    if !has_tools() || !tool::has_conda_programs(&["caddy"]) {
         return;
     }
     let relay = Relay::plain();
@@ -261,7 +300,7 @@ fn all_500_sessions_can_be_resumed_through_either_proxy() {
     relay.publish(&events);
     let from: Vec<String> = (0..500).map(|n| format!(r#"{{"session":"{}","epoch":0,"seq":10000}}"#, uuid(n))).collect();
     let target = query("/stream", &[("live", "0"), ("from", &format!("[{}]", from.join(",")))]);
-    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
+    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[]), caddy(&relay)] {
         assert_eq!(proxy.status(&request("GET", &target, &[], b"")), "200");
         let replay = proxy.http2(&relay, &target, &[]);
         assert!(replay.ends_with("HTTP/2 200") && replay.matches("data: ").count() == 500, "{replay:.300}");

@@ -36,6 +36,26 @@ pub fn skip(program: &str) {
     crate::support::skip(program, &format!("apt install {package}"));
 }
 
+/// Returns whether these programs from conda-forge are on the search path, and skips the current test if not.
+#[track_caller]
+#[allow(dead_code, reason = "not every suite that includes this file uses such programs")]
+pub fn has_conda_programs(names: &[&str]) -> bool {
+    let Some(missing) = names.iter().find(|name| find(&[name]).is_none()) else { return true };
+    crate::support::skip(missing, &format!("install {missing}, for example from conda-forge"));
+    false
+}
+
+/// Returns the only code block in `language` on a page of the manual.
+#[track_caller]
+#[allow(dead_code, reason = "not every suite that includes this file runs the manual's examples")]
+pub fn manual_block(page: &str, language: &str) -> String {
+    let text = std::fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs").join(page)).unwrap();
+    let fence = format!("```{language}\n");
+    let blocks: Vec<&str> = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    assert_eq!(blocks.len(), 1, "{page} has one {language} block");
+    blocks[0].to_owned()
+}
+
 /// The remedy for a missing Python package.
 #[allow(dead_code, reason = "not every suite that includes this file uses Python")]
 pub const INSTALL_PYTHON_PACKAGES: &str =
@@ -93,6 +113,12 @@ impl Program {
     #[track_caller]
     pub fn line(&mut self) -> String {
         self.next_line().expect("a line before the program ends")
+    }
+
+    /// Returns the lines that have been printed, without waiting.
+    #[allow(dead_code, reason = "not every suite that includes this file polls a program")]
+    pub fn ready_lines(&mut self) -> impl Iterator<Item = String> {
+        self.lines.try_iter()
     }
 
     /// Everything to the end of a program that succeeds.

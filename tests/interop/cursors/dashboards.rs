@@ -1,0 +1,90 @@
+//! The manual's dashboards in Chromium and Firefox. Only the relay's address is changed in them.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::thread;
+
+use serde_json::Value;
+
+use super::{Site, View, check_all_faults};
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::firefox::Firefox;
+use crate::tool;
+
+/// The pages of the manual that have a dashboard, as their only `html` block.
+const MANUAL_PAGES: [&str; 2] = ["getting-started.md", "browser-client.md"];
+/// Evaluates to the title, the status and the list items of each dashboard.
+const READ_DASHBOARDS: &str = "[...document.querySelectorAll('iframe')].map(({ title, contentDocument: page }) => [
+    title,
+    page?.querySelector('#status')?.textContent,
+    [...(page?.querySelectorAll('li') ?? [])].map((item) => item.textContent),
+])";
+
+/// Returns the documents of a website: each dashboard for each route, and last a page that has them all in frames.
+fn website(sites: &[Site]) -> Vec<String> {
+    let (mut documents, mut frames) = (Vec::new(), String::from("<!doctype html>"));
+    for page in MANUAL_PAGES {
+        let dashboard = tool::manual_block(page, "html");
+        assert!(dashboard.contains("http://127.0.0.1:8787"), "{dashboard}");
+        for (route, url) in sites.iter().flat_map(Site::routes) {
+            frames +=
+                &format!(r#"<iframe title="the dashboard of {page}, {route}" src="/{}"></iframe>"#, documents.len());
+            documents.push(dashboard.replace("http://127.0.0.1:8787", &url));
+        }
+    }
+    documents.push(frames);
+    documents
+}
+
+/// Serves each document under its index until the process ends.
+fn serve(documents: Vec<String>) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, documents) = (listener.local_addr().unwrap(), Arc::new(documents));
+    thread::spawn(move || {
+        for mut client in listener.incoming().map_while(Result::ok) {
+            let documents = Arc::clone(&documents);
+            // A browser may open a connection and leave it unused.
+            thread::spawn(move || {
+                let lines = BufReader::new(&client).lines().map_while(Result::ok);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let index: usize = head.first()?.strip_prefix("GET /")?.split(' ').next()?.parse().ok()?;
+                let document = documents.get(index)?;
+                write!(client, "HTTP/1.0 200 OK\r\nContent-Type: text/html; charset=utf-8\r\n\r\n{document}").ok()
+            });
+        }
+    });
+    address
+}
+
+fn views(browser: &str, dashboards: Value) -> impl Iterator<Item = View> {
+    let dashboards: Vec<(String, Option<String>, Vec<String>)> = serde_json::from_value(dashboards).unwrap();
+    assert_eq!(dashboards.len(), MANUAL_PAGES.len() * 4);
+    dashboards.into_iter().map(move |(title, status, items)| View {
+        client: format!("{browser} with {title}"),
+        is_live: status.as_deref() == Some("live"),
+        // An event's line ends with its type.
+        lines: items.iter().map(|item| item.split(':').next().unwrap().to_owned()).collect(),
+    })
+}
+
+#[test]
+fn the_manuals_dashboards_survive_a_cut_a_restart_a_stall_and_a_crash() {
+    let Some(chromium) = Chromium::find() else { return };
+    if !Firefox::is_installed() || !tool::has_conda_programs(&["caddy"]) {
+        return;
+    }
+    check_all_faults(|sites| {
+        let documents = website(sites);
+        let index = documents.len() - 1;
+        let url = format!("http://{}/{index}", serve(documents));
+        let mut chromium = Page::open(&chromium, &sites[0].relay, "about:blank");
+        chromium.visit(&url);
+        let firefox = Firefox::open(&sites[0].relay, &url);
+        move || {
+            let in_chromium = views("Chromium", chromium.evaluate(READ_DASHBOARDS));
+            in_chromium.chain(views("Firefox", firefox.evaluate(READ_DASHBOARDS))).collect()
+        }
+    });
+}

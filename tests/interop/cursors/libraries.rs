@@ -1,0 +1,51 @@
+//! npm's `eventsource`, LaunchDarkly's Python client and `httpx-sse`, used as the manual describes.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::{Site, View, check_all_faults};
+use crate::support::*;
+use crate::tool::{self, Program};
+
+fn script(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/cursors").join(name)
+}
+
+#[test]
+fn sse_libraries_survive_a_cut_a_restart_a_stall_and_a_crash() {
+    let python = std::env::var_os("AEP_PYTHON").filter(|value| !value.is_empty()).unwrap_or_else(|| "python3".into());
+    let imports = Command::new(&python).args(["-c", "import httpx_sse, ld_eventsource"]).stderr(Stdio::null()).status();
+    if !imports.is_ok_and(|status| status.success()) {
+        return skip("httpx-sse and launchdarkly-eventsource", tool::INSTALL_PYTHON_PACKAGES);
+    }
+    let Some(modules) = std::env::var_os("AEP_EVENTSOURCE_MODULES") else {
+        return skip("eventsource", "npm install eventsource, and set AEP_EVENTSOURCE_MODULES to its node_modules");
+    };
+    if !tool::has_conda_programs(&["caddy"]) {
+        return;
+    }
+    check_all_faults(|sites| {
+        let mut clients = Vec::new();
+        for (route, url) in sites.iter().flat_map(Site::routes) {
+            for library in ["eventsource", "launchdarkly-eventsource", "httpx-sse"] {
+                let is_node = library == "eventsource";
+                let mut command = tool::command(if is_node { "node".as_ref() } else { &*python }, &sites[0].relay);
+                if is_node {
+                    command.env("NODE_PATH", &modules).arg(script("follow.mjs"));
+                } else {
+                    command.arg("-Bu").arg(script("follow.py")).arg(library);
+                }
+                let view = View { client: format!("{library}, {route}"), is_live: false, lines: Vec::new() };
+                clients.push((Program::start(command.arg(&url)), view));
+            }
+        }
+        move || {
+            for (program, view) in &mut clients {
+                for line in program.ready_lines() {
+                    if line == "live" { view.is_live = true } else { view.lines.push(line) }
+                }
+            }
+            clients.iter().map(|(_, view)| view.clone()).collect()
+        }
+    });
+}

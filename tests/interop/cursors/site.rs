@@ -1,0 +1,67 @@
+//! A relay that keeps its address and its snapshot across restarts, with a direct route and a route through Caddy.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::default_proxies::DefaultProxy;
+use crate::port::ReservedPort;
+use crate::support::*;
+use crate::wire::Wire;
+
+/// The largest request body. A consumer's queue holds 64 KiB more.
+pub const BODY_BYTES: usize = 256 << 10;
+
+#[derive(Debug)]
+pub struct Site {
+    pub relay: Relay,
+    pub direct: Wire,
+    pub proxied: Wire,
+    pub compression: &'static str,
+    port: ReservedPort,
+    directory: PathBuf,
+    _caddy: DefaultProxy,
+}
+
+impl Site {
+    pub fn start(compression: &'static str) -> Self {
+        let (port, directory) = (ReservedPort::new(), scratch("cursors"));
+        fs::create_dir_all(&directory).unwrap();
+        let relay = start_relay(compression, &port, &directory);
+        let caddy = DefaultProxy::caddy(&relay);
+        let (direct, proxied) = (Wire::to(relay.address()), Wire::to(caddy.address()));
+        Self { relay, direct, proxied, compression, port, directory, _caddy: caddy }
+    }
+
+    /// Returns a description and the URL of each route.
+    pub fn routes(&self) -> [(String, String); 2] {
+        [("directly", &self.direct), ("through Caddy", &self.proxied)].map(|(route, wire)| {
+            (format!("{route}, compression {}", self.compression), format!("http://{}", wire.address))
+        })
+    }
+
+    pub const fn wires(&self) -> [&Wire; 2] {
+        [&self.direct, &self.proxied]
+    }
+
+    /// Starts the stopped relay again. No client can reconnect until `events` have been published.
+    pub fn restart(&mut self, events: &[String]) {
+        self.proxied.down_during(|| {
+            self.relay = start_relay(self.compression, &self.port, &self.directory);
+            self.relay.publish(events);
+        });
+        self.direct.accept();
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+fn start_relay(compression: &str, port: &ReservedPort, directory: &Path) -> Relay {
+    Relay::start(|options| {
+        options.env("AEP_PORT", port.address().port()).env("AEP_SNAPSHOT", directory.join("snapshot").display());
+        options.env("AEP_COMPRESSION", compression).env("AEP_MAX_BODY", BODY_BYTES);
+    })
+}
