@@ -9,11 +9,15 @@
 //!
 //! The file is written as `PATH.new`, synced and renamed. Startup verifies the checksum before it restores anything,
 //! and then renames the file to `PATH.read`, so that it is loaded only once. A killed process writes no snapshot.
+//!
+//! `PATH.started` holds the id of the last process that started. If a snapshot does not include that process, the
+//! snapshot was put back and lacks that process's events, so its cursors must get a gap notice.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crc32fast::Hasher;
 use tracing::{error, info, warn};
@@ -36,6 +40,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
     let loaded = File::open(path).and_then(|file| read(file, &mut owners, claims));
+    check_succession(&with_suffix(path, "started"), &mut owners);
     match loaded {
         Ok(SnapshotCounts { sessions, events }) => {
             info!(sessions, events, "snapshot restored");
@@ -54,6 +59,58 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
     }
 }
 
+/// Forgets the restored cursors if a later process has run since they were saved. Then records this process in `started`.
+fn check_succession(started: &Path, owners: &mut [&mut Owner]) {
+    let Some(timeline) = owners.first().map(|owner| Arc::clone(owner.timeline())) else { return };
+    let is_newest = match read_started(started) {
+        // Earlier versions do not write the file, so the process need not be the snapshot's last one.
+        Ok(last) => timeline.processes().any(|(id, _)| last == started_line(id).as_bytes()),
+        // The snapshot comes from an earlier version or from another machine.
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    if !is_newest && timeline.processes().count() > 1 {
+        warn!(
+            "the snapshot is not from the last relay that ran here, so consumers that resume a cursor get a gap notice"
+        );
+        let timeline = Arc::new(timeline.continuing(Vec::new()));
+        owners.iter_mut().for_each(|owner| owner.set_timeline(Arc::clone(&timeline)));
+    }
+    if let Err(error) = write_started(started, timeline.id()) {
+        warn!(
+            %error,
+            path = %started.display(),
+            "cannot record this start; if you put an older snapshot back, empty this file first"
+        );
+    }
+}
+
+fn started_line(process: u64) -> String {
+    format!("{process:012x}\n")
+}
+
+fn read_started(started: &Path) -> io::Result<Vec<u8>> {
+    let metadata = fs::metadata(started)?;
+    // Opening a pipe could block forever.
+    if metadata.is_file() && metadata.len() <= LAST_LINE_BYTES_MAX { fs::read(started) } else { Ok(Vec::new()) }
+}
+
+/// Replaces the file durably, because it must survive the power failure that makes an operator put a snapshot back.
+fn write_started(started: &Path, process: u64) -> io::Result<()> {
+    let unfinished = with_suffix(started, "new");
+    let mut file = create_private(&unfinished)?;
+    file.write_all(started_line(process).as_bytes())?;
+    file.sync_all()?;
+    fs::rename(unfinished, started)?;
+    File::open(Path::new(".").join(started).parent().unwrap_or(started))?.sync_all()
+}
+
+/// Creates a file that only its owner can read.
+fn create_private(path: &Path) -> io::Result<File> {
+    // A file left by an interrupted write would keep its old mode.
+    let _missing = fs::remove_file(path);
+    File::options().write(true).create_new(true).mode(0o600).open(path)
+}
+
 /// Writes the replay buffers of all cores and logs the result.
 pub(super) fn save(path: &Path, directories: Vec<Directory>, claims: &LapsedClaims) -> Result<(), String> {
     match write(path, &directories, claims) {
@@ -70,9 +127,7 @@ pub(super) fn save(path: &Path, directories: Vec<Directory>, claims: &LapsedClai
 
 fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
     let unfinished = with_suffix(path, "new");
-    // A file left by an interrupted write would keep its old mode.
-    let _missing = fs::remove_file(&unfinished);
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    let file = create_private(&unfinished)?;
     let mut out = ChecksumWriter { inner: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Hasher::new() };
     out.write_all(FIRST_LINE)?;
     out.write_all(&simd_json::to_vec(&claims.save()).map_err(io::Error::other)?)?;

@@ -13,6 +13,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use crate::cursor::client::{CursorStream, replayed};
 use crate::support::*;
 
 /// A file of its own, which goes with the test.
@@ -168,6 +169,93 @@ fn signals_that_come_before_the_start_is_over_are_heard_behind_it() {
     drop((asked, database));
     let output = relay.wait_with_output().unwrap();
     assert!(output.status.success() && output.stdout.starts_with(b"aep-relay on http://"), "{output:?}");
+}
+
+// ── older snapshots that are put back ──
+
+fn numbered(seqs: std::ops::Range<u64>) -> Vec<String> {
+    let build = |session: &str, seq: u64| event(session, seq).id(&format!("{session}{seq}")).build();
+    seqs.flat_map(|seq| ["a", "b", "c", "d"].map(|session| build(session, seq))).collect()
+}
+
+/// Publishes events, and returns the cursors after them from a stream and from `/history`.
+fn cursors_after(relay: &Relay, events: &[String]) -> [String; 2] {
+    relay.publish(events);
+    [CursorStream::now(relay, "{}").cursor, relay.get("/history").json()["cursor"].as_str().unwrap().to_owned()]
+}
+
+/// Saves a snapshot and copies it and `FILE.started` to `*.copy`. A second process accepts more events, and then
+/// `put_back` ends it and restores the first snapshot. Checks that the cursors of both processes get a gap.
+fn expect_gaps_after(name: &str, put_back: impl FnOnce(&mut Relay, &dyn Fn(&str) -> PathBuf)) {
+    let snapshot = Snapshot::new(name);
+    let file = |suffix: &str| snapshot.0.join(format!("relay.snapshot{suffix}"));
+    let mut first = snapshot.relay(|_| {});
+    let early = cursors_after(&first, &numbered(0..2));
+    assert!(first.term().success());
+    fs::copy(file(""), file(".copy")).unwrap();
+    fs::write(file(".started.copy"), fs::read(file(".started")).unwrap_or_default()).unwrap();
+    let mut second = snapshot.relay(|_| {});
+    let late = cursors_after(&second, &numbered(2..4));
+    put_back(&mut second, &file);
+
+    let mut third = snapshot.relay(|_| {});
+    let current = cursors_after(&third, &numbered(4..12));
+    let held = [numbered(0..2), numbered(4..12)].concat();
+    let check = |relay: &Relay| {
+        for cursor in early.iter().chain(&late) {
+            assert_eq!(CursorStream::resume(relay, "{}", cursor).replay(), replayed(&["unknown-cursor"], &held));
+        }
+        for cursor in &current {
+            assert_eq!(CursorStream::resume(relay, "{}", cursor).replay(), replayed(&[], &[]));
+        }
+    };
+    check(&third);
+    assert!(third.term().success());
+    check(&snapshot.relay(|_| {}));
+}
+
+#[test]
+fn cursors_get_a_gap_when_the_loaded_snapshot_is_renamed_back_after_a_crash() {
+    expect_gaps_after("renamed", |relay, file| {
+        relay.kill();
+        fs::rename(file(".read"), file("")).unwrap();
+    });
+}
+
+#[test]
+fn cursors_get_a_gap_when_a_copy_replaces_a_newer_snapshot() {
+    expect_gaps_after("copied", |relay, file| {
+        assert!(relay.term().success());
+        fs::copy(file(".copy"), file("")).unwrap();
+    });
+}
+
+#[test]
+fn cursors_get_a_gap_when_the_whole_directory_is_restored_and_the_started_file_is_emptied() {
+    expect_gaps_after("directory", |relay, file| {
+        assert!(relay.term().success());
+        fs::copy(file(".copy"), file("")).unwrap();
+        fs::copy(file(".started.copy"), file(".started")).unwrap();
+        assert!(Command::new("truncate").args(["-s", "0"]).arg(file(".started")).status().unwrap().success());
+    });
+}
+
+/// A version that does not write `FILE.started` leaves the file missing (an upgrade) or unchanged (a rollback).
+#[test]
+fn cursors_survive_a_process_that_does_not_record_its_start() {
+    let snapshot = Snapshot::new("unrecorded");
+    let started = snapshot.0.join("relay.snapshot.started");
+    let mut relay = snapshot.relay(|_| {});
+    let [cursor, _] = cursors_after(&relay, &numbered(0..2));
+    assert!(relay.term().success());
+    fs::remove_file(&started).unwrap();
+    assert!(snapshot.relay(|_| {}).term().success());
+    let before_rollback = fs::read(&started).unwrap();
+    relay = snapshot.relay(|_| {});
+    relay.publish(&numbered(2..4));
+    assert!(relay.term().success());
+    fs::write(&started, before_rollback).unwrap();
+    assert_eq!(CursorStream::resume(&snapshot.relay(|_| {}), "{}", &cursor).replay(), replayed(&[], &numbered(2..4)));
 }
 
 // ── a port that outlives the process ──
