@@ -25,6 +25,8 @@ const READ_AHEAD_BYTES: usize = 4 << 20;
 pub(super) enum FeedEvent {
     /// The next record does not follow the previous one.
     Gap,
+    /// The last record read is no longer the one with its sequence number. Reading starts over.
+    Rewind,
     Record(StoredRecord, OwnedSemaphorePermit),
 }
 
@@ -38,7 +40,7 @@ pub(super) struct StreamOrigin {
 }
 
 impl StreamOrigin {
-    /// Returns the stream's id, and the sequence number below which a cursor cannot be trusted.
+    /// Returns the stream's id, and the sequence number below which a cursor without a tag cannot be trusted.
     pub(super) fn get(&self) -> (u64, u64) {
         (self.id.load(Ordering::Relaxed), self.lost_until.load(Ordering::Relaxed))
     }
@@ -83,14 +85,16 @@ impl StreamFollower {
     async fn read(&mut self) -> Result<(), String> {
         let info = self.context.stream.ensure().await?;
         let state = info.state;
+        let created = info.created.unix_timestamp_nanos();
+        let identify = |context: &ClusterContext| context.origin.identify(&info.config.name, created);
         let start = match self.last {
             Some((sequence, _)) if sequence > state.last_sequence => {
                 self.regressions += 1;
-                return if self.regressions < REGRESSIONS_MAX { Ok(()) } else { self.report_gap().await };
+                return if self.regressions < REGRESSIONS_MAX { Ok(()) } else { self.report(FeedEvent::Rewind).await };
             }
             Some((sequence, _)) => sequence,
             None => {
-                self.context.origin.identify(&info.config.name, info.created.unix_timestamp_nanos());
+                identify(&self.context);
                 let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
                 let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
                 state.last_sequence.saturating_sub(records).max(1)
@@ -105,8 +109,12 @@ impl StreamFollower {
             match self.last {
                 // A replica that is still catching up starts earlier than requested.
                 Some(last) if this.0 < last.0 || this == last => continue,
-                Some(last) if this.0 == last.0 => return self.report_gap().await,
-                Some(last) if this.0 > last.0 + 1 => self.report_gap().await?,
+                Some(last) if this.0 == last.0 => return self.report(FeedEvent::Rewind).await,
+                Some(last) if this.0 > last.0 + 1 => {
+                    // The stream may be a new one that has already discarded the record to compare with.
+                    identify(&self.context);
+                    self.report(FeedEvent::Gap).await?;
+                }
                 _ => {}
             }
             self.last = Some(this);
@@ -119,10 +127,10 @@ impl StreamFollower {
         }
     }
 
-    async fn report_gap(&mut self) -> Result<(), String> {
+    async fn report(&mut self, event: FeedEvent) -> Result<(), String> {
         if let Some((sequence, _)) = self.last.take() {
             self.context.origin.lost_until.fetch_max(sequence + 1, Ordering::Relaxed);
         }
-        self.events.send(FeedEvent::Gap).await.map_err(|error| error.to_string())
+        self.events.send(event).await.map_err(|error| error.to_string())
     }
 }

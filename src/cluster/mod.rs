@@ -13,6 +13,7 @@
 //! - `writer` appends records, `feed` reads them, and `continuity` finds missing and repeated ones.
 //! - `node` is the cluster thread's main loop, which tracks the other relays (`members`), their agents (`claims`) and
 //!   commands in flight (`commands`).
+//! - `issuers` decides which cursors are still valid after NATS has reused sequence numbers.
 //! - `history` loads old events from NATS when they are no longer in the relay's memory.
 
 mod claims;
@@ -20,6 +21,7 @@ mod commands;
 mod continuity;
 mod feed;
 mod history;
+mod issuers;
 mod members;
 mod nats;
 mod node;

@@ -17,6 +17,8 @@ use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{CommandId, HandoverResult};
 
 pub(super) const VERSION: u32 = 1;
+/// The whole content of a record with which an operator reports that the stream has lost its newest records.
+pub(super) const RESTORED: &[u8] = b"aep-cluster restored";
 /// Each record gets `2^LINE_BITS` arrival numbers. That is far more than the lines that a relay puts in one.
 const LINE_BITS: u32 = 16;
 /// With this many links, the first line still fits in [`HEAD_BYTES_MAX`].
@@ -64,9 +66,22 @@ impl ConnKey {
 #[serde(rename_all = "snake_case")]
 pub(super) enum ClusterNote {
     /// The writer has started, or has restarted after a gap, and asks every relay to repeat its claims.
-    Join { id: String },
+    Join {
+        id: String,
+        /// The tag of the writer's cursors.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tag: Option<u16>,
+        /// Set if the stream has lost records that the writer had read. The last one was stored at this time.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        lost_until_ms: Option<u64>,
+    },
     /// The writer is alive.
-    Beat { id: String, lag_ms: u64 },
+    Beat {
+        id: String,
+        lag_ms: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tag: Option<u16>,
+    },
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced { after: u64 },
     /// The relay `instance` has stopped or fallen silent. Its claims end.

@@ -10,6 +10,9 @@
 //! ```text
 //! c | cores - 1 (1 digit) | width (1) | timeline (8) | base (11) | each entry minus base (width digits)
 //! ```
+//!
+//! In a cluster, the low 16 bits of the base are the tag of the relay that made the cursor ([`CursorTags`]). The base
+//! can be any number up to the lowest entry, so a relay that knows no tags reads the same entries.
 
 use std::sync::Arc;
 
@@ -24,10 +27,14 @@ const HEAD_DIGITS: usize = 3 + TIMELINE_DIGITS + BASE_DIGITS;
 /// Maximum digits per entry. An entry that is 2^42 or more above the lowest is lowered to fit, which repeats events but
 /// never loses one.
 const WIDTH_MAX: usize = 7;
-/// The entries of a cursor are exact if they differ by less than this.
-pub(crate) const SPREAD_MAX: u64 = 1 << (6 * WIDTH_MAX);
+/// The entries of a cursor are exact if they differ by less than this. A tag can lower the base by up to 2^16.
+pub(crate) const SPREAD_MAX: u64 = (1 << (6 * WIDTH_MAX)) - (1 << u16::BITS);
 /// How many earlier processes a snapshot remembers. A cursor from an older one gets a gap notice.
 const PREDECESSORS_MAX: usize = 64;
+/// The lowest tag. An untagged cursor of a cluster has a line number in the tag's place, which is always lower.
+pub(crate) const TAG_MIN: u16 = 1 << 14;
+/// In memory, a cursor's tag is stored above the bits of its timeline id.
+const TAG_SHIFT: usize = 6 * TIMELINE_DIGITS;
 
 pub(crate) const CURSOR_RULE: &str = "cursor: must be now, start, or a cursor from an earlier stream or /history";
 
@@ -72,7 +79,8 @@ impl StreamCursor {
         let (base, entries) = rest.split_at(BASE_DIGITS);
         let base = read_number(base)?;
         let arrivals = entries.chunks(width).map(|entry| base.checked_add(read_number(entry)?));
-        Some(Self { timeline: read_number(timeline)?, arrivals: arrivals.collect::<Option<_>>()? })
+        let tag = if base as u16 >= TAG_MIN { base << TAG_SHIFT } else { 0 };
+        Some(Self { timeline: read_number(timeline)? | tag, arrivals: arrivals.collect::<Option<_>>()? })
     }
 
     /// Returns the cursor as it is sent to clients.
@@ -101,10 +109,22 @@ fn write_number(digits: &mut [u8], mut number: u64) {
     }
 }
 
+/// Returns a timeline's id, and its tag or 0.
+fn split_tag(timeline: u64) -> (u64, u16) {
+    (timeline % (1 << TAG_SHIFT), (timeline >> TAG_SHIFT) as u16)
+}
+
 /// Replaces `text` with a cursor. Returns the cursor's base and width.
 fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: &[u64]) -> (u64, usize) {
-    let base = arrivals.iter().copied().min().unwrap_or(0);
-    let spread = arrivals.iter().max().map_or(0, |highest| highest - base);
+    let lowest = arrivals.iter().copied().min().unwrap_or(0);
+    let (highest, (_, tag)) = (arrivals.iter().copied().max().unwrap_or(0), split_tag(timeline));
+    let base = if tag == 0 || highest < tag.into() {
+        lowest
+    } else {
+        // An entry below the tag is raised to it. That skips nothing, because a stream's first event is above every tag.
+        lowest.saturating_sub((lowest as u16).wrapping_sub(tag).into()).max(tag.into())
+    };
+    let spread = highest - base;
     // The spare bit lets entries grow for a while before the cursor must be encoded again.
     let width = ((u64::BITS - spread.leading_zeros()) as usize / 6 + 1).clamp(2, WIDTH_MAX);
     text.clear();
@@ -113,14 +133,34 @@ fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: &[u64]) -> (u64, usize) {
     write_number(&mut text[3..3 + TIMELINE_DIGITS], timeline);
     write_number(&mut text[3 + TIMELINE_DIGITS..HEAD_DIGITS], base);
     for (digits, arrival) in text[HEAD_DIGITS..].chunks_mut(width).zip(arrivals) {
-        write_number(digits, (arrival - base).min((1 << (6 * width)) - 1));
+        write_number(digits, arrival.saturating_sub(base).min((1 << (6 * width)) - 1));
     }
     (base, width)
+}
+
+/// Shows which cursors of a NATS stream were made from the records that it holds now (`cluster/issuers.rs`).
+#[derive(Debug, Clone)]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
+pub(crate) struct CursorTags {
+    /// The tag of this relay's cursors.
+    pub own: u16,
+    /// Each valid tag, with the lowest entry that its cursors cannot have.
+    pub valid: Vec<(u16, u64)>,
+    /// This relay has not seen the records up to this cursor entry.
+    pub unseen: u64,
+}
+
+impl CursorTags {
+    /// Returns whether a cursor can be resumed. One that precedes all records read gets a gap notice in any case.
+    fn accepts(&self, tag: u16, highest: u64) -> bool {
+        highest < self.unseen || self.valid.iter().any(|(valid, end)| *valid == tag && highest < *end)
+    }
 }
 
 /// A numbering of events: that of one process and the processes whose snapshots it continues, or that of a NATS stream.
 #[derive(Debug, Clone)]
 pub struct CursorTimeline {
+    /// Includes this relay's tag, if it has one.
     id: u64,
     owners: Owners,
     /// The ids and owners of earlier processes, oldest first.
@@ -131,19 +171,26 @@ pub struct CursorTimeline {
     offset: u64,
     /// This relay has not seen the events up to this cursor entry.
     unseen: u64,
+    tags: Option<CursorTags>,
 }
 
 impl CursorTimeline {
     /// Returns the timeline of a single relay. Only the low 48 bits of `id` are used.
     pub(crate) fn of_process(id: u64, owners: Owners) -> Self {
-        let id = id % (1 << (6 * TIMELINE_DIGITS));
-        Self { id, owners, predecessors: Vec::new(), is_shared: false, offset: 0, unseen: 0 }
+        let (id, _) = split_tag(id);
+        Self { id, owners, predecessors: Vec::new(), is_shared: false, offset: 0, unseen: 0, tags: None }
     }
 
     /// Returns the timeline of a relay that has read a NATS stream from after the cursor entry `unseen`.
     #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
     pub(crate) fn of_stream(id: u64, owners: Owners, offset: u64, unseen: u64) -> Self {
         Self { is_shared: true, offset, unseen, ..Self::of_process(id, owners) }
+    }
+
+    /// Returns a stream's timeline that tags its cursors, and checks the tags of the cursors that it resolves.
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
+    pub(crate) fn with_tags(self, tags: CursorTags) -> Self {
+        Self { id: self.id() | u64::from(tags.own) << TAG_SHIFT, tags: Some(tags), ..self }
     }
 
     /// Returns this timeline as the continuation of earlier processes, given oldest first.
@@ -154,11 +201,11 @@ impl CursorTimeline {
 
     /// Returns the ids and owners of all processes, oldest first.
     pub(crate) fn processes(&self) -> impl Iterator<Item = (u64, Owners)> {
-        self.predecessors.iter().copied().chain([(self.id, self.owners)])
+        self.predecessors.iter().copied().chain([(self.id(), self.owners)])
     }
 
     pub(crate) fn id(&self) -> u64 {
-        self.id
+        split_tag(self.id).0
     }
 
     pub(crate) fn offset(&self) -> u64 {
@@ -183,18 +230,23 @@ impl CursorTimeline {
     /// Translates a cursor into this relay's arrival numbers. Returns `None` for a cursor of another timeline.
     pub(crate) fn resolve(&self, cursor: &StreamCursor) -> Option<Arc<ResumePoint>> {
         let cores = cursor.arrivals.len();
-        let (_, owners) = self.processes().find(|(id, _)| *id == cursor.timeline)?;
+        let (timeline, tag) = split_tag(cursor.timeline);
+        let (_, owners) = self.processes().find(|(id, _)| *id == timeline)?;
         if !self.is_shared && owners.cores() != cores {
             return None;
         }
         let (lowest, highest) = (*cursor.arrivals.iter().min()?, *cursor.arrivals.iter().max()?);
+        let tags = self.tags.as_ref().filter(|_| tag != 0);
+        if tags.is_some_and(|tags| !tags.accepts(tag, highest)) {
+            return None;
+        }
         let local = |entry: u64| entry.saturating_add(self.offset);
         Some(Arc::new(ResumePoint {
             owners: Owners::with_keys(cores, owners.keys()),
             arrivals: cursor.arrivals.iter().copied().map(local).collect(),
             range: (local(lowest), local(highest)),
-            has_same_owners: cursor.timeline == self.id && cores == self.owners.cores(),
-            precedes_unseen: lowest < self.unseen,
+            has_same_owners: timeline == self.id() && cores == self.owners.cores(),
+            precedes_unseen: lowest < tags.map_or(self.unseen, |tags| tags.unseen),
         }))
     }
 }
@@ -315,7 +367,7 @@ impl LiveCursor {
         while self.stale != 0 && !self.text.is_empty() {
             let owner = self.stale.trailing_zeros() as usize;
             self.stale &= self.stale - 1;
-            let above = self.arrivals[owner].saturating_sub(self.offset) - self.base;
+            let above = self.arrivals[owner].saturating_sub(self.offset).saturating_sub(self.base);
             if above >> (6 * self.width) == 0 {
                 write_number(&mut self.text[HEAD_DIGITS + owner * self.width..][..self.width], above);
             } else {
@@ -370,6 +422,14 @@ mod tests {
         assert!(later.resolve(&other.beginning()).is_none());
     }
 
+    #[test]
+    fn a_cursor_keeps_its_tag_if_an_owner_is_unread_and_the_beginning_has_none() {
+        let timeline = timeline(9, 2).with_tags(CursorTags { own: 50_000, valid: Vec::new(), unseen: 0 });
+        let resolve = |cursor: StreamCursor| timeline.resolve(&StreamCursor::parse(cursor.text().as_bytes()).unwrap());
+        assert!(resolve(timeline.cursor([0, 1 << 20].into_iter())).is_none(), "the tag is not valid");
+        assert!(resolve(timeline.beginning()).is_some());
+    }
+
     proptest! {
         #[test]
         fn the_live_text_equals_the_arrivals_after_any_updates(
@@ -380,7 +440,26 @@ mod tests {
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
                 live.advance(CoreId(owner), arrivals[usize::from(owner)]);
-                prop_assert_eq!(StreamCursor::parse(live.text()), Some(timeline.cursor(arrivals.into_iter())));
+                let parsed = StreamCursor::parse(live.text()).unwrap();
+                prop_assert_eq!((split_tag(parsed.timeline).0, &*parsed.arrivals), (timeline.id(), &arrivals[..]));
+            }
+        }
+
+        #[test]
+        fn a_tag_survives_live_updates_and_changes_no_entry(
+            own in TAG_MIN..,
+            steps in prop::collection::vec((0..2_u16, 0..36_u32), 1..60),
+        ) {
+            let timeline = timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), unseen: 0 });
+            let (mut live, mut arrivals) = (LiveCursor::new(2), [1_u64 << 16; 2]);
+            live.follow(&timeline);
+            (0..2).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
+            for (owner, bits) in steps {
+                arrivals[usize::from(owner)] += 1 << bits;
+                live.advance(CoreId(owner), arrivals[usize::from(owner)]);
+                let parsed = StreamCursor::parse(live.text()).unwrap();
+                prop_assert_eq!((split_tag(parsed.timeline), &*parsed.arrivals), ((9, own), &arrivals[..]));
+                prop_assert!(live.text().len() <= 36);
             }
         }
     }

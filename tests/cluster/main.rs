@@ -14,6 +14,7 @@ mod limits;
 mod losses;
 mod nats;
 mod operation;
+mod rewinds;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
 mod support;

@@ -153,6 +153,56 @@ impl Nats {
         assert!(!reply.contains("\"error\""), "{reply}");
         serde_json::from_str(&reply).unwrap()
     }
+
+    /// Backs up a stream as `nats stream backup` does. Returns its configuration and state, and the archive.
+    pub fn back_up(&self, stream: &str) -> (serde_json::Value, Vec<Vec<u8>>) {
+        let mut client = RawClient::connect(self);
+        let request = br#"{"deliver_subject":"inbox.chunks","no_consumers":true}"#;
+        client.publish(&format!("$JS.API.STREAM.SNAPSHOT.{stream}"), request);
+        let reply: serde_json::Value = serde_json::from_slice(&client.message()).unwrap();
+        let chunks = std::iter::repeat_with(|| client.message()).take_while(|chunk| !chunk.is_empty()).collect();
+        (serde_json::json!({ "config": reply["config"], "state": reply["state"] }), chunks)
+    }
+
+    /// Restores a stream that does not exist, as `nats stream restore` does.
+    pub fn restore(&self, stream: &str, description: &serde_json::Value, chunks: &[Vec<u8>]) {
+        let reply = self.request(&format!("$JS.API.STREAM.RESTORE.{stream}"), &description.to_string());
+        let mut client = RawClient::connect(self);
+        for chunk in chunks.iter().chain([&Vec::new()]) {
+            client.publish(reply["deliver_subject"].as_str().unwrap(), chunk);
+            let reply = String::from_utf8(client.message()).unwrap();
+            assert!(!reply.starts_with("-ERR") && !reply.contains("\"error\""), "{reply}");
+        }
+    }
+}
+
+/// A NATS connection for binary messages.
+struct RawClient(BufReader<TcpStream>);
+
+impl RawClient {
+    fn connect(nats: &Nats) -> Self {
+        let mut stream = TcpStream::connect(nats.address()).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.write_all(b"CONNECT {\"verbose\":false}\r\nSUB inbox.reply 1\r\nSUB inbox.chunks 2\r\n").unwrap();
+        Self(BufReader::new(stream))
+    }
+
+    fn publish(&mut self, subject: &str, payload: &[u8]) {
+        let head = format!("PUB {subject} inbox.reply {}\r\n", payload.len());
+        self.0.get_mut().write_all(&[head.as_bytes(), payload, b"\r\n"].concat()).unwrap();
+    }
+
+    /// Returns the next message's payload, and acknowledges the message if it has a reply subject.
+    fn message(&mut self) -> Vec<u8> {
+        let head = self.0.by_ref().lines().map(Result::unwrap).find(|line| line.starts_with("MSG ")).unwrap();
+        let words: Vec<_> = head.split_ascii_whitespace().collect();
+        let mut payload = vec![0; words.last().unwrap().parse().unwrap()];
+        self.0.read_exact(&mut payload).unwrap();
+        if let [_, _, _, reply, _] = words[..] {
+            write!(self.0.get_mut(), "PUB {reply} 0\r\n\r\n").unwrap();
+        }
+        payload
+    }
 }
 
 impl Drop for Nats {

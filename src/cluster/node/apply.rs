@@ -1,12 +1,11 @@
 //! Applies one record of the stream: events go to their owner cores, and notes update the cluster's state.
 
-use std::sync::Arc;
-
 use super::ClusterNode;
 use crate::cluster::continuity::RecordOrder;
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{ClusterNote, ParsedRecord, RecordError, RecordLine, RecordTopic, VERSION, first_arrival};
-use crate::relay::cursor::CursorTimeline;
+use crate::cluster::record::{
+    ClusterNote, ParsedRecord, RESTORED, RecordError, RecordLine, RecordTopic, VERSION, first_arrival,
+};
 use crate::relay::event::Scope;
 use crate::relay::mail::cluster::{FeedItem, HandoverResult};
 
@@ -30,34 +29,31 @@ impl ClusterNode {
             }
         };
         if self.view.first == 0 {
-            self.view.first = stored.sequence;
-            self.begin_timeline(stored.sequence);
+            (self.view.first, self.view.origin) = (stored.sequence, self.context.origin.get());
+            self.send_timeline();
             self.cores.skip_to(first_arrival(self.view.base + stored.sequence));
         }
-        self.view.sequence = stored.sequence;
+        (self.view.sequence, self.view.time_ms) = (stored.sequence, stored.time_ms);
         self.commands.advance(stored.time_ms);
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);
+        if stored.payload.trim_ascii_end() == RESTORED {
+            self.view.origin.1 = self.view.origin.1.max(stored.sequence);
+            return self.view.issuers.revoke(u64::MAX);
+        }
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
         if !is_repeat {
             self.view.members.on_record(record.instance);
+            self.view.issuers.on_record(record.instance, stored);
             self.apply_lines(&record, stored);
         }
         // Each of this relay's heartbeats advances the cursor entries of idle owners. One precedes every fence, so a
-        // cursor from another relay is never ahead of an owner that checks it.
+        // cursor from another relay is never ahead of an owner that checks it, and its tag is known.
         if record.instance == self.context.instance && stored.topic == Some(RecordTopic::Members) {
+            self.update_timeline().await;
             let arrival = first_arrival(self.view.base + stored.sequence) - 1;
             self.cores.broadcast(|| FeedItem::Progress(arrival));
         }
-    }
-
-    /// Sends the cores the timeline that maps cursors to the records from the sequence number `first` on.
-    fn begin_timeline(&mut self, first: u64) {
-        let (id, lost_until) = self.context.origin.get();
-        let unseen = lost_until.max(if first > 1 { first } else { 0 });
-        let (offset, unseen) = (first_arrival(self.view.base) - 1, first_arrival(unseen) - 1);
-        let timeline = Arc::new(CursorTimeline::of_stream(id, self.context.shared.owners, offset, unseen));
-        self.cores.broadcast(|| FeedItem::Timeline(Arc::clone(&timeline)));
     }
 
     fn apply_lines(&mut self, record: &ParsedRecord<'_>, stored: &StoredRecord) {
@@ -90,11 +86,20 @@ impl ClusterNode {
     fn apply_note(&mut self, from: u64, note: ClusterNote, attachment: &[u8], arrival: u64) -> Option<()> {
         let (view, local) = (&mut self.view, self.context.instance);
         match note {
-            ClusterNote::Join { id } => {
+            ClusterNote::Join { id, tag, lost_until_ms } => {
+                if let Some(until_ms) = lost_until_ms {
+                    view.issuers.revoke(until_ms);
+                    self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
+                }
+                view.issuers.on_join(from, view.sequence);
+                view.issuers.on_tag(from, tag, view.time_ms);
                 view.members.on_beat(from, &id, 0);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms } => view.members.on_beat(from, &id, lag_ms),
+            ClusterNote::Beat { id, lag_ms, tag } => {
+                view.issuers.on_tag(from, tag, view.time_ms);
+                view.members.on_beat(from, &id, lag_ms);
+            }
             ClusterNote::Announced { after } if after >= view.first => view.members.on_announced(from),
             ClusterNote::Gone { instance } => {
                 view.members.remove(instance);

@@ -3,6 +3,7 @@
 
 mod apply;
 mod claiming;
+mod cursors;
 mod dispatch;
 mod health;
 
@@ -21,6 +22,7 @@ use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::continuity::ContinuityCheck;
 use super::feed::{self, FeedEvent};
 use super::history::{self, HistoryJob};
+use super::issuers::{self, IssuerTable};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::writer::StreamWriter;
@@ -73,9 +75,14 @@ struct StreamView {
     /// The sequence numbers of the first and the last record applied, or 0.
     first: u64,
     sequence: u64,
+    /// When NATS stored the last record applied, in Unix milliseconds.
+    time_ms: u64,
+    /// The value of [`feed::StreamOrigin::get`] at the first record.
+    origin: (u64, u64),
     /// Added to a sequence number, this gives the feed index, which keeps rising even if the stream is replaced.
     base: u64,
     members: MemberTable,
+    issuers: IssuerTable,
     continuity: ContinuityCheck,
     claims: ClaimTable,
     /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
@@ -93,6 +100,10 @@ pub(super) struct ClusterNode {
     context: Arc<ClusterContext>,
     /// `AEP_RELAY_ID`
     id: String,
+    /// The tag of this relay's cursors.
+    tag: u16,
+    /// The loss that this relay's `Join` must report, until it has come back.
+    lost_until_ms: Option<u64>,
     parser: Parser,
     writer: StreamWriter<AfterWrite>,
     cores: CoreDispatch,
@@ -154,6 +165,7 @@ impl ClusterNode {
                     _ if node.is_halted => {}
                     FeedEvent::Record(record, _charge) => node.apply(&record).await,
                     FeedEvent::Gap => node.on_gap().await,
+                    FeedEvent::Rewind => node.on_rewind().await,
                 }
             }
         }
@@ -166,6 +178,8 @@ impl ClusterNode {
     ) -> Self {
         Self {
             id: context.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", context.instance >> 32)),
+            tag: issuers::new_tag(0),
+            lost_until_ms: None,
             parser: Parser::lenient(context.shared.fingerprinter.clone()),
             writer: StreamWriter::new(Arc::clone(&context)),
             cores: CoreDispatch::new(Arc::clone(&context)),
@@ -185,7 +199,8 @@ impl ClusterNode {
     }
 
     fn join(&mut self) {
-        self.writer.note(RecordTopic::Members, &ClusterNote::Join { id: self.id.clone() }, None);
+        let join = ClusterNote::Join { id: self.id.clone(), tag: Some(self.tag), lost_until_ms: self.lost_until_ms };
+        self.writer.note(RecordTopic::Members, &join, None);
         self.writer.then(AfterWrite::Joined);
     }
 
@@ -193,7 +208,8 @@ impl ClusterNode {
     /// is stored after those, so concurrent callers share one heartbeat.
     fn after_sync(&mut self, action: AfterWrite) {
         if !self.writer.has_unsent(RecordTopic::Members) {
-            let beat = ClusterNote::Beat { id: self.id.clone(), lag_ms: whole_ms(self.round_trip) };
+            let beat =
+                ClusterNote::Beat { id: self.id.clone(), lag_ms: whole_ms(self.round_trip), tag: Some(self.tag) };
             self.writer.note(RecordTopic::Members, &beat, None);
         }
         self.writer.then(action);

@@ -1,0 +1,50 @@
+//! Keeps the cores' cursor timeline current: which stream they read, this relay's tag, and the tags that are valid.
+
+use std::sync::Arc;
+
+use super::ClusterNode;
+use crate::cluster::issuers;
+use crate::cluster::record::first_arrival;
+use crate::relay::cursor::{CursorTags, CursorTimeline};
+use crate::relay::mail::cluster::FeedItem;
+
+impl ClusterNode {
+    /// Sends the cores the timeline that maps cursors to the records from `view.first` on.
+    pub(super) fn send_timeline(&mut self) {
+        let view = &self.view;
+        let ((id, lost_until), unseen) = (view.origin, if view.first > 1 { view.first } else { 0 });
+        let entry = |sequence| first_arrival(sequence) - 1;
+        // Until this relay's report of a loss has come back, the table lacks its revocations.
+        let valid = view.issuers.valid_tags().filter(|_| self.lost_until_ms.is_none()).collect();
+        let tags = CursorTags { own: self.tag, valid, unseen: entry(unseen) };
+        let owners = self.context.shared.owners;
+        let timeline = CursorTimeline::of_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));
+        let timeline = Arc::new(timeline.with_tags(tags));
+        self.cores.broadcast(|| FeedItem::Timeline(Arc::clone(&timeline)));
+    }
+
+    /// Passes changes in the valid tags to the cores. If this relay's own tag was revoked, its consumers may have missed
+    /// the lost events too, so they must resume and get a gap notice.
+    pub(super) async fn update_timeline(&mut self) {
+        if !self.view.issuers.take_change() {
+            return;
+        }
+        self.send_timeline();
+        if self.view.issuers.is_revoked(self.context.instance, self.tag) {
+            tracing::warn!("the NATS stream was restored or has lost records, so consumers must reconnect");
+            self.cores.drain().await;
+            self.cores.dismiss_all();
+            self.cores.drain().await;
+            self.tag = issuers::new_tag(self.tag);
+            self.send_timeline();
+            self.join();
+        }
+    }
+
+    /// Starts over after the stream has lost records that this relay had read, and reports the loss to the other relays.
+    pub(super) async fn on_rewind(&mut self) {
+        self.lost_until_ms = self.lost_until_ms.max(Some(self.view.time_ms));
+        self.tag = issuers::new_tag(self.tag);
+        self.on_gap().await;
+    }
+}

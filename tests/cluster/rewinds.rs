@@ -1,0 +1,288 @@
+//! The stream goes back to older data, and new records take the sequence numbers that cursors refer to.
+
+use std::fs::{self, File};
+use std::net::TcpStream;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::cursors::client::{CursorStream, Received, replayed};
+use crate::nats::Nats;
+use crate::support::{Relay, wait_until};
+use crate::{events, is_ready};
+
+const SESSIONS: [&str; 4] = ["a", "b", "c", "d"];
+
+/// Publishes each event in its own record, and returns the events.
+fn publish(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
+    let sent: Vec<_> = SESSIONS.iter().flat_map(|session| events(session, seqs.clone())).collect();
+    sent.chunks(1).for_each(|event| relay.publish(event));
+    sent
+}
+
+/// Publishes events, and returns the cursors after them: from a live stream, from a new stream and from `/history`.
+fn cursors_after(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
+    let mut live = CursorStream::now(relay, "{}");
+    live.events(publish(relay, seqs).len());
+    let history = relay.get("/history").json()["cursor"].as_str().unwrap().to_owned();
+    vec![live.cursor, CursorStream::now(relay, "{}").cursor, history]
+}
+
+fn last_sequence(nats: &Nats) -> u64 {
+    nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap()
+}
+
+/// Publishes new events until the stream is past `sequence`, and returns them.
+fn publish_past(nats: &Nats, relay: &Relay, sequence: u64) -> Vec<String> {
+    let mut sent = publish(relay, 100..101);
+    while last_sequence(nats) <= sequence + 8 {
+        let seq = 100 + (sent.len() / SESSIONS.len()) as u64;
+        sent.extend(publish(relay, seq..seq + 1));
+    }
+    sent
+}
+
+/// Checks that each cursor gets a gap notice and all `new` events, and that a cursor made afterwards gets neither.
+#[track_caller]
+fn expect_gaps(relays: &[&Relay], cursors: &[String], new: &[String]) {
+    for (relay, cursor) in relays.iter().flat_map(|relay| cursors.iter().map(move |cursor| (relay, cursor))) {
+        let mut stream = CursorStream::resume(relay, "{}", cursor);
+        let replay = stream.replay();
+        let missing = new.iter().filter(|event| !replay.events.contains(event)).count();
+        assert_eq!((replay.gaps.len(), missing), (1, 0), "gap notices and missing events after {cursor}");
+        for other in relays {
+            assert_eq!(CursorStream::resume(other, "{}", &stream.cursor).replay(), replayed(&[], &[]));
+        }
+    }
+}
+
+fn start_again(nats: &mut Nats) {
+    nats.restart();
+    wait_until("NATS listens", || TcpStream::connect(nats.address()).is_ok());
+}
+
+#[derive(Clone, Copy)]
+enum Loss {
+    /// The store directory is replaced by a copy.
+    StoreCopy,
+    /// The newest records never reached the disk.
+    Tail,
+    /// The stream is deleted and restored through the backup API.
+    Backup,
+    Deletion,
+}
+
+/// The data that a [`Loss`] goes back to.
+enum SavedStream {
+    StoreCopy,
+    Tail(PathBuf, u64),
+    Backup(serde_json::Value, Vec<Vec<u8>>),
+    Nothing,
+}
+
+impl SavedStream {
+    fn take(nats: &Nats, loss: Loss) -> Self {
+        let directory = &nats.site.directory;
+        match loss {
+            Loss::StoreCopy => {
+                nats.signal("STOP");
+                assert!(
+                    Command::new("cp").args(["-a", "store", "copy"]).current_dir(directory).status().unwrap().success()
+                );
+                nats.signal("CONT");
+                Self::StoreCopy
+            }
+            Loss::Tail => {
+                let block = directory.join("store/jetstream/$G/streams/AEP_aep/msgs/1.blk");
+                let bytes = fs::metadata(&block).unwrap().len();
+                Self::Tail(block, bytes)
+            }
+            Loss::Backup => {
+                let (description, chunks) = nats.back_up("AEP_aep");
+                Self::Backup(description, chunks)
+            }
+            Loss::Deletion => Self::Nothing,
+        }
+    }
+
+    /// Puts the data back. `relays` are paused meanwhile, or they would create a deleted stream again at once.
+    fn put_back(self, nats: &mut Nats, relays: &[&Relay]) {
+        let directory = nats.site.directory.clone();
+        relays.iter().for_each(|relay| relay.signal("STOP"));
+        match self {
+            Self::StoreCopy => {
+                nats.kill();
+                fs::remove_dir_all(directory.join("store")).unwrap();
+                fs::rename(directory.join("copy"), directory.join("store")).unwrap();
+                start_again(nats);
+            }
+            Self::Tail(block, bytes) => {
+                nats.kill();
+                File::options().write(true).open(block).unwrap().set_len(bytes).unwrap();
+                start_again(nats);
+            }
+            Self::Backup(description, chunks) => {
+                nats.request("$JS.API.STREAM.DELETE.AEP_aep", "");
+                nats.restore("AEP_aep", &description, &chunks);
+            }
+            Self::Nothing => drop(nats.request("$JS.API.STREAM.DELETE.AEP_aep", "")),
+        }
+        relays.iter().for_each(|relay| relay.signal("CONT"));
+    }
+}
+
+fn with_all_relays_restarted(loss: Loss) {
+    let Some(mut nats) = Nats::start() else { return };
+    let mut first = nats.relay();
+    publish(&first, 0..2);
+    let saved = SavedStream::take(&nats, loss);
+    // One relay is in the saved data, and one is not.
+    let mut second = nats.relay();
+    let cursors = [cursors_after(&first, 2..4), cursors_after(&second, 4..6)].concat();
+    first.kill();
+    second.kill();
+    let end = last_sequence(&nats);
+    saved.put_back(&mut nats, &[]);
+    let relay = nats.relay();
+    let new = publish_past(&nats, &relay, end);
+    expect_gaps(&[&relay, &nats.relay()], &cursors, &new);
+}
+
+fn with_a_relay_running(loss: Loss) {
+    let Some(mut nats) = Nats::start() else { return };
+    let (running, mut stopped) = (nats.relay(), nats.relay());
+    // These cursors are not ahead of the saved data, but their consumers miss the lost events.
+    let early = [cursors_after(&running, 0..1), cursors_after(&stopped, 1..2)].concat();
+    let saved = SavedStream::take(&nats, loss);
+    let cursors = [early, cursors_after(&stopped, 2..4), cursors_after(&running, 4..6)].concat();
+    assert!(stopped.term().success());
+    let end = last_sequence(&nats);
+    saved.put_back(&mut nats, &[&running]);
+    wait_until("the relay starts over", || running.metric("cluster_gaps", "") > 0 && is_ready(&running));
+    let fresh = CursorStream::now(&running, "{}").cursor;
+    let new = publish_past(&nats, &running, end);
+    let later = nats.relay();
+    expect_gaps(&[&running, &later], &cursors, &new);
+    for relay in [&running, &later] {
+        assert_eq!(CursorStream::resume(relay, "{}", &fresh).replay(), replayed(&[], &new));
+    }
+}
+
+#[test]
+fn a_restored_store_directory_is_a_gap_after_all_relays_restart() {
+    with_all_relays_restarted(Loss::StoreCopy);
+}
+
+#[test]
+fn a_restored_store_directory_is_a_gap_with_a_relay_running() {
+    with_a_relay_running(Loss::StoreCopy);
+}
+
+#[test]
+fn a_lost_tail_is_a_gap_after_all_relays_restart() {
+    with_all_relays_restarted(Loss::Tail);
+}
+
+#[test]
+fn a_lost_tail_is_a_gap_with_a_relay_running() {
+    with_a_relay_running(Loss::Tail);
+}
+
+#[test]
+fn a_restored_backup_is_a_gap_after_all_relays_restart() {
+    with_all_relays_restarted(Loss::Backup);
+}
+
+#[test]
+fn a_restored_backup_is_a_gap_with_a_relay_running() {
+    with_a_relay_running(Loss::Backup);
+}
+
+#[test]
+fn a_recreated_stream_is_a_gap_after_all_relays_restart() {
+    with_all_relays_restarted(Loss::Deletion);
+}
+
+#[test]
+fn a_recreated_stream_is_a_gap_with_a_relay_running() {
+    with_a_relay_running(Loss::Deletion);
+}
+
+#[test]
+fn a_purge_is_a_gap_only_on_relays_that_lack_the_purged_events() {
+    let Some(nats) = Nats::start() else { return };
+    let mut running = nats.relay();
+    let cursors = cursors_after(&running, 0..2);
+    let purged = publish(&running, 2..4);
+    nats.request("$JS.API.STREAM.PURGE.AEP_aep", "");
+    let new = publish(&running, 4..6);
+    let all = [purged, new.clone()].concat();
+    assert_eq!(CursorStream::resume(&running, "{}", &cursors[1]).replay(), replayed(&[], &all));
+    assert!(running.term().success());
+    expect_gaps(&[&nats.relay()], &cursors, &new);
+}
+
+/// No relay can know of the lost events, and the cursors are not ahead of the restored data.
+#[test]
+fn the_restored_record_gives_a_gap_to_cursors_from_before_the_backup() {
+    let Some(mut nats) = Nats::start() else { return };
+    let mut first = nats.relay();
+    let cursors = cursors_after(&first, 0..2);
+    let saved = SavedStream::take(&nats, Loss::StoreCopy);
+    publish(&first, 2..4);
+    assert!(first.term().success());
+    saved.put_back(&mut nats, &[]);
+    let relay = nats.relay();
+    let mut connected = CursorStream::resume(&relay, "{}", &cursors[1]);
+    assert_eq!(connected.replay(), replayed(&[], &[]));
+
+    nats.request("aep.aep.log.c", "aep-cluster restored");
+    let notice = std::iter::from_fn(|| connected.message()).find(|message| *message != Received::Cursor);
+    assert!(matches!(&notice, Some(Received::Notice(name, _)) if name == "closing"), "{notice:?}");
+    let new = publish(&relay, 4..6);
+    expect_gaps(&[&relay, &nats.relay()], &[cursors, vec![connected.cursor]].concat(), &new);
+    assert_eq!(relay.metric("cluster_rejected", ""), 0);
+}
+
+#[test]
+fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
+    let Some(mut nats) = Nats::start() else { return };
+    let mut relay = nats.relay();
+    let (mut cursors, mut sent) = (Vec::new(), Vec::new());
+    for round in 0..3 {
+        let mut live = CursorStream::now(&relay, "{}");
+        sent.push(live.events(publish(&relay, round..round + 1).len()));
+        cursors.push([live.cursor, CursorStream::now(&relay, "{}").cursor]);
+        drop(live.http);
+        if round == 0 {
+            assert!(relay.term().success());
+        } else {
+            relay.kill();
+        }
+        if round == 2 {
+            nats.kill();
+            start_again(&mut nats);
+        }
+        relay = nats.relay();
+    }
+    for (round, cursors) in (1_usize..).zip(cursors) {
+        let missed = sent[round..].concat();
+        for cursor in cursors {
+            assert_eq!(CursorStream::resume(&relay, "{}", &cursor).replay(), replayed(&[], &missed));
+        }
+    }
+}
+
+#[test]
+fn a_cursor_without_a_tag_resumes() {
+    let Some(nats) = Nats::start() else { return };
+    let relay = nats.relay();
+    let tagged = cursors_after(&relay, 0..2).remove(0);
+    // Earlier versions use the lowest entry as the base. Here both cores are at the start of the next record.
+    let base = (last_sequence(&nats) + 1) << 16;
+    let digits = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let base: String = (0..11).rev().map(|place| char::from(digits[(base >> (6 * place)) as usize % 64])).collect();
+    let missed = publish(&relay, 2..4);
+    let cursor = format!("cBC{}{base}AAAA", &tagged[3..11]);
+    assert_eq!(CursorStream::resume(&nats.relay(), "{}", &cursor).replay(), replayed(&[], &missed));
+}
