@@ -78,8 +78,24 @@ fn vacuum_into(database: &Path, copy: &Path) -> Result<(), Box<dyn Error>> {
     // SQLite accepts an empty file and keeps its mode.
     let file = File::options().write(true).create_new(true).mode(0o600).open(&copy)?;
     // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
-    let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    let connection = Connection::open_with_flags(&database, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
     connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or("the backup directory's path is not valid UTF-8")?])?;
+    if database.ends_with(DELIVERY_FILE) {
+        skip_sequences(&copy)?;
+    }
     Ok(file.sync_all()?)
+}
+
+/// Moves each session's next sequence in a copy far ahead, so that a restored relay reuses no cursor that the original
+/// has given out since. The distance is random, because the original may have been restored from an earlier copy.
+fn skip_sequences(copy: &Path) -> rusqlite::Result<()> {
+    let connection = Connection::open_with_flags(copy, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    // An incomplete copy is discarded, so it needs no journal.
+    connection.pragma_update(None, "journal_mode", "OFF")?;
+    if connection.column_exists(None, "session", "sequence_reserved")? {
+        let skip = "UPDATE session SET sequence_reserved = sequence_reserved + (1 << 40) + abs(random() % (1 << 40))";
+        connection.execute(skip, [])?;
+    }
+    Ok(())
 }

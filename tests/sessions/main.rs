@@ -32,6 +32,7 @@ mod producers;
 mod races;
 mod requests;
 mod restarts;
+mod restore;
 mod streams;
 mod subscriptions;
 mod workers;

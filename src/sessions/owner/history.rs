@@ -72,6 +72,20 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRe
     LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired }))
 }
 
+/// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then lost
+/// in a crash or a restore. Returns `None` during a database read.
+pub(super) fn is_skipped(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Option<bool> {
+    if !desk.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
+        return Some(false);
+    }
+    match read(desk, at, of, sequence) {
+        LogRead::Available(_) => Some(false),
+        // The relay itself uses the sequence just before an event as a cursor.
+        LogRead::Missing => Some(next_sequence(desk, of, sequence) > sequence + 1),
+        LogRead::Loading => None,
+    }
+}
+
 /// Returns an event from the cached query result, or starts a query.
 fn fetch(desk: &mut Desk, of: SessionRef, sequence: u64) -> Result<Option<EventRow>, Loading> {
     // A future sequence must not be cached as missing.

@@ -154,8 +154,14 @@ impl LogReader {
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
     /// needs no search.
     fn find(&self, desk: &mut Desk, at: Moment, id: &str) -> IdLookup {
+        let sequence = announce::cursor_in(id).and_then(|cursor| desk.book.get(self.session)?.sequence_of(cursor));
+        match sequence.map(|sequence| history::is_skipped(desk, at, self.session, sequence)) {
+            Some(None) => return IdLookup::Loading,
+            Some(Some(true)) => return IdLookup::NotFound,
+            Some(Some(false)) | None => {}
+        }
         if let Some(open) = desk.book.get_mut(self.session)
-            && let Some(sequence) = announce::cursor_in(id).and_then(|cursor| open.sequence_of(cursor))
+            && let Some(sequence) = sequence
             && let Some(viewer) = open.viewers.get_mut(self.conn())
         {
             viewer.skips_settled_below = open.log.next();

@@ -49,6 +49,8 @@ pub struct LogReplay {
     is_confirmed: bool,
     /// The highest sequence that was no longer retained.
     gap: Option<u64>,
+    /// Whether the log has been checked for the event at `after`.
+    is_start_checked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +80,7 @@ impl LogReplay {
             undrained,
             is_confirmed: false,
             gap: None,
+            is_start_checked: false,
         }
     }
 
@@ -114,6 +117,13 @@ impl LogReplay {
         }
         // Below the start of the log, the database may still have events that are pending.
         let (sequence, oldest) = (self.next, session.oldest());
+        if !self.is_start_checked {
+            let Some(is_skipped) = history::is_skipped(desk, at, self.session, self.after) else {
+                return ReplayProgress::Waits;
+            };
+            self.gap = is_skipped.then(|| history::next_sequence(desk, self.session, self.after) - 1);
+            self.is_start_checked = true;
+        }
         if sequence >= self.end {
             self.finish(desk, at);
             return ReplayProgress::Over;
