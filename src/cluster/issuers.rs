@@ -1,5 +1,5 @@
-//! Decides whose cursors still describe the stream. After a restore or a lost tail, NATS gives the same sequence numbers
-//! to other records, so a cursor's numbers alone cannot show that.
+//! Decides whose cursors still describe the stream. After a restore or a lost tail, NATS gives the same sequence
+//! numbers to other records, so a cursor's numbers alone cannot show that.
 //!
 //! Each relay puts a random tag in its cursors, and states the tag in its `Join` and its heartbeats.
 //!

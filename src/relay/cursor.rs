@@ -121,7 +121,7 @@ fn encode(text: &mut Vec<u8>, timeline: u64, arrivals: &[u64]) -> (u64, usize) {
     let base = if tag == 0 || highest < tag.into() {
         lowest
     } else {
-        // An entry below the tag is raised to it. That skips nothing, because a stream's first event is above every tag.
+        // An entry below the tag is raised to it. That skips nothing: a stream's first event is above every tag.
         lowest.saturating_sub((lowest as u16).wrapping_sub(tag).into()).max(tag.into())
     };
     let spread = highest - base;
@@ -190,7 +190,7 @@ impl CursorTimeline {
     /// Returns a stream's timeline that tags its cursors, and checks the tags of the cursors that it resolves.
     #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
     pub(crate) fn with_tags(self, tags: CursorTags) -> Self {
-        Self { id: self.id() | u64::from(tags.own) << TAG_SHIFT, tags: Some(tags), ..self }
+        Self { id: self.id() | (u64::from(tags.own) << TAG_SHIFT), tags: Some(tags), ..self }
     }
 
     /// Returns this timeline as the continuation of earlier processes, given oldest first.

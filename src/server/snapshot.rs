@@ -59,7 +59,7 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
     }
 }
 
-/// Forgets the restored cursors if a later process has run since they were saved. Then records this process in `started`.
+/// Forgets the restored cursors if a later process has run since they were saved. Then records this process.
 fn check_succession(started: &Path, owners: &mut [&mut Owner]) {
     let Some(timeline) = owners.first().map(|owner| Arc::clone(owner.timeline())) else { return };
     let is_newest = match read_started(started) {

@@ -23,8 +23,8 @@ impl ClusterNode {
         self.cores.broadcast(|| FeedItem::Timeline(Arc::clone(&timeline)));
     }
 
-    /// Passes changes in the valid tags to the cores. If this relay's own tag was revoked, its consumers may have missed
-    /// the lost events too, so they must resume and get a gap notice.
+    /// Passes changes in the valid tags to the cores. If this relay's own tag was revoked, its consumers may have
+    /// missed the lost events too, so they must resume and get a gap notice.
     pub(super) async fn update_timeline(&mut self) {
         if !self.view.issuers.take_change() {
             return;
@@ -41,7 +41,7 @@ impl ClusterNode {
         }
     }
 
-    /// Starts over after the stream has lost records that this relay had read, and reports the loss to the other relays.
+    /// Starts over after the stream has lost records that this relay had read, and reports that to the others.
     pub(super) async fn on_rewind(&mut self) {
         self.lost_until_ms = self.lost_until_ms.max(Some(self.view.time_ms));
         self.tag = issuers::new_tag(self.tag);

@@ -72,8 +72,8 @@ pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRe
     LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired }))
 }
 
-/// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then lost
-/// in a crash or a restore. Returns `None` during a database read.
+/// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then
+/// lost in a crash or a restore. Returns `None` during a database read.
 pub(super) fn is_skipped(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> Option<bool> {
     if !desk.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
         return Some(false);
