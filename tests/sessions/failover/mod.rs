@@ -10,6 +10,8 @@ mod link;
 mod proxies;
 mod roles;
 mod takeover;
+#[cfg(feature = "client")]
+mod watchers;
 
 use std::time::Instant;
 

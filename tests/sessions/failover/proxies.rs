@@ -102,7 +102,7 @@ impl Client {
     }
 
     /// Returns the body of a 202 response.
-    fn post(&self, target: &str, body: &str) -> Option<Value> {
+    pub fn post(&self, target: &str, body: &str) -> Option<Value> {
         let request = self.agent.post(format!("{}{target}", self.base)).content_type("application/x-ndjson");
         let mut response = request.header("Authorization", format!("Bearer {TOKEN}")).send(body).ok()?;
         let body = response.body_mut().read_to_string().ok().filter(|_| response.status() == 202)?;
