@@ -16,7 +16,11 @@ const LOGIN: &str = "app:p%40ss%2Fword";
 ///
 /// PostgreSQL's programs come from the directory in `AEP_TEST_POSTGRES_BIN`, or else from the newest Debian package.
 pub fn find(program: &str) -> Option<PathBuf> {
-    let package = if matches!(program, "pgbouncer" | "openssl" | "haproxy" | "nginx") { program } else { "postgresql" };
+    let package = match program {
+        "pgbouncer" | "openssl" | "haproxy" | "nginx" => program,
+        "promtool" => "prometheus",
+        _ => "postgresql",
+    };
     if let Some(directory) = std::env::var_os("AEP_TEST_POSTGRES_BIN").filter(|_| package == "postgresql") {
         let file = Path::new(&directory).join(program);
         assert!(file.is_file(), "AEP_TEST_POSTGRES_BIN has no {program}");

@@ -77,15 +77,15 @@ impl LeaseKeeper {
         Ok(self.lease.acquire(&self.address)?.map(|grant| (grant, expires_at)))
     }
 
-    fn report_held(&mut self, grant: &LeaseGrant) {
+    fn report_held(&mut self, grant: &LeaseGrant, is_loading: bool) {
         let address = Some(self.address.clone());
-        self.reporter.saw(LeaseReading { term: grant.term(), address, remaining: self.lease_time() });
+        self.reporter.saw(LeaseReading { term: grant.term(), address, remaining: self.lease_time(), is_loading });
     }
 
     /// Runs one term, until the cores and the term's thread have dropped its state.
     fn run_term(&mut self, grant: &LeaseGrant, expires_at: Deadline) {
         self.terms += 1;
-        self.report_held(grant);
+        self.report_held(grant, true);
         let term = Arc::new(LeaseTerm::new(self.terms, expires_at));
         let (in_use, users) = unbounded();
         let (runner, own_grant, own_term) = (Arc::clone(&self.runner), grant.clone(), Arc::clone(&term));
@@ -141,6 +141,8 @@ impl LeaseKeeper {
                         return;
                     }
                     self.reporter.activated();
+                    // The next renewal repeats this, and reports the error if it lasts.
+                    let _failed = self.lease.announce(grant);
                     self.starting = None;
                 }
                 default(Duration::from_millis(wake_at.0.saturating_sub(clock.now().0))) => {}
@@ -151,10 +153,10 @@ impl LeaseKeeper {
     /// Renews the lease once, and returns when to do so again.
     fn renew(&mut self, grant: &LeaseGrant, term: &LeaseTerm) -> Deadline {
         let (sent_at, interval) = (self.runner.clock.now(), self.lease_time() / RENEWALS);
-        match self.lease.renew(grant) {
+        match self.lease.renew(grant, term.is_loaded()) {
             Ok(true) => {
                 term.extend(sent_at.after(self.lease_time()));
-                self.report_held(grant);
+                self.report_held(grant, !term.is_loaded());
             }
             Ok(false) => term.end(),
             Err(error) => {

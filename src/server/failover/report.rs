@@ -15,13 +15,15 @@ pub(super) struct LeaseReporter {
     vitals: Arc<Vitals>,
     /// The term of another relay that was last logged.
     logged_term: Option<u64>,
+    /// Whether the holder does not serve the store yet.
+    is_loading: bool,
 }
 
 impl LeaseReporter {
     pub(super) fn new(store: &str, metrics: Arc<ExtraMetrics>, vitals: Arc<Vitals>) -> Self {
         let status =
             LeaseStatus { store: store.to_owned(), role: "", term: 0, holder: None, remaining_ms: 0, error: None };
-        let mut reporter = Self { status, metrics, vitals, logged_term: None };
+        let mut reporter = Self { status, metrics, vitals, logged_term: None, is_loading: false };
         reporter.set_active(false);
         reporter
     }
@@ -33,6 +35,7 @@ impl LeaseReporter {
         }
         (self.status.term, self.status.holder) = (state.term, state.address);
         self.status.remaining_ms = whole_ms(state.remaining);
+        self.is_loading = state.is_loading;
         self.publish();
     }
 
@@ -57,6 +60,7 @@ impl LeaseReporter {
     pub(super) fn activated(&mut self) {
         info!(store = self.status.store, term = self.status.term, "this relay took the lease and is active");
         self.metrics.lease_takeovers.increment();
+        self.is_loading = false;
         self.set_active(true);
     }
 
@@ -66,6 +70,7 @@ impl LeaseReporter {
             "this relay lost the lease, disconnected the store's clients and is a standby"
         );
         self.metrics.lease_losses.increment();
+        (self.status.holder, self.status.remaining_ms) = (None, 0);
         self.set_active(false);
     }
 
@@ -83,7 +88,9 @@ impl LeaseReporter {
     }
 
     fn publish(&self) {
-        self.metrics.lease_remaining_seconds.set(self.status.remaining_ms.div_ceil(1000));
+        // Alerts read 0 as "no relay is active". Relays that cannot load the store still take the lease in turn.
+        let served_ms = if self.is_loading { 0 } else { self.status.remaining_ms };
+        self.metrics.lease_remaining_seconds.set(served_ms.div_ceil(1000));
         self.vitals.set_lease(self.status.clone());
     }
 }

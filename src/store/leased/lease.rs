@@ -13,6 +13,8 @@ use crate::store::error::{SqlError, SqlResult};
 
 /// The timeout for logging in and creating the tables.
 const SETUP_TIME: Duration = Duration::from_secs(5);
+/// Follows the holder's address until the holder has loaded the store and serves it.
+const LOADING: &str = " (loading)";
 
 /// The lease as the database last reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub(crate) struct LeaseReading {
     /// The holder's address, unless the lease has expired.
     pub(crate) address: Option<String>,
     pub(crate) remaining: Duration,
+    /// Whether the holder does not serve the store yet.
+    pub(crate) is_loading: bool,
 }
 
 /// The right to write a store, which the database checks in every commit.
@@ -32,6 +36,7 @@ pub(crate) struct LeaseGrant {
     /// A random number for this term. Unlike the term's number, it cannot recur after the database has lost commits.
     pub(super) holder: u64,
     term: u64,
+    address: String,
 }
 
 impl LeaseGrant {
@@ -97,9 +102,17 @@ impl StoreLease {
                     WHERE id = $1 AND (expires_at <= clock_timestamp() OR instance = $2)
                     RETURNING term AS value, ({DURABLY})"
         );
-        let values = cells![self.instance, holder, address, self.routes_devices, whole_ms(self.time)];
+        let loading = format!("{address}{LOADING}");
+        let values = cells![self.instance, holder, &*loading, self.routes_devices, whole_ms(self.time)];
         let term = self.connection.value(&take, values)?;
-        Ok(term.map(|term| LeaseGrant { location: self.location.clone(), lease_time: self.time, holder, term }))
+        let (location, address) = (self.location.clone(), address.to_owned());
+        Ok(term.map(|term| LeaseGrant { location, lease_time: self.time, holder, term, address }))
+    }
+
+    /// Shows other relays that the holder has loaded the store and serves it.
+    pub(crate) fn announce(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
+        let announce = "UPDATE delivery_store SET address = $3 WHERE id = $1 AND holder = $2";
+        self.connection.run(announce, cells![grant.holder, &*grant.address]).map(drop)
     }
 
     /// Fails while the relay of another store routes devices. A unique index settles a race between two stores.
@@ -117,13 +130,15 @@ impl StoreLease {
         )))
     }
 
-    /// Extends the lease. Returns false if another process has taken it.
-    pub(crate) fn renew(&mut self, grant: &LeaseGrant) -> SqlResult<bool> {
+    /// Extends the lease, and with `is_loaded` repeats the announcement. Returns false if another process has taken it.
+    pub(crate) fn renew(&mut self, grant: &LeaseGrant, is_loaded: bool) -> SqlResult<bool> {
         let renew = format!(
-            "UPDATE delivery_store SET expires_at = clock_timestamp() + $3 * interval '1 millisecond'
+            "UPDATE delivery_store SET expires_at = clock_timestamp() + $3 * interval '1 millisecond',
+                         address = coalesce($4, address)
                      WHERE id = $1 AND holder = $2 RETURNING term AS value, ({DURABLY})"
         );
-        Ok(self.connection.value(&renew, cells![grant.holder, whole_ms(self.time)])?.is_some())
+        let address = is_loaded.then_some(&*grant.address);
+        Ok(self.connection.value(&renew, cells![grant.holder, whole_ms(self.time), address])?.is_some())
     }
 
     /// Lets another process take the lease at once.
@@ -142,7 +157,9 @@ pub(super) fn read(connection: &mut StoreConnection) -> SqlResult<(LeaseReading,
     let row = connection.run(query, Vec::new())?.pop().ok_or_else(deleted)?;
     let remaining = Duration::from_millis(row.number("ms")?);
     let address = row.optional_text("address")?.filter(|_| !remaining.is_zero());
-    Ok((LeaseReading { term: row.number("term")?, address, remaining }, row.optional_number("instance")?))
+    let loading = address.as_deref().and_then(|address| address.strip_suffix(LOADING)).map(str::to_owned);
+    let (is_loading, address) = (loading.is_some(), loading.or(address));
+    Ok((LeaseReading { term: row.number("term")?, address, remaining, is_loading }, row.optional_number("instance")?))
 }
 
 fn random() -> u64 {

@@ -71,21 +71,38 @@ fn a_lease_has_one_holder_until_it_is_released_or_expires() {
     let Some(store) = ScratchStore::new() else { return };
     let (mut first, mut second) = (store.lease("default", false), store.lease("default", false));
     let grant = first.acquire("a").unwrap().unwrap();
-    assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant).unwrap());
+    assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant, true).unwrap());
     let (state, is_available) = second.state().unwrap();
     assert_eq!((state.term, state.address.as_deref(), is_available), (1, Some("a"), false));
     assert!(state.remaining > LEASE_TIME / 2 && state.remaining <= LEASE_TIME);
 
     first.release(&grant).unwrap();
-    assert!(!first.renew(&grant).unwrap(), "a late renewal must not undo the release");
+    assert!(!first.renew(&grant, true).unwrap(), "a late renewal must not undo the release");
     let taken = second.acquire("b").unwrap().unwrap();
     first.release(&grant).unwrap();
     assert!(first.acquire("a").unwrap().is_none(), "a late release must not end the next term");
 
     store.expire();
     assert_eq!(first.acquire("a").unwrap().unwrap().term(), 3);
-    assert!(!second.renew(&taken).unwrap());
+    assert!(!second.renew(&taken, true).unwrap());
     assert!(first.acquire("a").unwrap().is_some(), "a process need not wait for its own lease");
+}
+
+#[test]
+fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
+    let Some(store) = ScratchStore::new() else { return };
+    let (mut holder, mut standby) = (store.lease("default", false), store.lease("default", false));
+    let mut is_loading = || {
+        let (state, is_available) = standby.state().unwrap();
+        assert_eq!((state.address.as_deref(), is_available), (Some("a"), false));
+        state.is_loading
+    };
+    let grant = holder.acquire("a").unwrap().unwrap();
+    assert!(holder.renew(&grant, false).unwrap() && is_loading());
+    holder.announce(&grant).unwrap();
+    assert!(!is_loading());
+    let grant = holder.acquire("a").unwrap().unwrap();
+    assert!(is_loading() && holder.renew(&grant, true).unwrap() && !is_loading());
 }
 
 #[test]
@@ -208,7 +225,7 @@ fn only_one_store_at_a_time_routes_devices() {
     assert!(second.acquire("b").is_err_and(|error| error.to_string().contains(r#"store "a" already routes"#)));
     store.expire();
     assert!(second.acquire("b").unwrap().is_some());
-    assert!(!first.renew(&grant).unwrap() && first.acquire("a").is_err());
+    assert!(!first.renew(&grant, true).unwrap() && first.acquire("a").is_err());
 }
 
 #[test]

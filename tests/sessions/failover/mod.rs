@@ -3,6 +3,7 @@
 //! Most tests use a lease that outlasts them, so that a busy machine cannot cause a takeover. They end the lease in the
 //! database when they need one.
 
+mod alerts;
 mod commands;
 mod commits;
 mod faults;
