@@ -4,7 +4,8 @@
 //! The async runtime belongs to the calling thread and runs only while that thread waits for a result.
 //!
 //! Invariants: every connection attempt, query and transaction has a timeout; a connection that timed out or became
-//! read-only is not reused; errors contain neither the password nor values from a row.
+//! read-only is not reused; a commit that the synchronous replica has not confirmed never counts as a success;
+//! errors contain neither the password nor values from a row.
 
 mod connection;
 mod tls;
@@ -30,8 +31,11 @@ const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1
 /// Default connect timeout per host if the URL lists several.
 const HOST_TIME: Duration = Duration::from_secs(2);
 /// SQLSTATE prefixes that call for a retry on a new connection: connection failure, lack of resources, operator
-/// intervention, a write on a read-only server, and a conflict under a server's stricter default isolation level.
-const UNREACHABLE: [&str; 5] = ["08", "53", "57", "25006", "40001"];
+/// intervention, a write on a read-only server, a conflict under a server's stricter default isolation level, and the
+/// timeouts for idle transactions, whole transactions and locks.
+const UNREACHABLE: [&str; 8] = ["08", "53", "57", "25006", "40001", "25P03", "25P04", "55P03"];
+/// PgBouncer reports these permanent errors with the SQLSTATE of a connection failure.
+const POOLER_REFUSALS: [&str; 2] = ["in statement pooling mode", "unsupported startup parameter"];
 
 /// The value and type of a statement's parameter.
 pub(super) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
@@ -160,6 +164,11 @@ impl PostgresEngine {
                     "the PostgreSQL query timed out; check the server's load and locks".to_owned(),
                 ));
             };
+            if connection.has_unreplicated_commit() {
+                return Err(SqlError::Unreachable(
+                    "the commit was cancelled while it waited for the synchronous replica".to_owned(),
+                ));
+            }
             done.map_err(|error| sql_error(&error))
         });
         if matches!(done, Err(SqlError::Unreachable(_))) {
@@ -198,34 +207,33 @@ impl PostgresEngine {
     /// Begins a transaction, and runs the statements in `setup` in the same round trip. Returns the first column of the
     /// last row that they return.
     pub(super) fn begin_transaction(&mut self, setup: &str) -> SqlResult<Option<String>> {
-        // The server gives up, and releases its locks, even if a cancel request cannot reach it.
         let ms = self.time.as_millis().min(i32::MAX as u128);
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {ms};
-             SET LOCAL idle_in_transaction_session_timeout = {ms}; {setup}"
-        );
-        let value =
-            self.start(async |connection| connection.last_value(&begin).await).inspect_err(|_| self.disconnect())?;
+        let begin = async |connection: &mut PostgresConnection| {
+            // These timeouts replace the role's. The server gives up, and releases its locks, even if a cancel request
+            // cannot reach it. Warnings must be sent, because only a warning reveals an unreplicated commit.
+            let unlimited =
+                if connection.has_transaction_timeout() { "SET LOCAL transaction_timeout = 0;" } else { "" };
+            let statements = format!(
+                "BEGIN ISOLATION LEVEL READ COMMITTED; {unlimited} SET LOCAL statement_timeout = {ms};
+                 SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL lock_timeout = 0;
+                 SET LOCAL client_min_messages = warning; {setup}"
+            );
+            connection.last_value(&statements).await
+        };
+        let value = self.start(begin).inspect_err(|_| self.disconnect())?;
         self.is_in_transaction = true;
         Ok(value)
     }
 
     /// Runs `statements` and commits the transaction, in one round trip. After [`SqlError::Failed`], the server has
     /// refused a statement and nothing was applied. After [`SqlError::Unreachable`], the outcome is unknown.
-    pub(super) fn finish_transaction(&mut self, statements: &[SqlStatement<'_>]) -> SqlResult<()> {
+    pub(super) fn commit_transaction(&mut self, statements: &[SqlStatement<'_>]) -> SqlResult<()> {
         let prepare = self.prepared_statements;
         let result = self.run_connected(async |connection| connection.run_and_commit(statements, prepare).await);
         self.is_in_transaction = false;
         // Some errors of COMMIT itself, such as a PANIC, can follow the write of the commit record.
         let result = result.and_then(|commit| commit.map_err(|error| SqlError::Unreachable(describe(&error))));
         result.inspect_err(|_| self.roll_back_transaction())
-    }
-
-    /// Commits the transaction. After an error, it may or may not have been applied.
-    pub(super) fn commit_transaction(&mut self) -> SqlResult<()> {
-        let done = self.execute("COMMIT");
-        self.is_in_transaction = false;
-        done
     }
 
     pub(super) fn roll_back_transaction(&mut self) {
@@ -237,8 +245,10 @@ impl PostgresEngine {
 }
 
 fn sql_error(error: &Error) -> SqlError {
+    let text = describe(error);
     let is_unreachable = error.code().is_none_or(|code| UNREACHABLE.iter().any(|start| code.code().starts_with(start)));
-    if is_unreachable { SqlError::Unreachable(describe(error)) } else { SqlError::Failed(describe(error)) }
+    let is_refused = POOLER_REFUSALS.iter().any(|refusal| text.contains(refusal));
+    if is_unreachable && !is_refused { SqlError::Unreachable(text) } else { SqlError::Failed(text) }
 }
 
 /// Merges the errors of several connection attempts. The result is temporary if any of them is.

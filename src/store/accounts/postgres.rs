@@ -34,7 +34,7 @@ impl SqlEngine for PostgresAccounts {
     }
 
     fn commit(&mut self) -> SqlResult<()> {
-        self.0.commit_transaction()
+        self.0.commit_transaction(&[])
     }
 
     fn roll_back(&mut self) {

@@ -5,7 +5,7 @@
 //!
 //! - It fails unless this relay holds the lease. A new holder writes the same row before it reads anything, so an
 //!   earlier holder's transaction either ends before that or fails.
-//! - After a connection broke during a commit, its number shows whether the commit was applied.
+//! - After a commit lost its connection or its wait for a replica was cancelled, the number shows whether it was applied.
 //! - It fails if the database has lost commits, as after a failover to an asynchronous replica. The relay then ends its
 //!   term and loads the store again, so that its memory never differs from the database.
 
@@ -141,7 +141,7 @@ impl PostgresBackend {
             Some(previous) if previous < next => {
                 if unconfirmed.take().is_some() {
                     info!(
-                        "the connection to the session database broke, and the last commit was not applied; repeating it"
+                        "the session database did not confirm the last commit, and the commit was not applied; repeating it"
                     );
                 }
                 *unconfirmed = Some(work(&mut self.connection).inspect_err(|_| self.connection.roll_back())?);
@@ -150,7 +150,7 @@ impl PostgresBackend {
                     .inspect_err(|error| _ = unconfirmed.take_if(|_| matches!(error, SqlError::Failed(_))))?;
             }
             Some(_) if unconfirmed.is_some() => {
-                info!("the connection to the session database broke, but the last commit was applied");
+                info!("the session database did not confirm the last commit, but the commit was applied");
                 // This commit waits until the earlier one has been replicated too.
                 self.connection.commit(&[])?;
             }

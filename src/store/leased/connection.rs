@@ -224,7 +224,7 @@ impl StoreConnection {
         let statements: Vec<_> =
             statements.map(|((text, _), columns)| (&**text, parameters(&self.id, columns, SqlColumn::array))).collect();
         self.sql.restart_timeout();
-        self.sql.finish_transaction(&statements)
+        self.sql.commit_transaction(&statements)
     }
 
     pub(super) fn roll_back(&mut self) {

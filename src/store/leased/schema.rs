@@ -180,7 +180,7 @@ pub(super) fn migrate(sql: &mut PostgresEngine) -> SqlResult<()> {
         return Ok(());
     }
     sql.begin_transaction(LOCK)?;
-    let done = apply_steps(sql).and_then(|()| sql.commit_transaction());
+    let done = apply_steps(sql).and_then(|()| sql.commit_transaction(&[]));
     done.inspect_err(|_| sql.roll_back_transaction()).map_err(|error| match error {
         SqlError::Failed(why) => SqlError::Failed(format!("cannot create or upgrade the tables: {why}")),
         error => error,

@@ -142,7 +142,7 @@ fn a_takeover_ends_the_open_transaction_of_a_paused_relay() {
     paused.set_timeout(LEASE_TIME);
     paused.begin_transaction("UPDATE delivery_commit SET number = number + 1").unwrap();
     save(&mut store.take_over(9), 1).unwrap();
-    assert!(paused.commit_transaction().is_err());
+    assert!(paused.commit_transaction(&[]).is_err());
 }
 
 #[test]

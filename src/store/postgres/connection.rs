@@ -6,14 +6,17 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::error::Severity;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Config, Error, Row, SimpleQueryMessage, Statement};
+use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, SimpleQueryMessage, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::tls::PostgresTls;
@@ -30,6 +33,10 @@ pub(super) struct PostgresConnection {
     task: JoinSet<()>,
     /// Prepared statements, by their text and parameter types.
     prepared: HashMap<(String, Vec<Type>), Statement>,
+    /// The server's major version, or 0 if it is unknown.
+    version: u32,
+    /// Set when the server has stopped waiting for a synchronous replica.
+    is_unreplicated: Arc<AtomicBool>,
 }
 
 impl PostgresConnection {
@@ -50,16 +57,32 @@ impl PostgresConnection {
         let mut errors = Vec::new();
         for mode in attempts {
             match host.ssl_mode(*mode).connect(connector.clone()).await {
-                Ok((client, socket)) => {
-                    let mut task = JoinSet::new();
-                    // If the socket fails, the next query reports it.
-                    task.spawn(async { drop(socket.await) });
-                    return Ok(Self { client, connector, task, prepared: HashMap::new() });
+                Ok((client, mut socket)) => {
+                    let version = socket.parameter("server_version").and_then(major_version).unwrap_or(0);
+                    let (mut task, is_unreplicated) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
+                    let flag = Arc::clone(&is_unreplicated);
+                    task.spawn(async move {
+                        // If the socket fails, the next query reports it.
+                        while let Some(Ok(message)) = poll_fn(|context| socket.poll_message(context)).await {
+                            flag.fetch_or(is_replication_warning(&message), Ordering::Relaxed);
+                        }
+                    });
+                    return Ok(Self { client, connector, task, prepared: HashMap::new(), version, is_unreplicated });
                 }
                 Err(error) => errors.push(sql_error(&error)),
             }
         }
         Err(combined(errors))
+    }
+
+    /// Returns whether the server has the setting `transaction_timeout`.
+    pub(super) const fn has_transaction_timeout(&self) -> bool {
+        self.version >= 17
+    }
+
+    /// Returns whether the server has reported a commit as successful that its synchronous replica may lack.
+    pub(super) fn has_unreplicated_commit(&self) -> bool {
+        self.is_unreplicated.load(Ordering::Relaxed)
     }
 
     /// Runs one statement. With `prepare`, the server keeps the statement's plan for later runs.
@@ -156,4 +179,16 @@ impl PostgresConnection {
     pub(super) async fn close(mut self) {
         self.task.shutdown().await;
     }
+}
+
+/// Parses the start of a version such as `17.2 (Debian 17.2-1)` or `18beta1`.
+fn major_version(version: &str) -> Option<u32> {
+    version.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+}
+
+/// Recognizes the warning that precedes the success of a `COMMIT` whose wait for the replica was cancelled. The warning
+/// has no SQLSTATE of its own and its text is translated, so this goes by the server function that raises it.
+fn is_replication_warning(message: &AsyncMessage) -> bool {
+    let AsyncMessage::Notice(notice) = message else { return false };
+    notice.parsed_severity() == Some(Severity::Warning) && notice.routine() == Some("SyncRepWaitForLSN")
 }

@@ -82,3 +82,41 @@ fn a_relay_reloads_when_a_promoted_database_lacks_its_commits() {
     Stream::open(&server, "s").expect_tasks(&[replicated, next]);
     assert_eq!(server.stat("pending"), 2);
 }
+
+#[test]
+fn a_cancelled_wait_for_the_synchronous_replica_gives_no_202_until_a_replica_has_the_task() {
+    let Some(postgres) = Postgres::start() else { return };
+    let replica = postgres.standby();
+    // The server reports the cancelled wait only as a warning, which this setting would hide.
+    postgres.admin("postgres", "ALTER ROLE app SET client_min_messages = error");
+    postgres.admin("postgres", "ALTER SYSTEM SET synchronous_standby_names = '*'");
+    postgres.control("reload -D primary");
+    let watch = |query: &str| postgres.admin("postgres", query);
+    wait_until("the replica is synchronous", || watch("SELECT sync_state FROM pg_stat_replication") == "sync");
+    let server = active(&url(&[postgres.port, replica], "plain?sslmode=disable"), |_| {});
+    server.enrol("s", tracked());
+    server.open("publisher");
+    postgres.control("stop -D standby");
+
+    let tasks = [task()];
+    let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query = 'COMMIT'";
+    let waiting_transaction = || watch(&format!("SELECT backend_xid {waiting}"));
+    thread::scope(|scope| {
+        let post = scope.spawn(|| server.accept("publisher", &tasks));
+        wait_until("the commit waits for the replica", || !waiting_transaction().is_empty());
+        for stop in ["pg_cancel_backend", "pg_terminate_backend"] {
+            let stopped = waiting_transaction();
+            assert_eq!(watch(&format!("SELECT {stop}(pid) {waiting}")), "t");
+            wait_until("the relay waits for the replica again", || {
+                assert!(!post.is_finished(), "the relay responded after {stop}");
+                ![String::new(), stopped.clone()].contains(&waiting_transaction())
+            });
+        }
+        assert_eq!(stored(&postgres), ids(&tasks), "only the primary has the task");
+        postgres.control("stop -m immediate -D primary");
+        postgres.control(&format!("start -D standby -o -p{replica}"));
+        postgres.control("promote -D standby");
+    });
+    let on_replica = psql(&database(replica), "SELECT convert_from(event_id, 'UTF8') FROM delivery_pending");
+    assert_eq!(on_replica, tasks[0]["id"]);
+}
