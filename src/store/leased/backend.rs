@@ -28,8 +28,8 @@ use crate::store::rows::{Edit, Found, PendingRow};
 
 /// The timeout of a statement is the lease time, but at least this.
 const STATEMENT_TIME_MIN: Duration = Duration::from_secs(5);
-/// The timeout of the statements that load a whole store.
-const LOAD_TIME: Duration = Duration::from_secs(30);
+/// How long a new holder waits for an earlier holder's transaction.
+const CLAIM_TIME: Duration = Duration::from_secs(30);
 /// How often a transaction may fail on a working connection before the relay gives up.
 const ATTEMPTS_MAX: u32 = 3;
 /// The most events of ended sessions that one cleanup step deletes.
@@ -52,6 +52,8 @@ pub(in crate::store) struct PostgresBackend {
     ended: Vec<u64>,
     /// Whether the server may still have an open transaction from a connection that broke.
     may_be_blocked: bool,
+    /// Whether queries need a transaction to escape the role's timeouts. It costs them two more round trips.
+    has_role_timeouts: bool,
 }
 
 impl PostgresBackend {
@@ -66,12 +68,12 @@ impl PostgresBackend {
         );
         // An earlier holder's transaction that could not be ended times out after its own lease time.
         connection
-            .with_timeout(LOAD_TIME, |connection| connection.value(&claim, cells![grant.holder]))?
+            .with_timeout(CLAIM_TIME, |connection| connection.value(&claim, cells![grant.holder]))?
             .ok_or_else(lost)?;
-        let letters = LetterTally::load(&mut connection, dead_letters_max)?;
-        let ended =
-            connection.with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_event"))?;
+        let letters = connection.load(|connection| LetterTally::load(connection, dead_letters_max))?;
+        let ended = connection.load(|connection| read::missing_sessions(connection, "delivery_event"))?;
         Ok(Self {
+            has_role_timeouts: connection.has_role_timeouts()?,
             connection,
             term,
             holder: grant.holder,
@@ -208,7 +210,11 @@ impl StoreBackend for PostgresBackend {
         if self.has_closed() {
             return Err(lost().into());
         }
-        Ok(read::query(&mut self.connection, query)?)
+        let run = |connection: &mut StoreConnection| read::query(connection, query);
+        let found = if self.has_role_timeouts { self.connection.read(run) } else { run(&mut self.connection) };
+        // The role may have got a timeout since the term began.
+        self.has_role_timeouts |= found.is_err();
+        Ok(found?)
     }
 
     fn clean_up(&mut self) -> BackendResult<bool> {
@@ -241,12 +247,10 @@ impl StoreBackend for PostgresBackend {
     }
 
     fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered> {
-        let recovered = self.connection.with_timeout(LOAD_TIME, read::sessions)?;
+        let recovered = self.connection.load(read::sessions)?;
         let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
         let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
-        let missing = self
-            .connection
-            .with_timeout(LOAD_TIME, |connection| read::missing_sessions(connection, "delivery_pending"))?;
+        let missing = self.connection.load(|connection| read::missing_sessions(connection, "delivery_pending"))?;
         let missing: Vec<_> = missing.into_iter().map(|session| cells![session]).collect();
         self.transaction(&[], |connection| {
             connection.run_for_rows(orphans, &missing)?;
@@ -256,13 +260,11 @@ impl StoreBackend for PostgresBackend {
     }
 
     fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
-        // The transaction only supplies the planner settings.
-        self.connection.begin_with(|connection| read::each_pending(connection, take))?;
-        Ok(self.connection.commit(&[])?)
+        Ok(self.connection.load(|connection| read::each_pending(connection, take))?)
     }
 
     fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
-        Ok(self.connection.with_timeout(LOAD_TIME, |connection| read::state(connection, recent_max))?)
+        Ok(self.connection.load(|connection| read::state(connection, recent_max))?)
     }
 
     fn has_closed(&self) -> bool {

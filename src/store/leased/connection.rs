@@ -15,6 +15,9 @@ const RECONNECT_TIME: Duration = Duration::from_millis(100);
 /// The most rows in one statement, so that each statement ends well within the timeout.
 pub(super) const STATEMENT_ROWS_MAX: usize = 8192;
 
+/// The timeout of each statement that loads a store. It replaces the role's timeouts.
+const LOAD_TIME: Duration = Duration::from_secs(120);
+
 /// Starts every transaction. Rows are only reached by key, but a queue's statistics are always stale, so the planner
 /// must not choose to scan or sort a table.
 const PLANNER_SETTINGS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; SET LOCAL jit = off";
@@ -202,6 +205,32 @@ impl StoreConnection {
     pub(super) fn begin_with<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
         self.sql.begin_transaction(&format!("{PLANNER_SETTINGS}; {DURABLY}"))?;
         work(self).inspect_err(|_| self.sql.roll_back_transaction())
+    }
+
+    /// Runs queries in a transaction, so that the role's timeouts do not apply.
+    pub(super) fn read<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+        self.sql.begin_transaction("")?;
+        let found = work(self);
+        self.sql.restart_timeout();
+        self.roll_back();
+        found
+    }
+
+    /// Runs queries that read a whole store, with [`LOAD_TIME`].
+    pub(super) fn load<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+        self.with_timeout(LOAD_TIME, |connection| connection.read(work))
+    }
+
+    /// Returns whether the server limits the time of statements outside the relay's transactions.
+    pub(super) fn has_role_timeouts(&mut self) -> SqlResult<bool> {
+        let query = "SELECT FROM unnest(ARRAY['statement_timeout', 'transaction_timeout', 'lock_timeout']) name
+                     WHERE current_setting(name, true) <> '0'";
+        Ok(!self.sql.query(query, &[])?.is_empty())
+    }
+
+    /// Makes the rest of the transaction read rows only by key.
+    pub(super) fn prefer_indexes(&mut self) -> SqlResult<()> {
+        self.sql.execute(PLANNER_SETTINGS)
     }
 
     /// Begins a transaction with `query`, in one round trip, and returns the number that it selects. The query must

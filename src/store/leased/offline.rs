@@ -40,7 +40,7 @@ impl OfflineStore {
     }
 
     pub(crate) fn query(&mut self, query: &StoreQuery) -> SqlResult<Found> {
-        read::query(&mut self.0, query)
+        self.0.read(|connection| read::query(connection, query))
     }
 
     /// Deletes a dead letter. Returns whether it existed.

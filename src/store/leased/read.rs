@@ -140,6 +140,7 @@ pub(super) fn missing_sessions(connection: &mut StoreConnection, table: &str) ->
 pub(super) fn each_pending(connection: &mut StoreConnection, take: &mut dyn FnMut(PendingRow)) -> SqlResult<()> {
     let query = "SELECT * FROM delivery_pending WHERE store = $1 AND (session, sequence, subscription) > ($2, $3, $4)
                  ORDER BY session, sequence, subscription LIMIT $5";
+    connection.prefer_indexes()?;
     let mut after = [SqlCell::Number(Some(i64::MIN)); 3];
     loop {
         let rows: Vec<PendingRow> = connection.all(query, [after.to_vec(), cells![LOADED_ROWS]].concat())?;
