@@ -34,7 +34,7 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 pub use embedded::{Server, ServerAddress, ServerBuilder, ServerError};
-pub(crate) use failover::session_store;
+pub(crate) use failover::{account_store, lease_store, session_store};
 pub use process::{run, run_with_log};
 
 use crate::base::listen_address::ListenAddress;

@@ -60,21 +60,27 @@ fn issue(account: String, scopes: Option<&[String]>, lifetime: Option<Duration>)
     Ok(Management::Issue { account, scopes: scopes.transpose()?, lifetime })
 }
 
-/// Opens the account database. A missing SQLite file usually means a wrong or forgotten `--data-dir`.
-fn open(config: &Config, may_create: bool) -> Result<AccountsDatabase, Box<dyn Error>> {
-    let accounts = AccountsConfig {
+/// Returns the account database's settings for a command.
+pub(super) fn accounts_config(config: &Config) -> AccountsConfig {
+    AccountsConfig {
         data_dir: config.data_dir.clone(),
         database_url: config.database_url.as_ref().map(DatabaseUrl::secret).map(str::to_owned),
         policy: None,
         // A migration, or the deletion of a large account, may take longer than a relay would wait.
         limits: AccountsLimits { validation_time: Duration::from_secs(30), ..AccountsLimits::default() },
-    };
+    }
+}
+
+/// Opens the account database. A missing SQLite file usually means a wrong or forgotten `--data-dir`.
+fn open(config: &Config, may_create: bool) -> Result<AccountsDatabase, Box<dyn Error>> {
+    let accounts = accounts_config(config);
     let file = accounts.file();
     let is_missing = accounts.database_url.is_none() && matches!(file.try_exists(), Ok(false));
     let advice = "to manage a relay's accounts, pass its --data-dir or set its AEP_DATABASE_URL";
     if is_missing && !may_create {
         return Err(format!("{} does not exist; {advice}", file.display()).into());
     }
+    accounts.check_no_older_relay()?;
     let database = accounts.administer()?;
     let is_default =
         config.settings().iter().any(|setting| setting.name == "data-dir" && setting.source == Source::Default);

@@ -15,6 +15,7 @@ mod demo;
 mod generate;
 mod http;
 mod jwt;
+mod migrate;
 #[cfg(feature = "client")]
 mod operator;
 mod table;
@@ -53,6 +54,7 @@ fn run_extra(command: &ExtraCommand, config: &Config) -> Result<u8, Box<dyn Erro
         #[cfg(feature = "client")]
         ExtraCommand::Hook(ref command) => client::hook::run(command, config),
         ExtraCommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
+        ExtraCommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
     }
 }
 

@@ -115,11 +115,10 @@ impl DeviceThreads {
     }
 }
 
-/// Checks the policy file and the database URL as startup does, without changing anything. Returns a warning if the
-/// database is unreachable.
-pub(super) fn check(config: &Config) -> Result<Option<String>, StoreError> {
+/// Checks the policy file and the database URL as startup does, without changing anything. Returns warnings.
+pub(super) fn check(config: &Config) -> Result<Vec<String>, StoreError> {
     if !config.limits.devices.on {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     let accounts = accounts_config(config);
     accounts.check_policy()?;

@@ -42,34 +42,41 @@ pub(crate) fn session_store(config: &Config) -> Option<StoreLocation> {
     Some(StoreLocation { url, variable: "AEP_SESSION_DATABASE_URL", name: config.failover.store_name.clone() })
 }
 
-/// Creates the lease and runs `connect` on it. Also returns a warning if the database is unreachable, because the relay
-/// then starts as a standby.
+/// Returns the store that `--store-name` selects in the account database.
+pub(crate) fn account_store(config: &Config) -> Option<StoreLocation> {
+    let url = config.database_url.as_ref()?.with_login_file();
+    Some(StoreLocation { url, variable: "AEP_DATABASE_URL", name: config.failover.store_name.clone() })
+}
+
+/// Returns the store whose lease the relay competes for.
+pub(crate) fn lease_store(config: &Config) -> Option<StoreLocation> {
+    let for_devices = || account_store(config).filter(|_| config.failover.includes_devices);
+    session_store(config).filter(|_| config.limits.sessions).or_else(for_devices)
+}
+
+/// Creates the lease and runs `connect` on it, which returns warnings. An unreachable database is only a warning too,
+/// because the relay then starts as a standby.
 fn open_lease(
     config: &Config,
-    connect: fn(&mut StoreLease) -> Result<(), SqlError>,
-) -> Result<Option<(StoreLease, Option<String>)>, String> {
-    let settings = &config.failover;
-    let location = session_store(config).filter(|_| config.limits.sessions).or_else(|| {
-        let url = config.database_url.as_ref().filter(|_| settings.includes_devices)?.with_login_file();
-        Some(StoreLocation { url, variable: "AEP_DATABASE_URL", name: settings.store_name.clone() })
-    });
-    let Some(location) = location else { return Ok(None) };
-    let variable = location.variable;
-    let mut lease =
-        StoreLease::new(location, settings.lease_time, settings.includes_devices).map_err(|error| error.to_string())?;
-    match connect(&mut lease) {
-        Ok(()) => Ok(Some((lease, None))),
-        Err(SqlError::Unreachable(why)) => {
-            Ok(Some((lease, Some(format!("cannot reach the database at {variable}: {why}")))))
-        }
-        Err(SqlError::Failed(why)) => Err(format!("cannot use the database at {variable}: {why}")),
-    }
+    connect: fn(&mut StoreLease) -> Result<Vec<String>, SqlError>,
+) -> Result<Option<(StoreLease, Vec<String>)>, String> {
+    let Some(location) = lease_store(config) else { return Ok(None) };
+    let (settings, variable) = (&config.failover, location.variable);
+    let mut lease = StoreLease::new(location, settings.lease_time, settings.includes_devices)
+        .map_err(|error| error.to_string())?
+        .with_sessions(config.session_database().is_some());
+    let mut warnings = match connect(&mut lease) {
+        Ok(warnings) => warnings,
+        Err(SqlError::Unreachable(why)) => vec![format!("cannot reach the database at {variable}: {why}")],
+        Err(SqlError::Failed(why)) => return Err(format!("cannot use the database at {variable}: {why}")),
+    };
+    warnings.extend(ignored_file(config));
+    Ok(Some((lease, warnings)))
 }
 
 /// Checks the database as startup does, without changing anything. Returns warnings.
 pub(super) fn check(config: &Config) -> Result<Vec<String>, String> {
-    let unreachable = open_lease(config, StoreLease::check)?.and_then(|(_, warning)| warning);
-    Ok(unreachable.into_iter().chain(ignored_file(config)).collect())
+    Ok(open_lease(config, StoreLease::check)?.map(|(_, warnings)| warnings).unwrap_or_default())
 }
 
 fn ignored_file(config: &Config) -> Option<String> {
@@ -94,8 +101,10 @@ pub(super) struct Failover {
 impl Failover {
     /// Connects and creates the tables, if the relay uses a lease.
     pub(super) fn open(config: &Config) -> Result<Option<Self>, String> {
-        let Some((lease, warning)) = open_lease(config, StoreLease::prepare)? else { return Ok(None) };
-        for warning in warning.into_iter().chain(ignored_file(config)) {
+        // The lease logs its own warnings, because it may first reach the database long after startup.
+        let prepare = |lease: &mut StoreLease| lease.prepare().map(|()| Vec::new());
+        let Some((lease, warnings)) = open_lease(config, prepare)? else { return Ok(None) };
+        for warning in warnings {
             tracing::warn!("{warning}");
         }
         Ok(Some(Self { lease, sessions: Vec::new(), devices: None, stop: unbounded() }))

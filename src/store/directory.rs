@@ -54,6 +54,11 @@ pub(super) fn require(path: &Path) -> Result<(), StoreError> {
     })
 }
 
+/// Returns whether a process holds the lock file at `path`.
+pub(super) fn is_locked(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 /// Returns the device and inode numbers of a file.
 fn identity(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))

@@ -8,6 +8,7 @@
 //! errors contain neither the password nor values from a row.
 
 mod connection;
+pub(super) mod inspect;
 mod tls;
 mod url;
 

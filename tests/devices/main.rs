@@ -38,3 +38,4 @@ mod secrets;
 mod server;
 mod storage;
 mod updates;
+mod upgrade;

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use tracing::warn;
+
 use super::AccountsLimits;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::jwt::{JwtCheck, JwtDetails};
@@ -14,6 +16,7 @@ use super::question::{AccountAnswer, AccountFault, AccountQuestion, Registration
 use super::rows::{DeviceNote, DeviceRow, Presence};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
+use crate::store::postgres::inspect::{DatabaseFindings, migration_error};
 
 mod commands;
 mod credentials;
@@ -59,29 +62,44 @@ impl AccountsDatabase {
     /// Migrates the tables to the newest schema.
     pub(super) fn migrate(&mut self) -> SqlResult<()> {
         // A current schema needs no DDL, so a role without the CREATE privilege can use it.
-        match self.number(statements::SCHEMA_STEPS, &[]) {
-            Ok(steps) if steps == statements::MIGRATIONS.len() as i64 => return Ok(()),
+        let has_tables = match self.number(statements::SCHEMA_STEPS, &[]) {
+            Ok(schema) if schema == statements::MIGRATIONS.len() as i64 => return Ok(()),
             Err(error @ SqlError::Unreachable(_)) => return Err(error),
-            _ => {}
-        }
+            schema => schema.is_ok(),
+        };
         // Another process may be migrating at the same moment.
-        self.try_migrate().or_else(|_| self.try_migrate()).map_err(|error| match error {
+        self.try_migrate(has_tables).or_else(|_| self.try_migrate(has_tables)).map_err(|error| match error {
+            SqlError::Failed(why) if why.starts_with("permission denied") || why.starts_with("must be owner") => {
+                migration_error(SqlError::Failed(why))
+            }
             SqlError::Failed(why) => SqlError::Failed(format!("cannot create or upgrade the tables: {why}")),
             error => error,
         })
     }
 
-    fn try_migrate(&mut self) -> SqlResult<()> {
+    /// Returns whether the tables exist and have an earlier schema.
+    pub(super) fn is_outdated(&mut self) -> bool {
+        self.number(statements::SCHEMA_STEPS, &[]).and_then(needs_migration) == Ok(true)
+    }
+
+    /// Logs the privileges and settings that make some operations fail or that endanger the data.
+    pub(super) fn log_findings(&mut self) {
+        // If the database has just failed, the next operation reports that.
+        let DatabaseFindings { errors, warnings } = self.sql.inspect().unwrap_or_default();
+        errors.iter().chain(&warnings).for_each(|finding| warn!("in the account database, {finding}"));
+    }
+
+    fn try_migrate(&mut self, has_tables: bool) -> SqlResult<()> {
         self.transaction(|accounts| {
-            accounts.sql.run_all(statements::SCHEMA)?;
-            let done = usize::try_from(accounts.number(statements::SCHEMA_STEPS, &[])?).unwrap_or(usize::MAX);
-            let known = statements::MIGRATIONS.len();
-            if done > known {
-                let newer = format!(
-                    "the database has schema {done}, but this version supports only up to {known}; upgrade aep-relay"
-                );
-                return Err(SqlError::Failed(newer));
+            // PostgreSQL would create a second table if the first is in a later schema of the search path.
+            if !has_tables {
+                accounts.sql.run_all(statements::SCHEMA)?;
             }
+            let schema = accounts.number(statements::SCHEMA_STEPS, &[])?;
+            if !needs_migration(schema)? {
+                return Ok(());
+            }
+            let done = usize::try_from(schema).unwrap_or_default();
             for (step, number) in statements::MIGRATIONS.iter().zip(1_i64..).skip(done) {
                 // Recording the step first makes a concurrent migration wait here, before it locks any table.
                 accounts.sql.run(statements::SCHEMA_STEP, values![number])?;
@@ -251,6 +269,17 @@ impl AccountsDatabase {
         };
         rows.into_iter().map(revoked).collect()
     }
+}
+
+/// Returns whether `schema` is older than this program's. Fails if it is newer.
+pub(super) fn needs_migration(schema: i64) -> SqlResult<bool> {
+    let known = statements::MIGRATIONS.len() as i64;
+    if schema > known {
+        return Err(SqlError::Failed(format!(
+            "the database has schema {schema}, but this version supports only up to {known}; upgrade aep-relay"
+        )));
+    }
+    Ok(schema < known)
 }
 
 /// Returns the time of day in milliseconds since 1970.

@@ -42,7 +42,7 @@ use self::worker::AccountsWorker;
 use crate::engine::spawn;
 use crate::limits::DeviceLimits;
 use crate::ops::metrics::CoreMetrics;
-use crate::store::directory::{DataDirectory, create_private};
+use crate::store::directory::{DataDirectory, create_private, is_locked};
 use crate::store::error::StoreError;
 
 pub use crate::store::error::SqlError;
@@ -130,15 +130,32 @@ impl AccountsConfig {
         policy::read(file).map(drop).map_err(invalid)
     }
 
-    /// Validates the PostgreSQL URL, if any, and logs in once. Changes nothing. Returns a warning if the server is
-    /// unreachable, because the relay starts in that case too.
-    pub(crate) fn check_database(&self) -> Result<Option<String>, StoreError> {
-        let Some(url) = &self.database_url else { return Ok(None) };
-        match PostgresAccounts::new(url, self.limits.validation_time).and_then(|mut sql| sql.run_all("SELECT 1")) {
-            Ok(()) => Ok(None),
-            Err(SqlError::Unreachable(why)) => Ok(Some(format!("cannot reach the account database: {why}"))),
+    /// Checks the PostgreSQL database, if any, without changing anything. Returns warnings. An unreachable server is
+    /// only a warning, because the relay starts in that case too.
+    pub(crate) fn check_database(&self) -> Result<Vec<String>, StoreError> {
+        let Some(url) = &self.database_url else { return Ok(Vec::new()) };
+        match PostgresAccounts::new(url, self.limits.validation_time).and_then(|mut sql| sql.check()) {
+            Ok(warnings) => Ok(warnings.iter().map(|warning| format!("in the account database, {warning}")).collect()),
+            Err(SqlError::Unreachable(why)) => Ok(vec![format!("cannot reach the account database: {why}")]),
             Err(error) => Err(refused(error)),
         }
+    }
+
+    /// Fails if a running relay uses an earlier schema. That relay could not restart after a migration.
+    pub(crate) fn check_no_older_relay(&self) -> Result<(), StoreError> {
+        let advice = match &self.database_url {
+            Some(url) => {
+                let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(refused)?;
+                sql.has_older_relay().map_err(refused)?.then_some("upgrade that relay first, or run aep-relay migrate")
+            }
+            None => (is_locked(&self.data_dir.join(LOCK)) && self.database()?.is_outdated())
+                .then_some("upgrade or stop that relay first"),
+        };
+        advice.map_or(Ok(()), |advice| {
+            Err(StoreError::Accounts(format!(
+                "an older relay is using it, and could not restart if this command upgraded the tables; {advice}"
+            )))
+        })
     }
 
     /// Marks every device offline, for a relay that has taken over.
@@ -204,7 +221,10 @@ impl OpenAccounts {
         limits: AccountsLimits,
     ) -> Result<Self, StoreError> {
         let revocations = match database.begin() {
-            Ok(number) => Some(number),
+            Ok(number) => {
+                database.log_findings();
+                Some(number)
+            }
             Err(error @ SqlError::Unreachable(_)) => {
                 warn!("cannot reach the account database; devices cannot register until it is available: {error}");
                 None

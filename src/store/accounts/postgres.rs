@@ -5,10 +5,22 @@ use std::time::Duration;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Column, Row};
 
+use super::database::needs_migration;
 use super::sql::{SqlEngine, SqlRow, SqlValue};
 use super::statements;
 use crate::store::error::{SqlError, SqlResult};
+use crate::store::postgres::inspect::{DatabaseFindings, DatabaseRule};
 use crate::store::postgres::{PostgresEngine, SqlParameter};
+
+const NARROW_ENCODING: DatabaseRule = (
+    "SELECT name FROM current_setting('server_encoding') name WHERE name NOT IN ('UTF8', 'SQL_ASCII')",
+    "the encoding is {}, so names with other characters are refused; use a UTF8 database",
+);
+
+/// Selects other connections that were made as this one was. Relays keep theirs open.
+const SIMILAR_CONNECTIONS: &str = "SELECT FROM pg_stat_activity
+    WHERE pid <> pg_backend_pid() AND backend_type = 'client backend' AND datname = current_database()
+        AND usename = session_user AND application_name = current_setting('application_name')";
 
 pub(super) struct PostgresAccounts(PostgresEngine);
 
@@ -16,6 +28,29 @@ impl PostgresAccounts {
     /// Validates the URL without connecting.
     pub(super) fn new(url: &str, timeout: Duration) -> SqlResult<Self> {
         PostgresEngine::new(url, "AEP_DATABASE_URL", timeout).map(Self)
+    }
+
+    /// Fails if privileges or settings keep a relay from using the database. Changes nothing. Returns warnings.
+    pub(super) fn check(&mut self) -> SqlResult<Vec<String>> {
+        let warnings = self.inspect()?.into_warnings()?;
+        if needs_migration(self.schema()?)? {
+            self.0.check_migration(statements::TABLES)?;
+        }
+        Ok(warnings)
+    }
+
+    /// Returns whether the tables have an earlier schema and a relay seems to be using them.
+    pub(super) fn has_older_relay(&mut self) -> SqlResult<bool> {
+        let schema = self.schema()?;
+        Ok(schema > 0 && needs_migration(schema)? && !self.0.query(SIMILAR_CONNECTIONS, &[])?.is_empty())
+    }
+
+    /// Returns the schema version, which is 0 if there are no tables.
+    fn schema(&mut self) -> SqlResult<i64> {
+        if self.0.query("SELECT WHERE to_regclass('accounts_schema') IS NOT NULL", &[])?.is_empty() {
+            return Ok(0);
+        }
+        self.run(statements::SCHEMA_STEPS, &[])?.pop().map_or(Ok(0), |mut row| row.next(SqlValue::integer))
     }
 }
 
@@ -43,6 +78,10 @@ impl SqlEngine for PostgresAccounts {
 
     fn follow_primary(&mut self) -> SqlResult<()> {
         self.0.execute(statements::EMPTY_WRITE)
+    }
+
+    fn inspect(&mut self) -> SqlResult<DatabaseFindings> {
+        self.0.inspect(statements::TABLES, &[NARROW_ENCODING])
     }
 }
 

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::question::AccountFault;
 pub(super) use crate::store::error::{SqlError, SqlResult};
+use crate::store::postgres::inspect::DatabaseFindings;
 
 /// A connection to a database.
 pub(super) trait SqlEngine: Send {
@@ -29,6 +30,11 @@ pub(super) trait SqlEngine: Send {
     /// Reconnects if the server has become read-only. Reads alone would not notice, and could return stale rows.
     fn follow_primary(&mut self) -> SqlResult<()> {
         Ok(())
+    }
+
+    /// Inspects the server's settings and the role's privileges on the existing tables.
+    fn inspect(&mut self) -> SqlResult<DatabaseFindings> {
+        Ok(DatabaseFindings::default())
     }
 
     /// Moves the write-ahead log into the database file, if the engine has one.

@@ -5,6 +5,8 @@
 
 use std::sync::LazyLock;
 
+use crate::store::postgres::inspect::TableUse;
+
 /// Step `n` upgrades schema `n` to `n + 1`. Schema 0 is an empty database.
 pub(super) const MIGRATIONS: &[&str] = &[
     "
@@ -100,6 +102,22 @@ pub(super) const MIGRATIONS: &[&str] = &[
     CREATE TABLE jwt_cutoff (name_hash TEXT PRIMARY KEY, at_ms BIGINT NOT NULL);
     CREATE INDEX push_token_by_credential ON push_token (credential);
 ",
+];
+
+/// Every table, with the privileges that the relay needs in PostgreSQL.
+pub(super) const TABLES: &[TableUse] = &[
+    ("accounts_schema", "SELECT"),
+    ("account", "SELECT INSERT UPDATE DELETE"),
+    ("credential", "SELECT INSERT UPDATE DELETE"),
+    ("device", "SELECT INSERT UPDATE DELETE"),
+    ("device_deletion", "SELECT INSERT UPDATE DELETE"),
+    ("jwt_cutoff", "SELECT INSERT UPDATE"),
+    ("presence_history", "SELECT INSERT DELETE"),
+    ("push_token", "SELECT INSERT UPDATE DELETE"),
+    ("revocations", "SELECT UPDATE"),
+    ("revoked", "SELECT INSERT DELETE"),
+    ("token_use", "SELECT INSERT DELETE"),
+    ("used_jwt", "SELECT INSERT DELETE"),
 ];
 
 /// The number of ids that [`VALID_CREDENTIALS`] takes.
@@ -272,6 +290,17 @@ statements! {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_listed_privileges_cover_every_change() {
+        for statement in ALL.iter().chain(DELETE_ACCOUNT).chain(ERASE_DEVICE).chain(PURGE_EXPIRED) {
+            let words: Vec<_> = statement.split_whitespace().collect();
+            let (["UPDATE", table, ..] | ["INSERT" | "DELETE", _, table, ..]) = words[..] else { continue };
+            let (_, privileges) = TABLES.iter().find(|(name, _)| *name == table).expect(statement);
+            assert!(privileges.contains(words[0]), "{statement}");
+            assert!(privileges.contains("UPDATE") || !statement.contains("DO UPDATE"), "{statement}");
+        }
+    }
 
     #[test]
     fn parameters_are_named_in_the_order_of_their_numbers() {

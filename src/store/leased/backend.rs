@@ -5,7 +5,7 @@
 //!
 //! - It fails unless this relay holds the lease. A new holder writes the same row before it reads anything, so an
 //!   earlier holder's transaction either ends before that or fails.
-//! - After a commit lost its connection or its wait for a replica was cancelled, the number shows whether it was applied.
+//! - After a broken connection or a cancelled wait for a replica, its number shows whether the commit was applied.
 //! - It fails if the database has lost commits, as after a failover to an asynchronous replica. The relay then ends its
 //!   term and loads the store again, so that its memory never differs from the database.
 

@@ -8,15 +8,25 @@ use tokio_postgres::types::Type;
 use super::schema;
 use crate::store::decode::{FromRow, RowReader};
 use crate::store::error::{SqlError, SqlResult};
+use crate::store::postgres::inspect::DatabaseRule;
 use crate::store::postgres::{PostgresEngine, SqlParameter};
 
 /// The pause before connecting again. It must be short compared with the lease time.
 const RECONNECT_TIME: Duration = Duration::from_millis(100);
+/// The timeout for finding out whether the database allows a second connection.
+const PROBE_TIME: Duration = Duration::from_secs(5);
 /// The most rows in one statement, so that each statement ends well within the timeout.
 pub(super) const STATEMENT_ROWS_MAX: usize = 8192;
 
 /// The timeout of each statement that loads a store. It replaces the role's timeouts.
 const LOAD_TIME: Duration = Duration::from_secs(120);
+
+/// Finds a limit that leaves no connection for commits, unless a pooler shares one.
+const SINGLE_CONNECTION: DatabaseRule = (
+    "SELECT 'role' FROM pg_roles WHERE rolname = session_user AND rolconnlimit = 1 AND NOT rolsuper
+     UNION ALL SELECT 'database' FROM pg_database WHERE datname = current_database() AND datconnlimit = 1",
+    "the CONNECTION LIMIT of the {} is 1, but an active relay needs two connections; raise the limit",
+);
 
 /// Starts every transaction. Rows are only reached by key, but a queue's statistics are always stale, so the planner
 /// must not choose to scan or sort a table.
@@ -159,9 +169,26 @@ impl StoreConnection {
         Ok(self.id != 0)
     }
 
+    /// Fails if privileges or settings keep a relay from using the database. Changes nothing. Returns warnings.
+    pub(super) fn inspect(&mut self, location: &StoreLocation, has_sessions: bool) -> SqlResult<Vec<String>> {
+        let mut findings = self.sql.inspect(if has_sessions { schema::TABLES } else { schema::LEASE_TABLES }, &[])?;
+        let limited = self.sql.violations(&[], &[SINGLE_CONNECTION])?;
+        if has_sessions && !limited.is_empty() && Self::new(location, PROBE_TIME)?.sql.execute("SELECT").is_err() {
+            findings.errors.extend(limited);
+        }
+        let warnings = findings.into_warnings()?;
+        schema::check_migration(&mut self.sql)?;
+        Ok(warnings)
+    }
+
+    /// Creates or upgrades the tables.
+    pub(super) fn migrate(&mut self) -> SqlResult<()> {
+        schema::migrate(&mut self.sql)
+    }
+
     /// Creates the tables and the store if they are missing.
     pub(super) fn create(&mut self) -> SqlResult<()> {
-        schema::migrate(&mut self.sql)?;
+        self.migrate()?;
         if !self.find()? {
             let insert =
                 "WITH added AS (INSERT INTO delivery_store (name) VALUES ($1) ON CONFLICT DO NOTHING RETURNING id)

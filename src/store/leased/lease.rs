@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use tracing::warn;
 use uuid::Uuid;
 
 use super::connection::{DURABLY, StoreConnection, StoreLocation, cells};
@@ -52,6 +53,7 @@ pub(crate) struct StoreLease {
     location: StoreLocation,
     time: Duration,
     routes_devices: bool,
+    has_sessions: bool,
     /// Identifies this process, which need not wait for its own earlier lease to expire.
     instance: u64,
     is_prepared: bool,
@@ -63,18 +65,35 @@ impl StoreLease {
         // After one renewal has timed out, there must be time for another on a new connection.
         let timeout = (time / 3).clamp(Duration::from_millis(500), SETUP_TIME);
         let connection = StoreConnection::new(&location, timeout)?;
-        Ok(Self { connection, location, time, routes_devices, instance: random(), is_prepared: false })
+        Ok(Self {
+            connection,
+            location,
+            time,
+            routes_devices,
+            has_sessions: true,
+            instance: random(),
+            is_prepared: false,
+        })
     }
 
-    /// Logs in and checks the schema version, without changing anything.
-    pub(crate) fn check(&mut self) -> SqlResult<()> {
-        self.connection.with_timeout(SETUP_TIME, StoreConnection::find).map(drop)
+    /// Sets whether the store holds sessions. If not, the relay uses only the lease's tables.
+    pub(crate) fn with_sessions(self, has_sessions: bool) -> Self {
+        Self { has_sessions, ..self }
     }
 
-    /// Creates the tables and the store, unless that has been done.
+    /// Logs in and checks the schema version, privileges and settings, without changing anything. Returns warnings.
+    pub(crate) fn check(&mut self) -> SqlResult<Vec<String>> {
+        let Self { connection, location, has_sessions, .. } = self;
+        let warnings = connection.with_timeout(SETUP_TIME, |connection| connection.inspect(location, *has_sessions))?;
+        Ok(warnings.iter().map(|warning| format!("in the database at {}, {warning}", location.variable)).collect())
+    }
+
+    /// Checks the database and creates the tables and the store, unless that has been done.
     pub(crate) fn prepare(&mut self) -> SqlResult<()> {
         if !self.is_prepared {
+            let warnings = self.check()?;
             self.connection.with_timeout(SETUP_TIME, StoreConnection::create)?;
+            warnings.iter().for_each(|warning| warn!("{warning}"));
             self.is_prepared = true;
         }
         Ok(())

@@ -34,6 +34,11 @@ impl OfflineStore {
         Ok(Self(connection))
     }
 
+    /// Creates or upgrades the tables, without creating a store.
+    pub(crate) fn migrate(location: &StoreLocation) -> SqlResult<()> {
+        StoreConnection::new(location, COMMAND_TIME)?.migrate()
+    }
+
     /// Returns the address of the relay that holds the lease.
     pub(crate) fn active_address(&mut self) -> SqlResult<Option<String>> {
         lease::read(&mut self.0).map(|(state, _)| state.address)

@@ -8,6 +8,7 @@ use tokio_postgres::types::Type;
 use crate::store::decode::RowReader;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::postgres::PostgresEngine;
+use crate::store::postgres::inspect::{TableUse, migration_error};
 
 /// Each step leads to the next schema version.
 const MIGRATIONS: &[&str] = &["
@@ -156,6 +157,24 @@ const MIGRATIONS: &[&str] = &["
         FOR EACH STATEMENT EXECUTE FUNCTION delivery_count_dead_letters('-1');
 "];
 
+/// Every table, with the privileges that a relay needs. [`LEASE_TABLES`] come first.
+pub(super) const TABLES: &[TableUse] = &[
+    ("delivery_schema", "SELECT"),
+    ("delivery_store", "SELECT INSERT UPDATE"),
+    ("delivery_commit", "SELECT INSERT UPDATE"),
+    ("delivery_session", "SELECT INSERT UPDATE DELETE"),
+    ("delivery_ended_session", "SELECT INSERT UPDATE DELETE"),
+    ("delivery_subscription", "SELECT INSERT UPDATE DELETE"),
+    ("delivery_event", "SELECT INSERT DELETE"),
+    ("delivery_pending", "SELECT INSERT UPDATE DELETE"),
+    ("delivery_recent_events", "SELECT INSERT DELETE"),
+    ("delivery_dead_letter", "SELECT INSERT DELETE"),
+    ("delivery_dead_letter_count", "SELECT INSERT UPDATE DELETE"),
+];
+
+/// The tables that a relay needs if it keeps no sessions in the store.
+pub(super) const LEASE_TABLES: &[TableUse] = TABLES.split_at(3).0;
+
 /// Makes relays that start together migrate one after the other. The key spells "aep-task".
 const LOCK: &str = "SELECT pg_advisory_xact_lock(x'6165702d7461736b'::bigint)";
 
@@ -181,10 +200,12 @@ pub(super) fn migrate(sql: &mut PostgresEngine) -> SqlResult<()> {
     }
     sql.begin_transaction(LOCK)?;
     let done = apply_steps(sql).and_then(|()| sql.commit_transaction(&[]));
-    done.inspect_err(|_| sql.roll_back_transaction()).map_err(|error| match error {
-        SqlError::Failed(why) => SqlError::Failed(format!("cannot create or upgrade the tables: {why}")),
-        error => error,
-    })
+    done.inspect_err(|_| sql.roll_back_transaction()).map_err(migration_error)
+}
+
+/// Fails if [`migrate`] would be refused. Changes nothing.
+pub(super) fn check_migration(sql: &mut PostgresEngine) -> SqlResult<()> {
+    if version(sql)? == MIGRATIONS.len() { Ok(()) } else { sql.check_migration(TABLES) }
 }
 
 fn apply_steps(sql: &mut PostgresEngine) -> SqlResult<()> {

@@ -1,5 +1,6 @@
 //! Tests of the lease and of commits under it. `store/tests/backends.rs` tests the rows.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,6 +104,15 @@ fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
     assert!(!is_loading());
     let grant = holder.acquire("a").unwrap().unwrap();
     assert!(is_loading() && holder.renew(&grant, true).unwrap() && !is_loading());
+}
+
+#[test]
+fn the_privilege_check_covers_every_table() {
+    let Some(store) = ScratchStore::new() else { return };
+    drop(store.lease("default", false));
+    let query = "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()";
+    let tables: BTreeSet<String> = store.0.connect().query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect();
+    assert_eq!(tables, super::schema::TABLES.iter().map(|(name, _)| (*name).to_owned()).collect());
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod faults;
 mod link;
 mod proxies;
 mod roles;
+mod settings;
 mod takeover;
 #[cfg(feature = "client")]
 mod watchers;

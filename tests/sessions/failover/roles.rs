@@ -131,7 +131,7 @@ fn a_relay_starts_as_a_standby_while_the_database_is_down() {
 
 /// Starts a relay that must exit with `status` and print `reason`, but no password.
 #[track_caller]
-fn expect_no_start(settings: &[(&str, &str)], status: i32, reason: &str) {
+pub fn expect_no_start(settings: &[(&str, &str)], status: i32, reason: &str) {
     let mut options = Options::default();
     for (name, value) in settings {
         options.token(TOKEN).env(name, value);

@@ -17,10 +17,12 @@ use crate::ops::relay_url::RelayUrl;
 
 /// A subcommand that is not a `CliCommand`.
 #[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "a process has only one command")]
 pub(crate) enum ExtraCommand {
     #[cfg(feature = "client")]
     Hook(HookCommand),
     CopySessions,
+    Migrate,
 }
 
 /// The parts of the command line that the released types cannot hold.
@@ -51,6 +53,7 @@ pub(super) fn commands() -> Vec<(Command, SettingScope)> {
         #[cfg(feature = "client")]
         (hook::command(), SettingScope::Client),
         (copy_sessions(), SettingScope::CopySessions),
+        (migrate(), SettingScope::Migrate),
     ]
 }
 
@@ -60,6 +63,15 @@ fn copy_sessions() -> Command {
          transaction. Stop the relay first. The store must be empty and have no active relay. Exit status: 0 on \
          success, 1 on failure.\n\n\
          Example:\n  aep-relay copy-sessions --data-dir /var/lib/aep-relay",
+    )
+}
+
+fn migrate() -> Command {
+    Command::new("migrate").about("Create or upgrade the database tables").after_help(
+        "Creates or upgrades the tables at AEP_DATABASE_URL and AEP_SESSION_DATABASE_URL. Use the role that owns them. \
+         In place of a URL that is not set, upgrades the existing file in --data-dir. An older relay cannot start on \
+         upgraded tables. Exit status: 0 on success, 1 on failure.\n\n\
+         Example:\n  AEP_SESSION_DATABASE_URL=postgres://owner@db.example/relay aep-relay migrate",
     )
 }
 
@@ -81,6 +93,7 @@ impl ExtraArguments {
                 Self { listed_session: list.and_then(|list| list.get_one("session").cloned()), relay_url, ..none }
             }
             Some(("copy-sessions", _)) => Self { command: Some(ExtraCommand::CopySessions), ..none },
+            Some(("migrate", _)) => Self { command: Some(ExtraCommand::Migrate), ..none },
             _ => none,
         }
     }

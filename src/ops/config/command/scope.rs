@@ -16,6 +16,7 @@ pub(in crate::ops::config) enum SettingScope {
     Accounts,
     Backup,
     CopySessions,
+    Migrate,
     Demo,
     Generate,
     Jwt,
@@ -50,6 +51,17 @@ impl SettingScope {
             Self::CopySessions => {
                 &["config", "data-dir", "session-database-url", "session-database-url-file", "store-name"]
             }
+            Self::Migrate => &[
+                "config",
+                "sessions",
+                "devices",
+                "device-failover",
+                "data-dir",
+                "database-url",
+                "database-url-file",
+                "session-database-url",
+                "session-database-url-file",
+            ],
             Self::Demo => &["port", "log", "log-format"],
             Self::Generate => &[],
             Self::Jwt => &["config", "auth"],
