@@ -44,9 +44,26 @@ inbox: SimpleQueue[Event | str | None] = SimpleQueue()
 stopping = threading.Event()
 
 
+class LeaseLost(Exception):
+    """The relay no longer waits for this worker to finish the task."""
+
+
+class Rejected(Exception):
+    """The relay rejected an event, and would reject it again."""
+
+
 def handle(task: Event) -> None:
-    """Do the work. A task may arrive twice, so this must be safe to repeat."""
+    """Do the work. A task may arrive twice, so this must be safe to repeat.
+
+    Publish results with post(), and call check_lease() between long steps.
+    """
     print("working on:", task["payload"]["do"], flush=True)
+
+
+def check_lease(task: Event) -> None:
+    """Abandon the task if another worker may be running it."""
+    if task["delivery"].get("lost"):
+        raise LeaseLost
 
 
 def envelope(kind: str, payload: Event, **members: str) -> Event:
@@ -61,17 +78,37 @@ def envelope(kind: str, payload: Event, **members: str) -> Event:
     }
 
 
-def post(*events: Event) -> None:
-    """Post events. The leading session.opened reopens a timed-out session."""
+def send(*events: Event) -> Event:
+    """Post events once. The leading session.opened reopens a timed-out session."""
     batch = [envelope("session.opened", {})]
     if stopping.is_set():  # Before an ack, so that no new task takes its place.
         drain = {"worker_id": WORKER_ID, "draining": True}
         batch.append(envelope("session.heartbeat", drain))
     body = "\n".join(json.dumps(event) for event in [*batch, *events]).encode()
     with urlopen(Request(URL, body, HEADERS), timeout=30) as response:
-        for failure in json.load(response)["errors"]:
-            if not failure["error"]["retryable"]:
-                inbox.put(f"the relay rejected an event: {failure}")
+        outcome: Event = json.load(response)
+    for failure in outcome["errors"]:
+        failure["event_index"] -= len(batch)  # Make it an index into `events`.
+    return outcome
+
+
+def post(*events: Event) -> None:
+    """Post events until the relay has accepted all of them."""
+    while True:
+        try:
+            errors = send(*events)["errors"]
+        except NETWORK_ERRORS as error:  # The relay may be restarting.
+            check(error)
+            time.sleep(0.25)
+            continue
+        if any(not failure["error"]["retryable"] for failure in errors):
+            raise Rejected(f"the relay rejected an event: {errors}")
+        refused = {failure["event_index"] for failure in errors}
+        events = tuple(one for index, one in enumerate(events) if index in refused)
+        if not events:
+            return
+        print(f"retrying: {errors[-1]['error']['message']}", file=sys.stderr)
+        time.sleep(1)  # A queue is full.
 
 
 def check(error: Exception) -> None:
@@ -83,9 +120,13 @@ def check(error: Exception) -> None:
 
 def renew_lease(task: Event, done: threading.Event) -> None:
     """Report progress three times per ack timeout, until the task is done."""
+    holder = {"worker_id": WORKER_ID, "attempt": task["delivery"]["attempt"]}
     while not done.wait(task["delivery"]["ack_timeout_ms"] / 3000):
         with suppress(*NETWORK_ERRORS):
-            post(envelope("task.progress", {}, causation_id=task["id"]))
+            progress = envelope("task.progress", holder, causation_id=task["id"])
+            if "lost_leases" in send(progress):
+                task["delivery"]["lost"] = True
+                return
 
 
 def work(task: Event) -> bool:
@@ -99,18 +140,16 @@ def work(task: Event) -> bool:
     }
     try:
         handle(task)
+    except LeaseLost:
+        done.set()
+        return False
     except Exception as failure:  # No task may stop the worker
         error = {"code": "internal_error", "message": repr(failure), "retryable": True}
         reply = envelope("event.rejected", {**answer, "error": error})
     else:
         reply = envelope("event.acknowledged", answer)
-    while not done.is_set():  # The relay may be restarting.
-        try:
-            post(reply)
-            done.set()
-        except NETWORK_ERRORS as network_error:
-            check(network_error)
-            time.sleep(0.25)
+    post(reply)
+    done.set()
     return bool(reply["type"] == "event.acknowledged")
 
 
@@ -158,7 +197,7 @@ def main() -> None:
         if task["delivery"]["cursor"] != finished and work(task):
             finished = task["delivery"]["cursor"]
     with suppress(*NETWORK_ERRORS):
-        post()  # Tasks that were not started go to other workers and use no attempt.
+        send()  # Tasks that were not started go to other workers and use no attempt.
 
 
 if __name__ == "__main__":

@@ -31,6 +31,8 @@ pub struct ExtraLimits {
     pub(crate) session_dedup_window: Duration,
     /// Memory for recognizing repeated events. When it is full, the oldest are forgotten early.
     pub(crate) session_dedup_bytes_max: usize,
+    /// How long a named worker keeps its leases after its stream has ended.
+    pub(crate) session_reconnect_time: Duration,
 }
 
 impl Default for ExtraLimits {
@@ -41,6 +43,7 @@ impl Default for ExtraLimits {
             write_delay: Duration::ZERO,
             session_dedup_window: Duration::from_secs(120),
             session_dedup_bytes_max: 64 << 20,
+            session_reconnect_time: Duration::from_secs(5),
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::wire::json::{ObjectWriter, SlicedScan, array};
 use crate::wire::ndjson::{LINE_COST, is_blank};
 
 use super::error::{self, ErrorCode, SessionFault};
+use super::event::receipt::FullSubscription;
 use super::event::{EventReader, LineFault, SessionEvent};
 use super::mail::{PartOutcome, PostPart, PostRefusal, SessionName};
 
@@ -82,6 +83,10 @@ struct PendingPost {
     to_check: Vec<IndexedEvent>,
     /// The response's records for accepted events that a full subscription could not take.
     overflowed: Vec<Vec<u8>>,
+    /// The indices of the events that a tracked subscription already had.
+    duplicates: Vec<u32>,
+    /// The indices of the progress events whose sender no longer holds the task.
+    lost_leases: Vec<u32>,
 }
 
 /// An event with its index in the body.
@@ -107,6 +112,8 @@ pub struct PostIntake {
     ready: VecDeque<u64>,
     next_post: u64,
     unmatched: u64,
+    /// For each event that was rejected because its subscriptions were full, the first of them.
+    full_queues: Vec<FullSubscription>,
     overflows: Vec<Overflow>,
 }
 
@@ -168,6 +175,8 @@ impl PostIntake {
         let posting = PendingPost {
             to_check: events.iter().cloned().collect(),
             overflowed: Vec::new(),
+            duplicates: Vec::new(),
+            lost_leases: Vec::new(),
             conn,
             session,
             opens,
@@ -256,6 +265,10 @@ impl PostIntake {
         let posting = self.posts.get_mut(&number).filter(|posting| !posting.is_in_flight && posting.stores == 0)?;
         posting.rejected.sort_by_key(|(index, _)| *index);
         let mut to_check = std::mem::take(&mut posting.to_check);
+        for (index, event) in &to_check {
+            posting.duplicates.extend(event.receipt().is_duplicate().then_some(index));
+            posting.lost_leases.extend(event.receipt().has_lost_lease().then_some(index));
+        }
         to_check.retain(|(index, event)| {
             (event.lacks_subscriber() || event.receipt().has_full())
                 && posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err()
@@ -264,6 +277,9 @@ impl PostIntake {
         for (index, event) in to_check {
             if event.receipt().has_full() {
                 posting.note_full(index, &event, &mut overflows);
+                if !event.receipt().is_taken() {
+                    self.full_queues.extend(event.receipt().full().first().cloned());
+                }
             } else {
                 self.unmatched += 1;
             }
@@ -285,6 +301,11 @@ impl PostIntake {
     /// call.
     pub(crate) fn take_unmatched(&mut self) -> u64 {
         std::mem::take(&mut self.unmatched)
+    }
+
+    /// Returns one full subscription for each event that was rejected for that reason since the last call.
+    pub(super) fn take_full_queues(&mut self) -> Vec<FullSubscription> {
+        std::mem::take(&mut self.full_queues)
     }
 
     /// Forgets every POST whose body has been received, and returns their connections.
@@ -436,7 +457,7 @@ impl PendingPost {
     }
 
     fn answer(self) -> (ConnId, Response) {
-        let Self { conn, refusal, accepted, mut rejected, overflowed, .. } = self;
+        let Self { conn, refusal, accepted, mut rejected, overflowed, duplicates, lost_leases, .. } = self;
         rejected.sort_by_key(|(index, _)| *index);
         if let Some(refusal) = refusal {
             return (conn, refusal);
@@ -455,6 +476,19 @@ impl PendingPost {
         if !overflowed.is_empty() {
             body.raw("overflowed", &array(&overflowed));
         }
+        for (name, mut indices) in [("duplicates", duplicates), ("lost_leases", lost_leases)] {
+            indices.retain(|index| rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
+            if !indices.is_empty() {
+                body.raw(name, &array(indices.into_iter().map(event_record)));
+            }
+        }
         (conn, json_response(if has_internal_error { 500 } else { 202 }, Vec::new(), body.finish()))
     }
+}
+
+/// Returns a response's record that names one event of the body.
+fn event_record(index: u32) -> Vec<u8> {
+    let mut record = ObjectWriter::default();
+    record.number("event_index", u64::from(index));
+    record.finish()
 }

@@ -31,6 +31,8 @@ pub mod streams;
 
 use std::sync::Arc;
 
+use tracing::warn;
+
 use crate::base::time::Deadline;
 use crate::engine::service::extra::{ExtraLane, ExtraMail};
 use crate::engine::service::{Admits, ConnId, CoreId, Ending, Group, Outbox, Post, Response, Undone, Verdict, Work};
@@ -55,6 +57,7 @@ use event::EventReader;
 use intake::{Overflow, PostIntake};
 use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail, StreamNotice};
 use owner::SessionOwner;
+use owner::ledger::CommitWaiter;
 use shared::SessionsShared;
 use streams::Streams;
 
@@ -168,6 +171,33 @@ impl Sessions {
             let post = PostRef { core: here, post: Some(post) };
             let routed = RoutedEvents { post, tenant: None, events, stored: Vec::new(), failed: Vec::new() };
             self.sent.push_back((core, SessionMail::Routed(Box::new(routed))));
+        }
+    }
+
+    /// Counts and logs the events that were rejected because their subscriptions were full.
+    fn report_full_queues(&mut self, out: &mut dyn Outbox, at: Moment) {
+        for full in self.intake.take_full_queues() {
+            out.extra_metrics().session_queue_full.increment();
+            if let Some(count) = self.shared.queue_full_log.record(at.now) {
+                warn!(
+                    "subscription {} of session {:?} is full, so an event was rejected and its producer must post it \
+                     again ({count} since the last such message); add workers, or raise AEP_SESSION_MAX_PENDING or \
+                     AEP_SESSION_BYTES",
+                    full.id, full.session
+                );
+            }
+        }
+    }
+
+    /// Commits the deletions of dead letters, and responds to the requests whose deletion has finished.
+    fn advance_deletions(&mut self, out: &mut dyn Outbox) {
+        let ledger = &mut self.owner.desk().ledger;
+        for edit in self.admin.settled() {
+            ledger.post(edit, None);
+            ledger.await_commit(CommitWaiter::LetterDeletion);
+        }
+        for is_stored in self.owner.take_deletion_results() {
+            respond(out, self.admin.on_deleted(is_stored));
         }
     }
 
@@ -415,13 +445,15 @@ impl Protocol for Sessions {
         self.run_clients(out.outbox());
         self.send_overflows();
         self.owner.desk().metrics.session_unmatched.add(self.intake.take_unmatched());
+        self.report_full_queues(out.outbox(), at);
         self.streams.settle_all(out.outbox());
         for (conn, response) in self.intake.read(&mut self.reader, self.shared.limits.batch_events_max) {
             out.outbox().respond(conn, response);
         }
         let waits = self.hand_over(out);
+        self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
         self.run_owner(at);
-        self.admin.settled().for_each(|edit| self.owner.desk().ledger.keep(edit));
+        self.advance_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);
         self.admin.go_on(&mut self.sent);
         self.send_messages(out);

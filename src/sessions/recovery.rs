@@ -25,6 +25,7 @@ use super::owner::desk::Desk;
 use super::owner::ledger::recent::Fingerprint;
 use super::owner::ledger::rows;
 use super::owner::matching::SubscriptionRef;
+use super::owner::subscriptions::updates::{self, SUPERSEDED};
 use super::owner::{SEQUENCES_RESERVED, SessionOwner, lives, routing, subscriptions};
 use super::pending::retry::RetryPolicy;
 use super::pending::{Nack, Pending, PendingKey};
@@ -70,11 +71,11 @@ pub(crate) fn recover_at<E>(
         let (core, incarnation) = (core_of(&row.name), row.incarnation);
         let owner = &mut cores[core].owner;
         let of = restore_session(owner, row, states.get(&incarnation), at);
-        subscriptions
-            .remove(&incarnation)
-            .into_iter()
-            .flatten()
-            .for_each(|row| restore_subscription(owner.desk(), of, row, at));
+        let rows = subscriptions.remove(&incarnation).into_iter().flatten();
+        let (mut superseded, current): (Vec<_>, Vec<_>) = rows.partition(|row| row.mode == SUPERSEDED);
+        current.into_iter().for_each(|row| restore_subscription(owner.desk(), of, row, at));
+        superseded.sort_by_key(|row| row.number);
+        superseded.into_iter().for_each(|row| updates::restore(owner.desk(), of, row));
         owners.insert(incarnation, (core, of));
     }
     each_pending(&mut |row| {
@@ -98,8 +99,13 @@ pub(crate) fn recover_at<E>(
         let window = shared.dedup.window;
         let until = deadline(row.accepted_at_ms() + whole_ms(window), at).min(at.now.after(window));
         for (session, fingerprint) in row.events().filter(|_| !until.is_due(at.now)) {
-            let Some(&(core, _)) = owners.get(&session) else { continue };
-            cores[core].owner.desk().ledger.recent().insert(Fingerprint(fingerprint), until, shared.dedup_capacity());
+            let fingerprint = Fingerprint(fingerprint);
+            if let Some(&(core, _)) = owners.get(&session) {
+                cores[core].owner.desk().ledger.recent().insert(fingerprint, until, shared.dedup_capacity());
+            } else if let Some(&(core, _)) = owners.get(&!session) {
+                // `Ledger::forget_event` wrote this record.
+                cores[core].owner.desk().ledger.recent().remove(fingerprint);
+            }
         }
     }
     for row in state.rejections {

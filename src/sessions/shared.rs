@@ -53,6 +53,8 @@ pub struct SessionsShared {
     pub(crate) dead_letter_log: Arc<LogThrottle>,
     /// Limits the warnings about events that were forgotten before their deduplication window ended.
     pub(crate) dedup_log: Arc<LogThrottle>,
+    /// Limits the warnings about events that were rejected because their subscriptions were full.
+    pub(crate) queue_full_log: Arc<LogThrottle>,
 }
 
 impl SessionsShared {
@@ -71,6 +73,7 @@ impl SessionsShared {
             dedup: DedupLimits::of(ExtraLimits::defaults()),
             dead_letter_log: Arc::default(),
             dedup_log: Arc::default(),
+            queue_full_log: Arc::default(),
         }
     }
 

@@ -84,10 +84,11 @@ impl Server {
         response.json()
     }
 
-    /// Posts events that must all be accepted.
+    /// Posts events that must all be accepted, possibly as duplicates.
     #[track_caller]
     pub fn accept(&self, session: &str, events: &[Value]) {
-        let outcome = self.outcome(session, lines(events));
+        let mut outcome = self.outcome(session, lines(events));
+        outcome.as_object_mut().expect("an object").remove("duplicates");
         assert_eq!(outcome, json!({"accepted": events.len(), "rejected": 0, "errors": []}));
     }
 

@@ -8,7 +8,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, event, task, tracked};
+use crate::client::{Server, Stream, event, task, tracked, with};
 use crate::support::{Options, wait_until};
 
 /// From now on no file of the relay takes a byte, or everything is as before.
@@ -56,26 +56,96 @@ fn while_the_disk_is_full_the_untracked_goes_on_and_the_tracked_is_refused() {
     assert_eq!(ids, [&before["id"], &after["id"]], "nothing of what was refused");
 }
 
-#[test]
-fn while_the_disk_stalls_only_the_answer_to_the_tracked_waits() {
-    let server = Server::plain();
-    let mut stream = Stream::first(&server, "s");
-    server.subscribe("s", &mut stream, tracked());
+/// Blocks the relay's commits until the connection is dropped.
+fn stall_disk(server: &Server) -> rusqlite::Connection {
     let file = rusqlite::Connection::open(server.directory().join("delivery.db")).unwrap();
     file.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let task = task();
+    file
+}
+
+#[test]
+fn while_the_disk_stalls_a_task_is_not_sent_and_untracked_events_go_on() {
+    let server = Server::plain();
+    let [mut ordered, mut queued] = ["ordered", "queued"].map(|session| Stream::first(&server, session));
+    server.subscribe("ordered", &mut ordered, tracked());
+    server.subscribe("queued", &mut queued, with(tracked(), "prefetch", 1));
+    let file = stall_disk(&server);
+    let (task, mark) = (task(), event("tool.call.started", json!({})));
     thread::scope(|scope| {
-        let answer = scope.spawn(|| server.post_to("s", task.to_string()).status);
-        stream.expect(from_ref(&task));
+        let answer = scope.spawn(|| server.post_to("ordered", task.to_string()).status);
+        wait_until("the relay has the task", || server.stat("pending") == 2);
+        server.accept("ordered", from_ref(&mark));
+        let mut late = Stream::join(&server, "ordered");
         for _ in 0..16 {
             let untracked = event("tool.call.started", json!({}));
-            server.accept("s", from_ref(&untracked));
-            stream.expect(&[untracked]);
+            server.accept("queued", from_ref(&untracked));
+            queued.expect(&[untracked]);
         }
+        let pending = server.get("/aep/api/pending").json();
+        assert!(pending["records"].as_array().unwrap().iter().all(|record| record["attempts"] == 0), "{pending}");
         assert!(!answer.is_finished(), "nothing is promised that is not stored");
-        file.execute_batch("ROLLBACK").unwrap();
+        drop(file);
         assert_eq!(answer.join().unwrap(), 202);
+        [&mut ordered, &mut late].into_iter().for_each(|stream| stream.expect(&[task.clone(), mark.clone()]));
+        queued.expect_tasks(from_ref(&task));
     });
+}
+
+#[test]
+fn a_task_whose_commit_fails_reaches_no_stream_and_its_retry_runs_once() {
+    for filter in [tracked(), with(tracked(), "prefetch", 5)] {
+        let server = Server::start(|options| _ = options.before("trap '' XFSZ"));
+        let mut stream = Stream::first(&server, "s");
+        server.subscribe("s", &mut stream, filter);
+        let mark = event("tool.call.started", json!({}));
+        server.accept("s", from_ref(&mark));
+        server.open("publisher");
+        let tasks = [task(), task()];
+        fill_disk(&server, true);
+        assert_eq!(server.post_to("publisher", tasks[0].to_string()).status, 500);
+        fill_disk(&server, false);
+        wait_until("the retry is stored", || server.post_to("publisher", tasks[0].to_string()).status == 202);
+        server.submit(&tasks[1..]);
+        stream.expect_tasks(&tasks);
+        if server.subscriptions()[0]["filter"]["prefetch"].is_null() {
+            Stream::resume(&server, "s", mark["id"].as_str().unwrap()).expect_tasks(&tasks);
+        }
+    }
+}
+
+/// Returns a relay with two dead letters, and the requests that delete the first and redrive the second.
+fn with_dead_letters() -> (Server, [(&'static str, String); 2]) {
+    let server = Server::start(|options| _ = options.token("sesame").before("trap '' XFSZ"));
+    server.enrol("s", tracked());
+    server.submit(&[(); 2].map(|()| with(task(), "expires_at", "2020-01-01T00:00:00Z")));
+    wait_until("both have expired", || server.stat("deadLettered") == 2);
+    let letters = server.get("/aep/api/dlq").json();
+    let path = |index: usize| format!("/aep/api/dlq/{}", letters["records"][index]["id"].as_str().unwrap());
+    (server, [("DELETE", path(0)), ("POST", format!("{}/redrive", path(1)))])
+}
+
+#[test]
+fn deleting_or_redriving_a_dead_letter_is_stored_before_the_response() {
+    let (mut server, requests) = with_dead_letters();
+    for ((method, path), (status, letters, pending)) in requests.iter().zip([(204, 1, 0), (202, 0, 1)]) {
+        assert_eq!(server.request(method, path, &[], b"").status, status);
+        server.crash_into(|options| _ = options.token("sesame"));
+        assert_eq!((server.stat("deadLettered"), server.stat("pending")), (letters, pending));
+    }
+}
+
+#[test]
+fn deleting_or_redriving_a_dead_letter_gets_503_if_its_commit_fails() {
+    for index in 0..2 {
+        let (server, requests) = with_dead_letters();
+        let (method, path) = &requests[index];
+        fill_disk(&server, true);
+        assert_eq!(server.request(method, path, &[], b"").status, 503, "{method}");
+        fill_disk(&server, false);
+        assert_eq!((server.stat("deadLettered"), server.stat("pending")), (2, 0));
+        wait_until("the request succeeds", || server.request(method, path, &[], b"").status < 300);
+        assert_eq!(server.stat("deadLettered"), 1);
+    }
 }
 
 /// Starts a relay on the directory that must end with one line and status 1.

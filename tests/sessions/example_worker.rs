@@ -1,127 +1,24 @@
-//! The unchanged example worker of the manual, with long tasks, poison tasks, deploys and relay restarts.
+//! The unchanged example worker of the manual, with long tasks, poison tasks, full queues, cut streams, deploys and
+//! relay restarts.
 
-use std::fs;
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
 use std::slice::from_ref;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::client::{Server, event, task_with, with};
-use crate::support::{Options, wait_until};
+use crate::client::{ack, event, task_with, tracked, with};
+use crate::fleet::{EXAMPLES, Fleet, job, jobs};
+use crate::support::wait_until;
 
-/// Runs the worker with a `handle` that records each run, and can crash or wait until the test creates a file.
-const DRIVER: &str = r#"
-import os, sys, time
-sys.dont_write_bytecode = True
-sys.path.insert(0, sys.argv[1])
-import worker
-
-def handle(task):
-    name = task["payload"]["do"]
-    with open("runs", "a") as runs:
-        runs.write(f"{name} {task['delivery']['attempt']} {os.getpid()}\n")
-    if name == "poison":
-        os._exit(9)
-    while name.startswith("long") and not os.path.exists("finish"):
-        time.sleep(0.01)
-
-worker.handle = handle
-worker.main()
-"#;
-
-const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples");
-const LEASE_MS: u64 = 2400;
-
-/// A relay on a port that survives restarts, and its worker processes.
-struct Fleet {
-    workers: Vec<Child>,
-    server: Server,
-    port: TcpListener,
-    python: String,
-}
-
-fn configure(options: &mut Options, port: &TcpListener) {
-    options.token("sesame").given(port).env("AEP_SESSION_IDLE_TIME", "2");
-}
-
-impl Fleet {
-    fn start() -> Option<Self> {
-        let python = std::env::var("AEP_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-        if Command::new(&python).arg("--version").output().is_err() {
-            crate::support::skip("python3", "apt install python3");
-            return None;
-        }
-        let port = TcpListener::bind("127.0.0.1:0").unwrap();
-        let server = Server::start(|options| configure(options, &port));
-        Some(Self { workers: Vec::new(), server, port, python })
-    }
-
-    fn spawn(&mut self, arguments: &[&str]) {
-        let mut command = Command::new(&self.python);
-        command.args(arguments).current_dir(self.server.directory()).stdout(Stdio::piped()).stderr(Stdio::null());
-        command.env("AEP_URL", format!("http://{}", self.server.address())).env("AEP_TOKEN", "sesame");
-        self.workers.push(command.env("no_proxy", "*").spawn().unwrap());
-        wait_until("a worker subscribes", || !self.server.subscriptions().is_empty());
-    }
-
-    fn add_worker(&mut self) {
-        self.spawn(&["-c", DRIVER, EXAMPLES]);
-    }
-
-    /// Returns each run so far as its task, attempt and process id.
-    fn runs(&self) -> Vec<(String, u32, u32)> {
-        let runs = fs::read_to_string(self.server.directory().join("runs")).unwrap_or_default();
-        let read = |line: &str| {
-            let words: Vec<_> = line.split(' ').collect();
-            (words[0].to_owned(), words[1].parse().unwrap(), words[2].parse().unwrap())
-        };
-        runs.lines().map(read).collect()
-    }
-
-    fn finish_long_tasks(&self) {
-        fs::write(self.server.directory().join("finish"), "").unwrap();
-    }
-
-    /// Waits until nothing is pending, and checks that each task ran once, as its first attempt.
-    #[track_caller]
-    fn expect_each_once(&self, tasks: &[Value]) {
-        wait_until("all tasks are done", || self.server.stat("pending") == 0);
-        let mut runs: Vec<_> = self.runs().into_iter().map(|(name, attempt, _)| (name, attempt)).collect();
-        let mut expected: Vec<_> =
-            tasks.iter().map(|task| (task["payload"]["do"].as_str().unwrap().to_owned(), 1)).collect();
-        runs.sort();
-        expected.sort();
-        assert_eq!((runs, self.server.stat("deadLettered")), (expected, 0));
-    }
-}
-
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        for worker in &mut self.workers {
-            let _ = worker.kill();
-            let _ = worker.wait();
-        }
-    }
-}
-
-fn job(name: &str) -> Value {
-    with(task_with(json!({"ack_timeout_ms": LEASE_MS})), "payload", json!({"do": name}))
-}
-
-/// Returns the job `first` and `count` short ones.
-fn jobs(first: &str, count: usize) -> Vec<Value> {
-    std::iter::once(job(first)).chain((0..count).map(|number| job(&format!("short{number}")))).collect()
-}
+const SHORT_TIMES: &[(&str, &str)] = &[("AEP_SESSION_IDLE_TIME", "2"), ("AEP_SESSION_RECONNECT_TIME", "0.2")];
 
 #[test]
 fn the_example_worker_acks_rejects_and_survives_a_restart() {
-    let Some(mut fleet) = Fleet::start() else { return };
+    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
     fleet.spawn(&[&format!("{EXAMPLES}/worker.py")]);
     let job = |what: &str| event("task.submitted", json!({"do": what}));
     fleet.server.submit(&[job("sweep"), task_with(json!({"backoff_ms": 0}))]);
     wait_until("the task without a job fails", || fleet.server.stat("deadLettered") == 1);
-    fleet.server.crash_into(|options| configure(options, &fleet.port));
+    fleet.restart_relay();
     fleet.server.submit(&[job("mop")]);
     wait_until("the worker returns", || fleet.server.stat("pending") == 0);
     let mut worker = fleet.workers.remove(0);
@@ -132,7 +29,7 @@ fn the_example_worker_acks_rejects_and_survives_a_restart() {
 
 #[test]
 fn a_long_task_runs_once_and_delays_no_other_although_producers_retry_and_share_ids() {
-    let Some(mut fleet) = Fleet::start() else { return };
+    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
     fleet.add_worker();
     let mut tasks = jobs("long", 30);
     tasks.extend(["a", "b"].map(|name| with(with(job(name), "id", "1"), "source", name)));
@@ -150,7 +47,7 @@ fn a_long_task_runs_once_and_delays_no_other_although_producers_retry_and_share_
 
 #[test]
 fn a_poison_task_crashes_three_workers_and_dies_alone() {
-    let Some(mut fleet) = Fleet::start() else { return };
+    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
     (0..2).for_each(|_| fleet.add_worker());
     let tasks = jobs("poison", 15);
     fleet.server.submit(&tasks);
@@ -167,16 +64,16 @@ fn a_poison_task_crashes_three_workers_and_dies_alone() {
 
 #[test]
 fn a_rolling_deploy_and_a_relay_restart_repeat_no_task() {
-    let Some(mut fleet) = Fleet::start() else { return };
+    let Some(mut fleet) = Fleet::start(SHORT_TIMES) else { return };
     (0..2).for_each(|_| fleet.add_worker());
     let mut tasks = vec![job("long1"), job("long2")];
     fleet.server.submit(&tasks);
     wait_until("both workers are busy", || fleet.runs().len() == 2);
     let old = fleet.workers[0].id();
-    assert!(Command::new("sh").args(["-c", &format!("kill -TERM {old}")]).status().unwrap().success());
+    fleet.signal(0, "TERM");
     fleet.add_worker();
     assert!(fleet.server.term().success());
-    fleet.server.crash_into(|options| configure(options, &fleet.port));
+    fleet.restart_relay();
     fleet.server.submit(from_ref(&tasks[0]));
     tasks.extend(jobs("first", 10));
     fleet.server.submit(&tasks[2..]);
@@ -189,4 +86,61 @@ fn a_rolling_deploy_and_a_relay_restart_repeat_no_task() {
     assert!(fleet.workers[0].wait().unwrap().success());
     fleet.expect_each_once(&tasks);
     assert_eq!(fleet.runs().iter().filter(|(.., process)| *process == old).count(), 1);
+}
+
+#[test]
+fn a_result_that_a_full_queue_rejects_is_posted_again_before_the_ack() {
+    let Some(mut fleet) = Fleet::start(&[("AEP_SESSION_MAX_PENDING", "2")]) else { return };
+    fleet.add_worker();
+    fleet.server.enrol("results", with(tracked(), "types", "task.completed"));
+    for number in 0..2 {
+        fleet.server.submit(&[job(&format!("result{number}"))]);
+        wait_until("the task is done", || fleet.server.stat("acknowledged") == number + 1);
+    }
+    fleet.server.submit(&[job("result2")]);
+    wait_until("the result is rejected twice", || fleet.server.metric("session_queue_full", "") >= 2);
+    assert_eq!(fleet.server.stat("acknowledged"), 2);
+    let mut results = crate::client::Stream::open(&fleet.server, "results");
+    for number in 0..3 {
+        let result = results.skip_to("task.completed");
+        assert_eq!(result["payload"]["of"], format!("result{number}"));
+        fleet.server.accept("results", &[ack(&result)]);
+    }
+    fleet.expect_each_once(&["result0", "result1", "result2"].map(job));
+}
+
+#[test]
+fn three_cuts_of_all_connections_repeat_no_task() {
+    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    (0..3).for_each(|_| fleet.add_worker());
+    let tasks = ["long1", "long2", "long3"].map(|name| event("task.submitted", json!({"do": name})));
+    fleet.server.submit(&tasks);
+    wait_until("all workers are busy", || fleet.runs().len() == 3);
+    for _ in 0..3 {
+        fleet.cut_connections();
+        wait_until("the streams end", || fleet.streams() == 0);
+        fleet.restore_connections();
+        wait_until("the workers reconnect", || fleet.streams() == 3);
+    }
+    assert_eq!(fleet.server.metric("session_retries", ""), 0);
+    fleet.finish_long_tasks();
+    fleet.expect_each_once(&tasks);
+}
+
+#[test]
+fn a_worker_that_wakes_up_without_its_lease_abandons_the_task() {
+    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    fleet.add_worker();
+    fleet.server.submit(&[job("checked")]);
+    wait_until("the task starts", || fleet.runs().len() == 1);
+    fleet.signal(0, "STOP");
+    fleet.add_worker();
+    wait_until("the other worker takes over", || fleet.runs().len() == 2);
+    fleet.signal(0, "CONT");
+    fleet.server.submit(&[job("short")]);
+    wait_until("the first worker is free for another task", || fleet.runs().len() == 3);
+    assert_eq!(fleet.runs()[2], ("short".to_owned(), 1, fleet.workers[0].id()));
+    fleet.finish_long_tasks();
+    wait_until("all tasks are done", || fleet.server.stat("pending") == 0);
+    assert_eq!((fleet.runs().len(), fleet.server.stat("deadLettered")), (3, 0));
 }

@@ -7,35 +7,35 @@ use serde_json::{Value, json};
 use crate::client::{Server, Stream, ack, event, nack, on_cores, refused, task, task_with, tracked, with};
 use crate::support::wait_until;
 
-fn shared() -> Value {
+pub fn shared() -> Value {
     with(tracked(), "distribution", "shared")
 }
 
-fn prefetch(count: u32) -> Value {
+pub fn prefetch(count: u32) -> Value {
     with(tracked(), "prefetch", count)
 }
 
 /// Returns a relay whose session `s` has this subscription, and the session's first stream.
-fn queue(filter: Value) -> (Server, Stream) {
+pub fn queue(filter: Value) -> (Server, Stream) {
     let server = Server::plain();
     let mut stream = Stream::first(&server, "s");
     server.subscribe("s", &mut stream, filter);
     (server, stream)
 }
 
-fn named(server: &Server, name: &str) -> Stream {
+pub fn named(server: &Server, name: &str) -> Stream {
     let mut stream = Stream::with(server, &[("session_id", "s"), ("worker_id", name)], &[]);
     stream.skip_to("session.ready");
     stream
 }
 
-fn pending(server: &Server, member: &str) -> Vec<Value> {
+pub fn pending(server: &Server, member: &str) -> Vec<Value> {
     let pending = server.get("/aep/api/pending").json();
     pending["records"].as_array().unwrap().iter().map(|record| record[member].clone()).collect()
 }
 
 #[track_caller]
-fn expect_attempt(stream: &mut Stream, task: &Value, attempt: u32) -> Value {
+pub fn expect_attempt(stream: &mut Stream, task: &Value, attempt: u32) -> Value {
     let received = stream.skip_to("task.submitted");
     assert_eq!((&received["id"], &received["delivery"]["attempt"]), (&task["id"], &json!(attempt)));
     received
@@ -43,7 +43,7 @@ fn expect_attempt(stream: &mut Stream, task: &Value, attempt: u32) -> Value {
 
 /// Checks that the stream is sent no task, by posting an event that must come first.
 #[track_caller]
-fn expect_no_task(server: &Server, stream: &mut Stream) {
+pub fn expect_no_task(server: &Server, stream: &mut Stream) {
     // The relay sends due tasks at the end of the iteration in which it answers a request.
     server.open("s");
     let mark = event("tool.call.started", json!({}));
@@ -215,11 +215,12 @@ fn the_same_filter_and_mode_update_the_options_also_across_a_restart() {
     let tasks = [(); 6].map(|()| task());
     server.submit(&tasks[..1]);
     stream.expect_tasks(&tasks[..1]);
-    let id = server.subscribe("s", &mut stream, with(shared(), "max_in_flight", 2));
+    server.subscribe("s", &mut stream, with(shared(), "max_in_flight", 2));
     server.submit(&tasks[1..]);
     stream.expect_tasks(&tasks[1..2]);
     server.enrol("s", with(shared(), "max_in_flight", 4));
     stream.expect_tasks(&tasks[2..4]);
+    let id = server.subscriptions()[0]["id"].clone();
     server.crash();
     let subscriptions = server.subscriptions();
     assert!(subscriptions.len() == 1 && subscriptions[0]["id"] == id, "{subscriptions:?}");
@@ -265,7 +266,7 @@ fn a_named_worker_keeps_its_lease_across_a_restart_and_a_new_stream() {
     server.submit(&tasks[..1]);
     holder.expect_tasks(&tasks[..1]);
     assert!(server.term().success());
-    server.crash();
+    server.crash_into(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", "0.1"));
     let mut other = named(&server, "other");
     expect_no_task(&server, &mut other);
     let mut replaced = named(&server, "holder");

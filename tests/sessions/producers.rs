@@ -123,6 +123,8 @@ fn an_event_that_no_subscription_has_room_for_is_rejected_and_can_be_retried() {
         server.submit(&tasks);
         stream.expect(&tasks[2..]);
         assert_eq!((server.stat("pending"), server.stat("deadLettered")), (2, 0));
+        assert_eq!(server.metric("session_queue_full", ""), 2);
+        wait_until("it is logged", || server.stderr().contains(&format!("subscription {id} of session \"s\" is full")));
     });
 }
 
@@ -140,7 +142,10 @@ fn a_full_subscription_is_named_gets_a_dead_letter_and_blocks_no_other() {
             json!([{"event_index": 0, "full_subscriptions": [{"subscription_id": id, "session_id": "forgotten"}]}]);
         let expected = json!({"accepted": 1, "rejected": 0, "errors": [], "overflowed": full});
         assert_eq!(server.outcome("publisher", sent.to_string()), expected);
-        server.submit(from_ref(&sent));
+        assert_eq!(
+            server.outcome("publisher", sent.to_string()),
+            with(expected, "duplicates", json!([{"event_index": 0}]))
+        );
         server.accept("forgotten", &[ack(&sent)]);
         assert_eq!(counts(&server), [2, 1, 1]);
         let letters = server.get("/aep/api/dlq?session_id=forgotten").json();
@@ -158,4 +163,52 @@ fn dead_letters_are_logged_once_a_minute() {
     wait_until("all have expired", || server.stat("deadLettered") == 20);
     assert!(server.term().success());
     assert_eq!(server.stderr().matches("became a dead letter").count(), 1, "{}", server.stderr());
+}
+
+#[test]
+fn the_response_names_duplicates() {
+    on_cores(|cores| {
+        let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
+        server.enrol("s", tracked());
+        server.open("publisher");
+        let [first, second] = [task(), task()];
+        assert_eq!(server.outcome("publisher", first.to_string()), json!({"accepted": 1, "rejected": 0, "errors": []}));
+        let duplicates = json!([{"event_index": 0}, {"event_index": 2}]);
+        let expected = json!({"accepted": 3, "rejected": 0, "errors": [], "duplicates": duplicates});
+        assert_eq!(server.outcome("publisher", lines(&[first, second.clone(), second])), expected);
+    });
+}
+
+#[test]
+fn a_dead_letters_event_is_delivered_when_it_is_posted_again() {
+    for restarts in [false, true] {
+        let mut server = Server::plain();
+        server.enrol("s", tracked());
+        server.enrol("other", tracked());
+        let sent = task();
+        server.submit(from_ref(&sent));
+        server.accept("s", &[nack(&sent, false)]);
+        wait_until("it becomes a dead letter", || server.stat("deadLettered") == 1);
+        if restarts {
+            server.crash();
+        }
+        let original = server.get("/aep/api/dlq").json()["records"][0]["original_event"].clone();
+        (0..2).for_each(|_| server.submit(from_ref(&original)));
+        assert_eq!(counts(&server), [1, 1]);
+    }
+}
+
+#[test]
+fn an_overflowed_event_is_delivered_when_it_is_posted_again_and_there_is_room() {
+    let server = Server::start(|options| _ = options.env("AEP_SESSION_MAX_PENDING", 1));
+    let mut stream = Stream::first(&server, "s");
+    server.subscribe("s", &mut stream, tracked());
+    let [first, second] = [task(), task()];
+    server.submit(from_ref(&first));
+    server.enrol("other", tracked());
+    assert!(server.outcome("publisher", second.to_string())["overflowed"].is_array());
+    stream.expect_tasks(from_ref(&first));
+    server.accept("s", &[ack(&first)]);
+    server.submit(from_ref(&second));
+    stream.expect_tasks(&[second]);
 }

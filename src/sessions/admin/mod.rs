@@ -3,14 +3,14 @@
 //! Pending deliveries and subscriptions are gathered from all cores and merged by key (`protocol/gather.rs`). Dead
 //! letters exist only in the database.
 //!
-//! Invariants: a redriven dead letter is deleted only after its new deliveries are written. One request at a time works
-//! on a dead letter (`claims.rs`), until its outcome has been sent to the store.
+//! Invariants: a redriven dead letter is deleted only after its new deliveries are stored, and a success response
+//! follows the deletion's commit. One request at a time works on a dead letter (`claims.rs`), until its response.
 
 pub mod claims;
 pub mod lists;
 pub mod questions;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
@@ -101,6 +101,21 @@ enum LetterQueryPurpose {
     Ownership(Option<bool>),
 }
 
+/// A request that waits for a dead letter's deletion to be stored.
+#[derive(Debug)]
+struct LetterDeletion {
+    conn: ConnId,
+    /// The response if the commit succeeds.
+    success: Response,
+    /// The error message if it fails.
+    failure: &'static str,
+    _claim: LetterClaim,
+}
+
+const NOT_WRITABLE: &str = "the relay cannot write to its database; retry later";
+const RESENT_BUT_KEPT: &str =
+    "the event was resent, but the relay cannot write to its database to remove the dead letter; delete it later";
+
 /// The admin requests in progress on one core.
 #[derive(Debug)]
 pub struct Admin {
@@ -116,8 +131,8 @@ pub struct Admin {
     /// Dead letter deletions that have not been passed to the ledger yet.
     deletions: Vec<Edit>,
     claims: LetterClaims,
-    /// Claims on the dead letters that are deleted in this iteration.
-    deletion_claims: Vec<LetterClaim>,
+    /// In the order of their commits.
+    deleting: VecDeque<LetterDeletion>,
 }
 
 /// The lowest store query token of the admin API. Lower tokens belong to the owner.
@@ -138,7 +153,7 @@ impl Admin {
             clients: HashSet::new(),
             deletions: Vec::new(),
             claims: shared.letters.clone(),
-            deletion_claims: Vec::new(),
+            deleting: VecDeque::new(),
         }
     }
 
@@ -286,16 +301,15 @@ impl Admin {
             }
             LetterQueryPurpose::Drop(claim) => {
                 let Some(letter) = rows.into_iter().next() else { return Some((conn, unknown())) };
-                self.delete_letter(letter.id, claim);
-                Some((conn, no_content()))
+                let deletion = LetterDeletion { conn, success: no_content(), failure: NOT_WRITABLE, _claim: claim };
+                self.delete_letter(letter.id, deletion);
+                None
             }
         }
     }
 
-    /// Releases this iteration's claims, and starts the next query of all cores if none is running. Must be called
-    /// after the ledger's commit.
+    /// Starts the next query of all cores if none is running.
     pub fn go_on(&mut self, sent: &mut Outbound) {
-        self.deletion_claims.clear();
         if let Some(ask) = self.gatherings.begin(self.cores) {
             self.send(sent, &ask);
         }
@@ -320,7 +334,7 @@ impl Admin {
             GatherStep::Answer(conn, Gathered::Unsubscribe(_, _, found)) => Some(match found {
                 Some(true) => (conn, no_content()),
                 Some(false) => (conn, error::refusal(404, "no such subscription")),
-                None => (conn, error::refusal(503, "the relay cannot write to its database; retry later")),
+                None => (conn, error::refusal(503, NOT_WRITABLE)),
             }),
             GatherStep::Answer(conn, Gathered::Stats(ask, parts, dead_letters)) => {
                 let mut body = ObjectWriter::default();
@@ -329,8 +343,8 @@ impl Admin {
                 Some((conn, json_response(200, Vec::new(), body.finish())))
             }
             GatherStep::Answer(conn, Gathered::List(ask, parts)) => Some((conn, lists::merge(&ask, parts).response())),
-            GatherStep::Answer(conn, Gathered::Redrive { taken: 0, is_refused: true, .. }) => {
-                Some((conn, error::refusal(503, "the relay cannot write to its database; retry later")))
+            GatherStep::Answer(conn, Gathered::Redrive { is_refused: true, .. }) => {
+                Some((conn, error::refusal(503, NOT_WRITABLE)))
             }
             GatherStep::Answer(conn, Gathered::Redrive { taken: 0, is_afresh, .. }) => {
                 let why = if is_afresh {
@@ -343,21 +357,30 @@ impl Admin {
                 Some((conn, error::refusal(409, why)))
             }
             GatherStep::Answer(conn, Gathered::Redrive { letter, claim, taken, .. }) => {
-                self.delete_letter(letter.id.clone(), claim);
                 let mut body = ObjectWriter::default();
                 body.string("id", &letter.id);
                 body.number("subscriptions", taken as u64);
-                Some((conn, json_response(202, Vec::new(), body.finish())))
+                let success = json_response(202, Vec::new(), body.finish());
+                let deletion = LetterDeletion { conn, success, failure: RESENT_BUT_KEPT, _claim: claim };
+                self.delete_letter(letter.id.clone(), deletion);
+                None
             }
         }
     }
 
-    fn delete_letter(&mut self, letter: String, claim: LetterClaim) {
+    fn delete_letter(&mut self, letter: String, deletion: LetterDeletion) {
         self.deletions.push(Edit::DropDeadLetter(letter));
-        self.deletion_claims.push(claim);
+        self.deleting.push_back(deletion);
     }
 
-    /// Takes the dead letter deletions. They must be committed in this iteration, after any redriven deliveries.
+    /// Returns the response to the oldest deletion, whose commit has finished.
+    pub(super) fn on_deleted(&mut self, is_stored: bool) -> Option<(ConnId, Response)> {
+        let LetterDeletion { conn, success, failure, .. } = self.deleting.pop_front()?;
+        self.clients.remove(&conn);
+        Some((conn, if is_stored { success } else { error::refusal(503, failure) }))
+    }
+
+    /// Takes the dead letter deletions. They must be committed in this iteration.
     pub fn settled(&mut self) -> impl Iterator<Item = Edit> + '_ {
         self.deletions.drain(..)
     }
@@ -382,7 +405,7 @@ impl Admin {
     /// Returns whether no request is in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.queries.is_empty() && self.gatherings.is_empty()
+        self.queries.is_empty() && self.gatherings.is_empty() && self.deleting.is_empty()
     }
 
     /// Returns whether a cross-core query is ready to start.

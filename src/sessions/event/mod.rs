@@ -172,6 +172,17 @@ impl SessionEvent {
         &self.receipt
     }
 
+    /// Returns a copy with an empty receipt.
+    pub(crate) fn duplicate(&self) -> Self {
+        Self {
+            text: self.text.clone(),
+            retry: self.retry.clone(),
+            lacks_subscriber: AtomicBool::new(false),
+            receipt: TrackingReceipt::default(),
+            ..*self
+        }
+    }
+
     pub(crate) fn lease_terms(&self) -> LeaseTerms<'_> {
         let own_policy = self.retry.as_deref().filter(|_| self.sets_ack_timeout);
         LeaseTerms {

@@ -15,6 +15,8 @@ const FULL_MAX: usize = 64;
 pub(crate) struct FullSubscription {
     /// The core that owns its session.
     pub(crate) core: CoreId,
+    /// The slot and generation of its session on that core, and its number. Unlike its id, these never change.
+    pub(crate) address: [u32; 3],
     pub(crate) id: Arc<str>,
     pub(crate) session: Arc<str>,
 }
@@ -23,6 +25,7 @@ pub(crate) struct FullSubscription {
 pub(crate) struct TrackingReceipt {
     is_taken: AtomicBool,
     is_duplicate: AtomicBool,
+    has_lost_lease: AtomicBool,
     has_full: AtomicBool,
     is_overflowing: AtomicBool,
     full: Mutex<Vec<FullSubscription>>,
@@ -45,6 +48,15 @@ impl TrackingReceipt {
 
     pub(crate) fn is_duplicate(&self) -> bool {
         self.is_duplicate.load(Ordering::Relaxed)
+    }
+
+    /// Records that the event reports progress on a task that its sender no longer holds.
+    pub(crate) fn note_lost_lease(&self) {
+        self.has_lost_lease.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_lost_lease(&self) -> bool {
+        self.has_lost_lease.load(Ordering::Relaxed)
     }
 
     /// Records a subscription that had no room. Returns false if too many are recorded already.

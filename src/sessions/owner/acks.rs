@@ -3,12 +3,14 @@
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::store::{Edit, ExtraEdit, RejectionRow};
 
+use super::control;
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
+use super::routing::live;
 use crate::sessions::event::{EventMember, SessionEvent};
 use crate::sessions::mail::{SessionRef, StreamOrder};
-use crate::sessions::pending::lease::AnswerTarget;
+use crate::sessions::pending::lease::{AnswerTarget, ProgressReport};
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 
 /// Scanning this many ledger entries costs as much as one delivery.
@@ -17,7 +19,11 @@ const ENTRIES_PER_DELIVERY: usize = 64;
 /// Settles the event that an ack names, whatever its attempt. An ack that comes too late removes the dead letter.
 pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: AnswerTarget<'_>) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    let (event, settled) = (target.event_id, session.deliveries.settle(target));
+    let (event, mut settled) = (target.event_id, session.deliveries.settle(target));
+    if settled.is_empty() && live::begin_answered(session, target, at) {
+        settled = session.deliveries.settle(target);
+    }
+    session.deliveries.note_late_answer(target, settled.is_empty());
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
         desk.spent += desk.ledger.waiting() / ENTRIES_PER_DELIVERY;
@@ -49,13 +55,30 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
     note_alive(desk, at, of);
 }
 
-/// Renews the lease on the task that a progress event names.
+/// Renews the lease on the task that a progress event names. Notes in the event's receipt if the lease is lost.
 pub(super) fn renew(desk: &mut Desk, at: Moment, of: SessionRef, progress: &SessionEvent) {
-    let Some(session) = desk.book.get_mut(of).filter(|session| session.deliveries.has_active()) else { return };
-    let [cause, task] = [EventMember::CausationId, EventMember::TaskId].map(|member| progress.member(member));
-    let examined = session.deliveries.renew(cause, task, at.now);
-    desk.spent += examined;
-    if examined > 0 {
+    let Some(session) = desk.book.get_mut(of) else { return };
+    let [causation_id, task_id] = [EventMember::CausationId, EventMember::TaskId].map(|member| progress.member(member));
+    if causation_id.or(task_id).is_none() {
+        return;
+    }
+    let worker = control::worker_name(progress).map(|name| session.viewers.id_of(&name));
+    let report = ProgressReport { causation_id, task_id, attempt: control::attempt(progress), worker };
+    let renewal = session.deliveries.renew(report, at.now);
+    desk.spent += renewal.examined;
+    if let Some(worker) = worker.flatten() {
+        session.deliveries.end_silence(worker);
+    }
+    if !renewal.is_held {
+        for event_id in causation_id.into_iter().chain(task_id) {
+            session.deliveries.note_late_answer(AnswerTarget { event_id, sequence: None, attempt: None }, true);
+        }
+        // In a session that takes no tasks, progress is an ordinary event.
+        if report.attempt.is_some() || session.subscriptions.values().any(|one| one.mode.is_tracked()) {
+            progress.receipt().note_lost_lease();
+        }
+    }
+    if renewal.examined > 0 {
         note_alive(desk, at, of);
     }
 }
@@ -74,7 +97,10 @@ fn note_alive(desk: &mut Desk, at: Moment, of: SessionRef) {
 /// Fails the attempt that a nack names.
 pub(super) fn reject(desk: &mut Desk, at: Moment, of: SessionRef, target: AnswerTarget<'_>, nack: &Nack) {
     let Some(session) = desk.book.get_mut(of) else { return };
-    for (key, before) in session.deliveries.refuse(target, nack, at.now) {
+    live::begin_answered(session, target, at);
+    let refused = session.deliveries.refuse(target, nack, at.now);
+    session.deliveries.note_late_answer(target, refused.is_empty());
+    for (key, before) in refused {
         session.deliveries.note_answer(&before, at.now);
         let (session, sequence, subscription) = (session.incarnation, key.sequence, key.subscription);
         let attempts = before.attempts();

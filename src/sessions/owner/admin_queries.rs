@@ -6,15 +6,16 @@ use crate::wire::json::{self, ObjectWriter};
 
 use super::book::session::OpenSession;
 use super::desk::Desk;
-use super::ledger::LedgerEntry;
+use super::ledger::{CommitWaiter, LedgerEntry};
 use super::lives::SessionEnding;
 use super::routing;
+use super::subscriptions::updates;
 use crate::sessions::admin::lists::{AdminList, ListAsk, ListPart};
 use crate::sessions::admin::questions::{AdminAsk, AdminPart};
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mail::{Outbound, SessionMail};
 use crate::sessions::pending::PendingKey;
-use crate::store::{DeadLetterRow, Edit};
+use crate::store::DeadLetterRow;
 
 /// Deliveries looked up at a time.
 const PENDING_AT_A_TIME: usize = 256;
@@ -25,12 +26,22 @@ pub fn report(desk: &mut Desk, at: Moment, sent: &mut Outbound, from: CoreId, as
     let part = match ask {
         AdminAsk::List(ask) if ask.of == AdminList::Pending => AdminPart::List(list_deliveries(desk, at, ask)),
         AdminAsk::List(ask) => AdminPart::List(list_subscriptions(desk, ask)),
-        AdminAsk::Redrive { letter, is_afresh } => AdminPart::Redriven(redrive(desk, at, letter, *is_afresh)),
+        AdminAsk::Redrive { letter, is_afresh } => match redrive(desk, at, letter, *is_afresh) {
+            Some(subscriptions @ 1..) => {
+                desk.ledger.await_commit(CommitWaiter::Redrive { core: from, subscriptions });
+                return None;
+            }
+            taken => AdminPart::Redriven(taken),
+        },
         AdminAsk::Unsubscribe(id, tenant) => {
             let first = desk.subscribers.by_id().starting_at(tenant.as_deref(), id.clone()).next();
             match first.filter(|(found, _)| *found == id).map(|(_, found)| found) {
                 None => AdminPart::Unsubscribed(Some(false)),
                 Some(_) if !desk.ledger.admits() => AdminPart::Unsubscribed(None),
+                Some(found) if updates::withdraw_superseded(desk, found, id) => {
+                    desk.ledger.wait(LedgerEntry::Unsubscribed(from));
+                    return None;
+                }
                 Some(found) => {
                     let fault = SessionFault::new(ErrorCode::SessionClosed, "subscription deleted");
                     let ending = SessionEnding::of_subscriptions(desk, found.session, vec![found.number], &fault);
@@ -62,6 +73,9 @@ fn list_subscriptions(desk: &Desk, ask: &ListAsk) -> ListPart {
     let mut part = ListPart::default();
     for (id, of) in all.filter(|(id, _)| ***id != *after) {
         let Some(session) = desk.book.get(of.session) else { continue };
+        if session.superseded.iter().any(|request| *request.id == **id) {
+            continue;
+        }
         if !part.push(ask, id.to_string(), subscription(session, of.number)) {
             break;
         }
@@ -77,18 +91,7 @@ fn redrive(desk: &mut Desk, at: Moment, letter: &DeadLetterRow, is_afresh: bool)
     let Some(event) = original.and_then(|event| desk.announcer.read_again(event.text.as_bytes())) else {
         return Some(0);
     };
-    let taken = routing::redrive(desk, at, &event, letter, is_afresh);
-    if taken.is_some_and(|taken| taken > 0) {
-        desk.ledger.wait(LedgerEntry::Redriven(Box::new(letter.clone())));
-    }
-    taken
-}
-
-/// Stores a dead letter again after its redrive was rolled back. It gets a new id, because the old one is being
-/// deleted.
-pub fn put_back(desk: &mut Desk, at: Moment, letter: DeadLetterRow) {
-    let id = desk.announcer.id("dl", at.time);
-    desk.ledger.keep(Edit::SaveDeadLetter(DeadLetterRow { id, ..letter }));
+    routing::redrive(desk, at, &event, letter, is_afresh)
 }
 
 /// Returns a session's list key, which sorts by age.

@@ -38,10 +38,11 @@ pub fn handle_due(desk: &mut Desk, at: Moment, of: SessionRef, left: &mut usize)
         if !session.viewers.is_empty() {
             session.last_traffic = at.now;
         }
-        if session.deliveries.extend_timeout(key)
-            || session.deliveries.end_lease(key, at.now)
-            || defer(session, at, key)
-        {
+        let is_extended = session.deliveries.extend_timeout(key);
+        if !is_extended {
+            workers::note_overdue(session, at, key);
+        }
+        if is_extended || session.deliveries.end_lease(key, at.now) || defer(session, at, key) {
             timers += 1;
             *left -= usize::from(timers % TIMERS_PER_DELIVERY == 0);
             continue;
@@ -111,7 +112,8 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
         // A retry avoids the worker that failed.
         let failed = session.deliveries.get(key).and_then(Pending::worker);
         let cost = |worker| (Some(worker) == failed, queues.load(worker));
-        picked = session.viewers.pick(session.deliveries.has_room(key), cost);
+        let room_at = session.deliveries.room_at(key, session.has_responsive_worker());
+        picked = session.viewers.pick(|worker| room_at(worker).is_some_and(|from| from.is_due(at.now)), cost);
         if picked.is_none() {
             return;
         }
@@ -129,7 +131,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
     desk.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
     let notice = attempt.again.then(|| {
         let payload = announce::redelivered(logged.event.id(), &subscription.id, attempt.number);
-        let cursor = session.cursor(session.log.next() - 1);
+        let cursor = session.cursor(session.readable_end() - 1);
         desk.announcer.unlogged("event.redelivered", &session.name, &cursor, &payload, at.time)
     });
     let cursor = session.cursor(sequence);
@@ -140,7 +142,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
     if let Some((stream, worker)) = picked {
-        session.deliveries.assign(key, worker);
+        session.deliveries.assign(key, worker, at.now);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
             desk.ledger.write_extra(ExtraEdit::SaveLease(LeaseRow {
                 session: session.incarnation,

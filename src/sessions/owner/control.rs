@@ -20,8 +20,8 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 pub enum ControlAction<'a> {
     /// An ordinary event, which is only delivered.
     Nothing,
-    /// `session.heartbeat`, which only keeps the session alive.
-    Heartbeat,
+    /// `session.heartbeat`, which keeps the session alive, with the name of the worker that sent it.
+    Heartbeat(Option<Cow<'a, str>>),
     /// `session.heartbeat` with `"draining":true`: the worker with this name takes no more tasks.
     Drain(Cow<'a, str>),
     /// A progress event: it is delivered, and renews the lease on the task that it names.
@@ -63,8 +63,10 @@ impl<'a> ControlAction<'a> {
             "session.opened" => Self::Open(heartbeat(payload)?),
             "session.heartbeat" => {
                 let is_draining = payload.present("draining").is_some_and(|value| value.kind == Kind::True);
-                let worker = payload.present("worker_id").and_then(Value::string);
-                worker.filter(|_| is_draining).map_or(Self::Heartbeat, Self::Drain)
+                match worker_name(event) {
+                    Some(worker) if is_draining => Self::Drain(worker),
+                    worker => Self::Heartbeat(worker),
+                }
             }
             "session.closed" => Self::Close,
             _ if event.is_progress() => Self::Renew,
@@ -95,10 +97,20 @@ fn about<'a>(event: &'a SessionEvent, name: &str) -> Result<Cow<'a, str>, Sessio
 
 /// Returns the delivery that an ack or nack of `event_id` names.
 pub(super) fn target<'a>(answer: &SessionEvent, event_id: &'a str) -> AnswerTarget<'a> {
-    let number = |name| answer.payload().present(name).and_then(|value| value.text.parse::<u64>().ok());
     // In `event.redelivered`, `attempt` is the attempt that comes next.
-    let attempt = (answer.kind() == "event.rejected").then(|| number("attempt")).flatten();
-    AnswerTarget { event_id, sequence: number("sequence"), attempt: attempt.and_then(|number| number.try_into().ok()) }
+    let attempt = matches!(answer.kind(), "event.rejected" | "event.acknowledged").then(|| attempt(answer)).flatten();
+    let sequence = answer.payload().present("sequence").and_then(|value| value.text.parse().ok());
+    AnswerTarget { event_id, sequence, attempt }
+}
+
+/// Returns the `attempt` in an event's payload.
+pub(super) fn attempt(event: &SessionEvent) -> Option<u32> {
+    event.payload().present("attempt")?.text.parse().ok()
+}
+
+/// Returns the `worker_id` in an event's payload.
+pub(super) fn worker_name(event: &SessionEvent) -> Option<Cow<'_, str>> {
+    event.payload().present("worker_id")?.string()
 }
 
 /// Parses a nack's error. Its strings are truncated, because it is kept with the delivery.

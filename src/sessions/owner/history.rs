@@ -52,6 +52,9 @@ pub enum IdLookup {
 
 /// Reads the event with this sequence.
 pub fn read(desk: &mut Desk, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
+    if desk.book.get(of).is_some_and(|session| session.held.is_withdrawn(sequence)) {
+        return LogRead::Missing;
+    }
     let mut text = Vec::new();
     let note = desk.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
     let (mode, expires) = match note {

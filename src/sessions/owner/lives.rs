@@ -20,6 +20,7 @@ use super::ledger::LedgerEntry;
 use super::ledger::rows::{self, SEQUENCES_RESERVED};
 use super::matching::SubscriptionRef;
 use super::routing;
+use super::subscriptions::updates;
 use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::endpoints::LOCAL;
@@ -219,13 +220,20 @@ impl SessionEnding {
             }
         }
         desk.book.review(of);
-        true
+        !self.awaits_held_events(desk)
+    }
+
+    /// Returns whether the session's final event would have to wait behind events that are not stored yet.
+    fn awaits_held_events(&self, desk: &Desk) -> bool {
+        let has_held = desk.book.get(self.session).is_some_and(|session| !session.held.is_empty());
+        has_held && self.last.is_some() && self.subscriptions.is_empty()
     }
 
     /// Returns whether progress depends on a database read or commit.
     #[must_use]
     pub fn is_waiting(&self, desk: &Desk) -> bool {
         desk.book.get(self.session).is_some_and(|session| session.fetched.is_coming)
+            || self.awaits_held_events(desk)
             || self.subscriptions.last().is_some_and(|number| desk.ledger.is_settling(self.session, *number))
     }
 
@@ -247,6 +255,7 @@ impl SessionEnding {
 
 /// Removes a subscription that has no pending deliveries.
 pub(super) fn drop_subscription(desk: &mut Desk, of: SessionRef, number: u32) {
+    updates::drop_superseded(desk, SubscriptionRef { session: of, number });
     let Some(session) = desk.book.get_mut(of) else { return };
     session.deliveries.queues_mut().remove(number);
     let gone = session.subscriptions.remove(&number);

@@ -51,7 +51,7 @@ pub struct Subscribers {
     core: CoreId,
     shared: Arc<SessionsShared>,
     index: FilterIndex<SubscriptionRef>,
-    /// The same subscriptions by id. Ids sort by age.
+    /// The same subscriptions by id, including the ids of their superseded requests. Ids sort by age.
     by_id: TenantIndex<Arc<str>, SubscriptionRef>,
     /// A reused buffer for index lookups.
     candidates: Vec<SubscriptionRef>,
@@ -68,7 +68,7 @@ impl Subscribers {
     pub fn enter(&mut self, book: &SessionBook, of: SubscriptionRef) {
         let Some(session) = book.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-        self.by_id.set(session.tenant.as_ref(), &Arc::from(&*subscription.id), Some(of));
+        self.index_ids(book, of, true);
         self.index.insert(&subscription.filter, of);
         self.shared.subscribing.set(self.core, true);
     }
@@ -77,10 +77,20 @@ impl Subscribers {
     pub fn leave(&mut self, book: &SessionBook, of: SubscriptionRef) {
         let Some(session) = book.get(of.session) else { return };
         let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-        self.by_id.set(session.tenant.as_ref(), &Arc::from(&*subscription.id), None);
+        self.index_ids(book, of, false);
         self.index.remove(&subscription.filter, of);
         if self.index.is_empty() {
             self.shared.subscribing.set(self.core, false);
+        }
+    }
+
+    /// Adds all ids of a subscription to the index, or removes them.
+    pub(crate) fn index_ids(&mut self, book: &SessionBook, of: SubscriptionRef, is_present: bool) {
+        let Some(session) = book.get(of.session) else { return };
+        let current = session.subscriptions.get(&of.number).map(|subscription| &subscription.id);
+        let superseded = session.superseded.iter().filter(|request| request.subscription == of.number);
+        for id in superseded.map(|request| &request.id).chain(current) {
+            self.by_id.set(session.tenant.as_ref(), &Arc::from(&**id), is_present.then_some(of));
         }
     }
 

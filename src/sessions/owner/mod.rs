@@ -7,6 +7,7 @@
 //! | `posts.rs`, `control.rs` | posted events, and the control events among them |
 //! | `routing.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
+//! | `routing/live.rs` | sending events to live streams, after their commit if they are tracked |
 //! | `subscriptions.rs`, `acks.rs` | subscriptions; acks and nacks |
 //! | `pages.rs`, `replays.rs`, `history.rs` | streams that catch up, replays from a cursor, and reading the log |
 //! | `attempts.rs`, `attempts/` | retries, dead letters, work queues and workers |
@@ -36,6 +37,7 @@ mod timeouts;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Work};
@@ -44,14 +46,14 @@ use crate::store::{StoreAnswer, StoreHandle};
 
 use super::admin::questions::AdminPart;
 use super::mail::{Attach, Attached, Outbound, PostRefusal, SessionMail, SessionRef};
-use super::pending::queue::Departure;
+use super::pending::workers::Departure;
 use super::shared::SessionsShared;
 use attempts::budget::TimerBudget;
 use attempts::{HELD_TIME, dispatch, workers};
 use book::session::SessionStage;
 use book::{SessionEnd, SessionStanding};
 use desk::Desk;
-use ledger::LedgerEntry;
+use ledger::{CommitWaiter, LedgerEntry};
 use lives::SessionEnding;
 use pages::LogReader;
 use replays::{LogReplay, ReplayProgress};
@@ -84,6 +86,10 @@ pub struct SessionOwner {
     held_until: Option<Deadline>,
     /// The number of `Stored` replies that other owners owe for the relay's own events.
     awaited_replies: usize,
+    /// For each finished deletion of a dead letter, whether it was stored.
+    deletion_results: Vec<bool>,
+    /// How long a named worker keeps its leases after its stream has ended.
+    reconnect_time: Duration,
     /// Whether the last message is only partly handled.
     is_mid_message: bool,
     /// Whether the process is shutting down, so that timers and replays no longer run.
@@ -105,6 +111,8 @@ impl SessionOwner {
             posting: None,
             held_until: None,
             awaited_replies: 0,
+            deletion_results: Vec::new(),
+            reconnect_time: Duration::ZERO,
             is_mid_message: false,
             is_draining: false,
         }
@@ -150,6 +158,15 @@ impl SessionOwner {
     #[must_use]
     pub const fn spent(&self) -> usize {
         self.desk.spent
+    }
+
+    pub(super) const fn set_reconnect_time(&mut self, time: Duration) {
+        self.reconnect_time = time;
+    }
+
+    /// Takes the results of the dead letter deletions whose commits have finished, oldest first.
+    pub(super) fn take_deletion_results(&mut self) -> Vec<bool> {
+        std::mem::take(&mut self.deletion_results)
     }
 
     /// Records the name of a stream whose request to attach follows.
@@ -221,7 +238,7 @@ impl SessionOwner {
             lives::set_heartbeat(&mut self.desk, at, sent, session, interval);
         }
         self.route_announcements(at, sent);
-        workers::attach(&mut self.desk, session, (core, conn), worker);
+        workers::attach(&mut self.desk, at, session, (core, conn), worker);
         let Some(open) = self.desk.book.get(session) else { return };
         let attached = Ok(Attached { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
@@ -250,7 +267,7 @@ impl SessionOwner {
         {
             open.viewers.go_live(core, conn);
             open.viewers.note_sent(page.text.len().saturating_sub(open.viewers.outstanding()));
-            open.last_shown = open.log.next() - 1;
+            open.last_shown = open.last_shown.max(open.readable_end() - 1);
             open.missed = Vec::new();
             self.desk.book.review(session);
         }
@@ -265,7 +282,7 @@ impl SessionOwner {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
-        workers::leave(&mut self.desk, at, of, (core, conn), why);
+        workers::disconnect(&mut self.desk, at, of, (core, conn), why, self.reconnect_time);
         let Some(session) = self.desk.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
             // The next stream starts with all pending deliveries anyway.
@@ -308,6 +325,7 @@ impl SessionOwner {
             if history::retry_failed_read(&mut self.desk, at, session) {
                 self.resume(at, sent, session);
             }
+            workers::run_timers(&mut self.desk, at, session);
             attempts::handle_due(&mut self.desk, at, session, &mut left);
             dispatch::send_queued(&mut self.desk, at, session);
             routing::trim_history(&mut self.desk, at, session);
@@ -333,9 +351,10 @@ impl SessionOwner {
     fn on_store_answer(&mut self, at: Moment, sent: &mut Outbound, answer: StoreAnswer) {
         match answer {
             StoreAnswer::Committed { ticket } => {
-                for entry in self.desk.ledger.settle(ticket) {
-                    self.confirm(at, sent, entry);
-                }
+                let entries = self.desk.ledger.settle(ticket);
+                let sessions = end_commit(&mut self.desk, &entries, true);
+                entries.into_iter().for_each(|entry| self.confirm(at, sent, entry));
+                self.finish_commit(at, sent, ticket, &sessions, true);
             }
             StoreAnswer::Failed { ticket } => {
                 self.desk.ledger.forget_unstored(ticket);
@@ -343,13 +362,35 @@ impl SessionOwner {
                 let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
                 let (repeats, failed): (Vec<_>, Vec<_>) =
                     self.desk.ledger.settle(ticket).into_iter().partition(is_repeat);
+                let sessions = end_commit(&mut self.desk, &failed, false);
                 failed.into_iter().rev().for_each(|entry| roll_back(&mut self.desk, at, sent, entry));
                 repeats.into_iter().for_each(|entry| self.confirm(at, sent, entry));
+                self.finish_commit(at, sent, ticket, &sessions, false);
             }
             StoreAnswer::Answered { token, found } => {
                 if let Some(session) = history::on_found(&mut self.desk, at, token, found) {
                     self.resume(at, sent, session);
                 }
+            }
+        }
+    }
+
+    /// Sends the events of `sessions` that waited for a commit, and answers the admin requests that did.
+    fn finish_commit(
+        &mut self,
+        at: Moment,
+        sent: &mut Outbound,
+        ticket: u64,
+        sessions: &[SessionRef],
+        is_stored: bool,
+    ) {
+        sessions.iter().for_each(|of| routing::live::release_held(&mut self.desk, at, *of));
+        while let Some(waiter) = self.desk.ledger.take_waiter(ticket) {
+            match waiter {
+                CommitWaiter::Redrive { core, subscriptions } => {
+                    sent.push_back((core, SessionMail::Part(AdminPart::Redriven(is_stored.then_some(subscriptions)))));
+                }
+                CommitWaiter::LetterDeletion => self.deletion_results.push(is_stored),
             }
         }
     }
@@ -412,6 +453,25 @@ impl SessionOwner {
     }
 }
 
+/// Records that the commit of the events in `entries` has finished. Returns the sessions in which any waited for it.
+fn end_commit(desk: &mut Desk, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
+    let mut sessions = Vec::new();
+    for entry in entries {
+        if let LedgerEntry::Tracked(of, key) = entry
+            && let Some(session) = desk.book.get_mut(*of)
+            && session.deliveries.end_commit(key.sequence)
+        {
+            if !is_stored {
+                session.held.withdraw(key.sequence);
+            }
+            sessions.push(*of);
+        }
+    }
+    sessions.sort_unstable();
+    sessions.dedup();
+    sessions
+}
+
 /// Rolls back a ledger entry whose commit failed.
 fn roll_back(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
@@ -421,9 +481,8 @@ fn roll_back(desk: &mut Desk, at: Moment, sent: &mut Outbound, entry: LedgerEntr
             }
         }
         LedgerEntry::Settled(session, key, before) => acks::restore(desk, at, session, key, before),
-        LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) => {}
+        LedgerEntry::SettledAgain(..) | LedgerEntry::Resubscribed(..) | LedgerEntry::Redriven(..) => {}
         LedgerEntry::Unsubscribed(core) => sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(None)))),
-        LedgerEntry::Redriven(letter) => admin_queries::put_back(desk, at, *letter),
         LedgerEntry::Refused(session, key, before) => acks::undo_nack(desk, at, session, key, before),
         LedgerEntry::Subscribed(session, number, cause) => subscriptions::revoke(desk, at, session, number, &cause),
         LedgerEntry::Post { post, session, stored, mut failed } => {

@@ -110,7 +110,7 @@ impl LogReader {
     /// the end.
     fn find_place(&mut self, desk: &mut Desk, at: Moment) {
         let Some(open) = desk.book.get(self.session) else { return };
-        let (first, next) = (open.oldest(), open.log.next());
+        let (first, next) = (open.oldest(), open.readable_end());
         if open.stage == SessionStage::Opened {
             let is_trimmed = first > open.begins;
             self.place = LogPlace::beginning(first);
@@ -225,6 +225,10 @@ impl LogReader {
             }
         }
         let Some(open) = desk.book.get(self.session) else { return PageProgress::Over };
+        // A stream that skips evicted events must not skip held ones, which it gets when it is live.
+        let end = open.readable_end();
+        self.place =
+            LogPlace { pending_from: self.place.pending_from.min(end), log_from: self.place.log_from.min(end) };
         let LogPlace { pending_from, log_from } = self.place;
         if pending_from < log_from {
             let first = open.deliveries.next_for_every_stream(pending_from);
@@ -234,7 +238,7 @@ impl LogReader {
             };
             return self.write_pending(desk, at, first);
         }
-        if log_from < open.log.next() {
+        if log_from < end {
             return self.write_logged(desk, at, log_from);
         }
         PageProgress::Over

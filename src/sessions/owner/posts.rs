@@ -1,7 +1,8 @@
 //! Handles posted events on their session's owner, and routed events on the other owners (protocol §2, §3).
 //!
 //! Invariant: an event that the session's owner rejects is neither delivered nor acted on. An event may also fail
-//! later, because it cannot be stored or its tracked subscriptions are full. Streams may then already have received it.
+//! later, because it cannot be stored or its tracked subscriptions are full. Sessions that do not track it may then
+//! already have received it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use super::lives::{self, SessionEnding};
 use super::matching::Origin;
 use super::routing::fanout::{BatchFanout, is_plain};
 use super::routing::{self, NotStored, admission};
+use super::subscriptions::updates;
 use super::{SessionOwner, acks, subscriptions};
 use crate::protocol::moment::Moment;
 use crate::sessions::announce;
@@ -92,7 +94,8 @@ impl SessionOwner {
                     // A repeated event, ack or subscription changes nothing, but the first may not be stored yet.
                     let waits = self.desk.ledger.posted() > before
                         || event.receipt().is_duplicate()
-                        || matches!(event.kind(), "event.acknowledged" | "subscription.requested");
+                        || matches!(event.kind(), "event.acknowledged" | "subscription.requested")
+                        || (event.kind() == "subscription.cancelled" && self.endings.len() == ending);
                     part.waits |= waits;
                     if let Some(begun) = self.endings.get_mut(ending) {
                         begun.answer_to(post, index, Arc::clone(&event));
@@ -169,7 +172,11 @@ impl SessionOwner {
     ) {
         let desk = &mut self.desk;
         match action {
-            ControlAction::Nothing | ControlAction::Heartbeat | ControlAction::Close | ControlAction::Open(None) => {}
+            ControlAction::Nothing
+            | ControlAction::Heartbeat(None)
+            | ControlAction::Close
+            | ControlAction::Open(None) => {}
+            ControlAction::Heartbeat(Some(worker)) => workers::note_alive(desk, of, &worker),
             ControlAction::Acknowledge(about) => acks::acknowledge(desk, at, of, control::target(event, &about)),
             ControlAction::Renew => acks::renew(desk, at, of, event),
             ControlAction::Drain(worker) => workers::drain(desk, of, &worker),
@@ -181,8 +188,7 @@ impl SessionOwner {
                 }
             }
             ControlAction::Cancel(id) => {
-                let named = desk.book.get(of).zip(id).and_then(|(session, id)| subscriptions::named(session, &id));
-                if let Some(number) = named {
+                if let Some(number) = id.and_then(|id| updates::cancel(desk, at, of, &id)) {
                     let fault = SessionFault::new(ErrorCode::SessionClosed, "subscription cancelled");
                     self.endings.push_back(SessionEnding::of_subscriptions(desk, of, vec![number], &fault));
                 }

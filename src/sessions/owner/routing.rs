@@ -11,6 +11,7 @@
 
 pub(super) mod admission;
 pub(super) mod fanout;
+pub(super) mod live;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +21,16 @@ use tracing::warn;
 use crate::base::time::Deadline;
 use crate::store::{DeadLetterRow, Edit};
 
-use super::book::session::start_lease;
+use super::book::held::LoggedDelivery;
 use super::desk::Desk;
 use super::ledger::LedgerEntry;
+use super::ledger::recent::Fingerprint;
 use super::ledger::rows;
 use super::matching::{Matched, Origin, SubscriptionRef, subject};
 use crate::protocol::moment::{Moment, milliseconds};
-use crate::sessions::announce::{DeadLetterNotice, Told};
+use crate::sessions::announce::{self, DeadLetterNotice, Told};
 use crate::sessions::error::{ErrorCode, SessionFault};
-use crate::sessions::event::{AttemptStamp, DeliveryStamp, SessionEvent};
+use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, RoutedEvents, SessionMail, SessionName, SessionRef};
 use crate::sessions::pending::{Nack, Pending, PendingKey};
 use crate::wire::json::value_at;
@@ -113,7 +115,8 @@ fn append_to_logs(desk: &mut Desk, at: Moment, event: &SessionEvent, origin: &Or
     }
 }
 
-/// Appends an event to a session's log, tracks it for the matched subscriptions, and sends it to the live streams.
+/// Appends an event to a session's log, tracks it for the matched subscriptions, and sends it to the live streams as
+/// soon as it may be.
 fn append(
     desk: &mut Desk,
     at: Moment,
@@ -128,17 +131,25 @@ fn append(
         return;
     }
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
-    let Some(deliveries) = desk.book.get(to).map(|session| &session.deliveries) else { return };
+    let Some(session) = desk.book.get(to) else { return };
+    // No producer retries the relay's own notices, so they cannot arrive twice if their commit fails.
+    let is_notice = || event.kind() == "event.dead_lettered" && event.source() == announce::SOURCE;
+    let awaits_commit = mode.is_tracked() && !is_notice();
+    let (deliveries, is_held) = (&session.deliveries, awaits_commit || !session.held.is_empty());
     let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
-    if !is_queued && (mode.is_tracked() || !deliveries.is_empty()) {
+    if !is_queued && !is_held && (mode.is_tracked() || !deliveries.is_empty()) {
         desk.book.pause_if_behind(to, event.json().len());
     }
     let Some(sequence) = desk.book.append(to, event, mode, expires_at) else { return };
     let Some(session) = desk.book.get_mut(to) else { return };
-    if session.viewers.has_live() {
+    let has_live = session.viewers.has_live();
+    if has_live {
         session.last_traffic = at.now;
+    }
+    if awaits_commit {
+        session.deliveries.await_commit(sequence);
     }
     if mode.is_tracked() || session.replayable_since.is_some() {
         desk.ledger.post(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
@@ -149,18 +160,14 @@ fn append(
     trim_history(desk, at, to);
     let is_id_limit_reached =
         mode.is_tracked() && desk.book.get(to).is_some_and(|session| session.deliveries.has_enough_of(event.id()));
-    let mut attempt = None;
     for matched in matched {
-        attempt = attempt.max(track(desk, at, matched, event, sequence, expires_at, is_id_limit_reached));
+        track(desk, at, matched, event, sequence, expires_at, is_id_limit_reached);
     }
     // An expired event is logged only so that it can become a dead letter.
-    if let Some(session) = desk.book.get_mut(to).filter(|session| session.viewers.has_live())
-        && !is_expired
-        && !is_queued
-    {
-        session.last_shown = sequence;
-        let cursor = session.cursor(sequence);
-        desk.book.show_attempt(to, event, true, &DeliveryStamp { mode, place: Some((sequence, &cursor)) }, attempt);
+    if !is_expired && !is_queued {
+        let subscriptions = matched.iter().filter(|one| one.mode.is_tracked()).map(|one| one.by.number).collect();
+        let delivery = LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None };
+        if is_held { desk.book.hold(to, event, delivery) } else { live::send(desk, at, to, event, &delivery) }
     }
     desk.book.review(to);
 }
@@ -174,8 +181,7 @@ pub(crate) fn trim_history(desk: &mut Desk, at: Moment, of: SessionRef) {
     desk.book.trim_log(of, since);
 }
 
-/// Records that a subscription gets an event, and adds a pending delivery if it is tracked. Returns the attempt that
-/// live streams must be sent now.
+/// Records that a subscription gets an event, and adds a pending delivery if it is tracked.
 fn track(
     desk: &mut Desk,
     at: Moment,
@@ -184,13 +190,14 @@ fn track(
     sequence: u64,
     expires_at: Option<Deadline>,
     is_id_limit_reached: bool,
-) -> Option<AttemptStamp> {
+) {
     let SubscriptionRef { session: of, number } = to.by;
     let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_room(desk, to.by, 1));
-    let session = desk.book.get_mut(of)?;
-    let previous = std::mem::replace(&mut session.subscriptions.get_mut(&number)?.last_sequence, sequence);
+    let Some(session) = desk.book.get_mut(of) else { return };
+    let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
+    let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
     if !to.mode.is_tracked() {
-        return None;
+        return;
     }
     event.note_subscriber();
     let key = PendingKey { sequence, subscription: number };
@@ -201,12 +208,13 @@ fn track(
         let error = String::from_utf8(admission::too_many_pending().to_json()).unwrap_or_default().into();
         pending = pending.given_up(Nack { error, retryable: false }, at.now);
     }
+    let mut row = rows::pending(session.incarnation, key, &pending, event);
+    // The first attempt will begin right after the commit. Recording it now saves a second write.
+    if session.viewers.has_live() && !pending.is_over(at.now) && session.deliveries.queues().options(number).is_none() {
+        (row.attempts, row.last_attempt_at_ms) = (1, Some(milliseconds(at.time)));
+    }
     session.deliveries.track(key, pending);
-    let is_sent = session.viewers.has_live() && !is_full && session.deliveries.queues().options(number).is_none();
-    let attempt = if is_sent { start_lease(&mut session.deliveries, key, event, at) } else { None };
-    let row = rows::pending(session.incarnation, key, session.deliveries.get(key)?, event);
     desk.ledger.post(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
-    attempt.map(|(_, stamp)| stamp)
 }
 
 /// Stores a dead letter and emits `event.dead_lettered`. The caller has removed the pending delivery.
@@ -258,6 +266,9 @@ pub fn dead_letter(
         payload: payload.into(),
     };
     desk.metrics.session_dead_letters.increment();
+    // Posting the event again is a way to retry it, so that must not count as a duplicate.
+    let fingerprint = Fingerprint::of(posted).within(session.incarnation, key.subscription);
+    desk.ledger.forget_event(session.incarnation, fingerprint, at, &desk.shared);
     if key.sequence == 0 {
         // The event was never pending, so its producer waits for this row.
         return desk.ledger.post(Edit::SaveDeadLetter(row), None);

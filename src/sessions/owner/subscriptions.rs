@@ -3,6 +3,8 @@
 //! A subscription matches as soon as it is requested, because its client may rely on it once the POST is answered. It
 //! is revoked if its commit fails.
 
+pub(crate) mod updates;
+
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -52,17 +54,12 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
         }
     };
     if let Some(number) = wanted.existing {
+        let end = session.log.next();
         if !wanted.is_unchanged {
-            session.deliveries.configure(number, wanted.options, at.now);
-            desk.spent += session.deliveries.count(number);
-            let known = session.subscriptions.get_mut(&number)?;
-            session.subscription_bytes -= known.bytes();
-            (known.posted, known.source) = (event.payload().text.into(), event.source().into());
-            session.subscription_bytes += known.bytes();
-            desk.ledger.keep(Edit::SaveSubscription(rows::subscription(session.incarnation, number, known)));
+            updates::update(desk, at, SubscriptionRef { session: of, number }, event);
         }
         desk.ledger.wait(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
-        return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, session.log.next()));
+        return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end));
     }
     let subscription = SessionSubscription {
         id: desk.announcer.id("sub", at.time).into(),
@@ -95,10 +92,13 @@ pub fn subscribe(desk: &mut Desk, at: Moment, of: SessionRef, event: &Arc<Sessio
 
 /// Emits `subscription.created` for a stored subscription.
 pub fn confirm(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
-    let session = desk.book.get(of);
-    let Some(created) = session.and_then(|session| session.subscriptions.get(&number)) else { return };
+    let Some(session) = desk.book.get(of) else { return };
+    let Some(created) = session.subscriptions.get(&number) else { return };
+    // A later request may have changed the options meanwhile.
+    let superseded = updates::find_superseded(session, number, cause.payload().text);
+    let id = superseded.map_or(&created.id, |index| &session.superseded[index].id);
     let created_at = date_time(created.created_at_ms);
-    let payload = announce::created(&created.id, cause.payload().text.as_bytes(), &created_at);
+    let payload = announce::created(id, cause.payload().text.as_bytes(), &created_at);
     routing::tell(desk, at, of, "subscription.created", Some(cause), &payload);
 }
 
@@ -114,6 +114,7 @@ pub fn confirm_again(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, c
 /// Removes a subscription whose commit failed, and emits `subscription.rejected`.
 pub fn revoke(desk: &mut Desk, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
     desk.subscribers.leave(&desk.book, SubscriptionRef { session: of, number });
+    updates::drop_superseded(desk, SubscriptionRef { session: of, number });
     if let Some(session) = desk.book.get_mut(of) {
         let revoked = session.subscriptions.remove(&number);
         session.subscription_bytes -= revoked.map_or(0, |revoked| revoked.bytes());

@@ -19,7 +19,7 @@ use crate::protocol::moment::{Moment, milliseconds};
 use crate::sessions::announce;
 use crate::sessions::error::{ErrorCode, SessionFault};
 use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
-use crate::sessions::pending::queue::Departure;
+use crate::sessions::pending::workers::Departure;
 
 fn make_dormant(desk: &mut Desk, at: Moment, of: SessionRef) {
     let streams = desk.book.get(of).map(|session| session.viewers.all()).unwrap_or_default();

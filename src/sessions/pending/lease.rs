@@ -25,8 +25,35 @@ pub(crate) struct AnswerTarget<'a> {
     pub(crate) event_id: &'a str,
     /// Tells apart events that share an id.
     pub(crate) sequence: Option<u64>,
-    /// The attempt that a nack is about.
+    /// The attempt that the answer is about.
     pub(crate) attempt: Option<u32>,
+}
+
+/// The task that a progress event names, and what its sender claims to hold.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ProgressReport<'a> {
+    pub(crate) causation_id: Option<&'a str>,
+    pub(crate) task_id: Option<&'a str>,
+    pub(crate) attempt: Option<u32>,
+    /// The sender, if it gave its name. The inner value is `None` if no worker has that name.
+    pub(crate) worker: Option<Option<WorkerId>>,
+}
+
+impl ProgressReport<'_> {
+    /// Returns whether this report can come from the worker that holds the current attempt.
+    fn is_from_holder(&self, entry: &Pending) -> bool {
+        self.attempt.is_none_or(|attempt| attempt >= entry.attempts())
+            && self.worker.is_none_or(|worker| entry.worker.is_none() || worker == entry.worker)
+    }
+}
+
+/// The result of a progress event.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseRenewal {
+    /// How many deliveries were examined.
+    pub(crate) examined: usize,
+    /// Whether the sender still holds a lease on the task.
+    pub(crate) is_held: bool,
 }
 
 /// Hashes a `task_id`. The hash is never 0, and is the same in every process because it is stored.
@@ -90,6 +117,7 @@ impl Deliveries {
     /// must be restored in the order in which they were sent.
     pub(crate) fn restore_lease(&mut self, key: PendingKey, worker: WorkerId, task: u32, timeout_ms: u64, now: Now) {
         self.describe(key, timeout_ms, 0, task);
+        self.health.enter(worker);
         let order = self.progress.next_order();
         self.change(key, |entry| {
             entry.order = order;
@@ -122,20 +150,28 @@ impl Deliveries {
     }
 
     /// Restarts the ack timeouts of the deliveries that a progress event names, and of those that wait behind them on
-    /// the same stream. Returns how many deliveries it examined.
-    pub(crate) fn renew(&mut self, causation_id: Option<&str>, task_id: Option<&str>, now: Now) -> usize {
+    /// the same stream.
+    pub(crate) fn renew(&mut self, report: ProgressReport<'_>, now: Now) -> LeaseRenewal {
+        let ProgressReport { causation_id, task_id, .. } = report;
         let mut keys: Vec<_> = causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_of(id)).collect();
         if let Some(hash) = task_id.map(task_hash) {
             let named = self.tasks.starting_at((hash, 0, 0)).take_while(|(task, ())| task.0 == hash).take(SAME_ID_MAX);
             keys.extend(named.map(|&((_, subscription, sequence), ())| PendingKey { sequence, subscription }));
         }
-        let mut examined = keys.len();
+        let (mut examined, mut is_held) = (keys.len(), false);
         let mut earliest = BTreeMap::new();
         for key in keys {
             if self.restart_timeout(key, now) {
-                // The worker has shown that it has the delivery, so this attempt counts again.
+                let own = self.get(key).filter(|entry| report.is_from_holder(entry)).map(|entry| entry.worker);
+                is_held |= own.is_some();
+                if let Some(worker) = own.flatten() {
+                    self.health.note_activity(worker, now);
+                }
                 self.change(key, |entry| {
-                    entry.is_interrupted = false;
+                    if own.is_some() {
+                        // The worker has shown that it has the delivery, so this attempt counts again.
+                        (entry.is_interrupted, entry.is_started) = (false, true);
+                    }
                     let order = earliest.entry(entry.worker).or_insert(entry.order);
                     *order = entry.order.min(*order);
                 });
@@ -153,7 +189,7 @@ impl Deliveries {
                 Some(_) => {}
             }
         }
-        examined
+        LeaseRenewal { examined, is_held }
     }
 
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.
@@ -184,6 +220,12 @@ impl Deliveries {
             keys.retain(|key| self.get(*key).is_some_and(|entry| entry.attempts() <= attempt));
         }
         self.reject_keys(keys, nack, now)
+    }
+
+    /// Returns the sequence of the oldest event with the id that an answer names, if the answer finds no sent one.
+    pub(crate) fn oldest_if_unsent(&self, target: AnswerTarget<'_>) -> Option<u64> {
+        let oldest = self.keys_of(target.event_id).map(|key| key.sequence).min();
+        oldest.filter(|_| target.sequence.is_none() && self.addressed(target).is_empty())
     }
 
     /// Returns the deliveries of the event that an ack or nack names. Without a sequence, only sent events qualify, and

@@ -10,9 +10,10 @@ pub(crate) mod lease;
 mod progress;
 pub(crate) mod queue;
 pub mod retry;
+pub(crate) mod workers;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use dense::DenseMap;
 use progress::AckProgress;
 use queue::{WorkQueues, WorkerId};
 use retry::RetryPolicy;
+use workers::WorkerHealth;
 
 /// The deadline of a timer that is not running.
 const NEVER: Deadline = Deadline(u64::MAX);
@@ -55,7 +57,7 @@ pub struct Pending {
     expires_at: Deadline,
     previous: u64,
     attempts: u8,
-    last_attempt_ms: u64,
+    last_attempt: PackedTime,
     /// When the last attempt times out or failed. [`NEVER`] while the next one waits for a stream.
     fails_at: Deadline,
     /// The position of its last attempt among all that the session has sent; 0 before the first.
@@ -66,12 +68,30 @@ pub struct Pending {
     /// Its last attempt does not count, because a restart or a departing worker interrupted it. The next transmission
     /// has the same attempt number.
     is_interrupted: bool,
-    /// How many workers failed while they held it.
+    /// How many worker failures it is suspected of having caused.
     crashes: u8,
+    /// How often a worker that held it failed or had to reconnect.
+    disconnects: u8,
+    /// Whether its worker can be presumed to have started the last attempt.
+    is_started: bool,
     /// A checksum of the event, which tells apart events that share an id. 0 until this process has sent it.
     content: u32,
     /// A hash of the event's `task_id`. 0 if it has none or has not been sent.
     task: u32,
+}
+
+/// Unix milliseconds in six bytes, which last until the year 10889.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct PackedTime([u16; 3]);
+
+impl PackedTime {
+    const fn new(ms: u64) -> Self {
+        Self([(ms >> 32) as u16, (ms >> 16) as u16, ms as u16])
+    }
+
+    fn ms(self) -> u64 {
+        self.0.iter().fold(0, |ms, part| ms << 16 | u64::from(*part))
+    }
 }
 
 /// Whether a delivery counts towards the limits of its work queue.
@@ -151,6 +171,9 @@ pub struct Deliveries {
     hasher: RandomState,
     progress: AckProgress,
     queues: WorkQueues,
+    health: WorkerHealth,
+    /// The sequences of the events that must not be sent, because their commit has not finished. Ascending.
+    unstored: VecDeque<u64>,
     /// The terms of the last delivery that had any.
     last_terms: Option<Arc<RetryTerms>>,
 }
@@ -165,13 +188,15 @@ impl Pending {
             expires_at: expires_at.unwrap_or(NEVER),
             previous,
             attempts: 0,
-            last_attempt_ms: 0,
+            last_attempt: PackedTime::new(0),
             fails_at: NEVER,
             order: 0,
             worker: None,
             lease: QueueLease::Unleased,
             is_interrupted: false,
             crashes: 0,
+            disconnects: 0,
+            is_started: false,
             content: 0,
             task: 0,
         }
@@ -180,7 +205,8 @@ impl Pending {
     /// Restores the attempt count after a restart. The last attempt gets its full ack timeout again.
     #[must_use]
     pub fn resumed(mut self, attempts: u32, last_attempt_ms: u64, now: Now) -> Self {
-        (self.attempts, self.last_attempt_ms) = (u8::try_from(attempts).unwrap_or(u8::MAX), last_attempt_ms);
+        self.attempts = u8::try_from(attempts).unwrap_or(u8::MAX);
+        self.last_attempt = PackedTime::new(last_attempt_ms);
         if attempts > 0 {
             self.fails_at = now.after(self.policy().ack_timeout());
         }
@@ -243,7 +269,7 @@ impl Pending {
     /// Returns the start of the last attempt, in Unix milliseconds.
     #[must_use]
     pub fn last_attempt_ms(&self) -> Option<u64> {
-        (self.attempts > 0).then_some(self.last_attempt_ms)
+        (self.attempts > 0).then_some(self.last_attempt.ms())
     }
 
     /// Returns the nack of the last attempt, if there was one.
@@ -326,6 +352,25 @@ impl Deliveries {
         &mut self.queues
     }
 
+    /// Holds back the deliveries of the newest event until [`Self::end_commit`].
+    pub(crate) fn await_commit(&mut self, sequence: u64) {
+        self.unstored.push_back(sequence);
+    }
+
+    /// Records that an event's commit has succeeded or failed. Returns whether the event was waiting for it.
+    pub(crate) fn end_commit(&mut self, sequence: u64) -> bool {
+        let was_waiting = self.unstored.binary_search(&sequence).map(|index| self.unstored.remove(index)).is_ok();
+        if self.unstored.is_empty() {
+            self.unstored = VecDeque::new();
+        }
+        was_waiting
+    }
+
+    /// Returns whether no event up to and including `sequence` waits for its commit.
+    pub(crate) fn is_stored(&self, sequence: u64) -> bool {
+        self.unstored.front().is_none_or(|first| sequence < *first)
+    }
+
     /// Rolls back an ack or nack. A delivery that waited for a stream may have missed one, so it is due after a
     /// backoff.
     pub fn restore(&mut self, key: PendingKey, mut entry: Pending, now: Now) {
@@ -355,7 +400,7 @@ impl Deliveries {
                 if is_queued {
                     (entry.lease, entry.worker) = (QueueLease::Held, None);
                 }
-                entry.last_attempt_ms = wall_ms;
+                entry.last_attempt = PackedTime::new(wall_ms);
                 entry.fails_at = now.after(entry.policy().ack_timeout());
                 entry.order = order;
                 if entry.nack().is_some() {

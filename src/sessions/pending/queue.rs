@@ -4,20 +4,17 @@
 //! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity. A
 //! delivery is in flight while its lease is held, which excludes its backoff.
 //!
-//! A delivery is a *suspect* if a worker failed while holding it. A stream that holds a suspect gets no further shared
-//! deliveries, so that the next failure shows which delivery causes it.
+//! A delivery is a *suspect* if it may have made a worker fail (`workers.rs`). A stream that holds a suspect gets no
+//! further shared deliveries, so that the next failure shows which delivery causes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
-use super::{Deliveries, NEVER, Nack, Pending, PendingKey, QueueLease};
-use crate::base::time::Now;
+use super::{Deliveries, NEVER, Pending, PendingKey, QueueLease};
+use crate::base::time::{Deadline, Now};
 
-/// A delivery that was held during this many worker failures is sent only to a stream that holds nothing else.
+/// A delivery that is suspected of this many worker failures is sent only to a stream that holds nothing else.
 const CRASHES_BEFORE_ISOLATION: u8 = 2;
-
-const WORKER_FAILED: &str =
-    r#"{"code":"session_error","message":"the worker disconnected without an answer","retryable":true}"#;
 
 /// Identifies a worker within its session. Each stream gets a new id, unless it takes over from a worker of the same
 /// name.
@@ -42,15 +39,6 @@ pub(crate) struct DeliveryOptions {
     /// `None` if the subscription needs no work queue.
     pub(crate) queue: Option<QueueOptions>,
     pub(crate) ack_timeout_ms: Option<u64>,
-}
-
-/// Why a stream gives up its deliveries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Departure {
-    /// The worker announced that it would stop, or the relay ended the stream.
-    Orderly,
-    /// The stream ended without notice.
-    Failure,
 }
 
 /// The shared deliveries that one stream holds.
@@ -164,7 +152,7 @@ impl WorkQueues {
 }
 
 /// Returns the stream that holds the lease on a shared delivery.
-fn holder(entry: &Pending) -> Option<WorkerId> {
+pub(super) fn holder(entry: &Pending) -> Option<WorkerId> {
     entry.worker.filter(|_| entry.lease == QueueLease::Held)
 }
 
@@ -196,16 +184,31 @@ impl Deliveries {
         }
     }
 
-    /// Returns a test for whether a stream has room for this shared delivery.
-    pub(crate) fn has_room(&self, key: PendingKey) -> impl Fn(WorkerId) -> bool {
-        let queues = &self.queues;
-        let is_isolated = self.get(key).is_some_and(|entry| entry.crashes >= CRASHES_BEFORE_ISOLATION);
+    /// Returns a function that gives the time from which a stream may take this shared delivery, or `None` if it has no
+    /// room. `has_responsive` is whether any of the session's workers is not silent.
+    pub(crate) fn room_at(&self, key: PendingKey, has_responsive: bool) -> impl Fn(WorkerId) -> Option<Deadline> {
+        let Self { queues, health, .. } = self;
+        let entry = self.get(key);
+        let is_last_trial = entry.is_some_and(|entry| {
+            entry.crashes > 0 && entry.attempts() + u32::from(!entry.is_interrupted) >= entry.policy().max_attempts
+        });
+        let is_isolated = is_last_trial || entry.is_some_and(|entry| entry.crashes >= CRASHES_BEFORE_ISOLATION);
         let limit = queues.options(key.subscription).filter(|_| !is_isolated).map_or(1, |options| options.prefetch);
-        move |worker| queues.loads.get(&worker).is_none_or(|load| load.held < limit && load.suspects == 0)
+        move |worker| {
+            let limit = limit.min(health.limit(worker, key, has_responsive));
+            let load = queues.loads.get(&worker).copied().unwrap_or_default();
+            let has_room = load.held < limit && load.suspects == 0;
+            has_room.then(|| if is_last_trial { health.idle_at(worker) } else { Deadline(0) })
+        }
     }
 
-    /// Returns the oldest queued delivery that may be sent now. `workers` are the streams that take shared deliveries.
-    pub(crate) fn next_queued(&self, workers: impl Iterator<Item = WorkerId> + Clone) -> Option<PendingKey> {
+    /// Returns the queued delivery that can be sent first, and from when. `workers` are the streams that take shared
+    /// deliveries.
+    pub(crate) fn next_queued(
+        &self,
+        workers: impl Iterator<Item = WorkerId> + Clone,
+        has_responsive: bool,
+    ) -> Option<(Deadline, PendingKey)> {
         let is_open = |queue: &WorkQueue| !queue.is_stopped && queue.in_flight.len() < queue.options.max_in_flight;
         let open = self.queues.by_subscription.iter().filter(|(_, queue)| is_open(queue));
         let heads = open.filter_map(|(&subscription, queue)| {
@@ -213,8 +216,13 @@ impl Deliveries {
                 Some(sequence) => *sequence,
                 None => self.subscriptions.get(&subscription)?.starting_at(queue.unsent_from).next()?.0,
             };
-            let key = PendingKey { sequence, subscription };
-            (!queue.options.is_shared || workers.clone().any(self.has_room(key))).then_some(key)
+            let key = self.is_stored(sequence).then_some(PendingKey { sequence, subscription })?;
+            if !queue.options.is_shared {
+                return Some((Deadline(0), key));
+            }
+            let mut times = workers.clone().filter_map(self.room_at(key, has_responsive));
+            let first = times.next()?;
+            Some((if first == Deadline(0) { first } else { times.fold(first, Deadline::min) }, key))
         });
         heads.min()
     }
@@ -238,8 +246,10 @@ impl Deliveries {
     }
 
     /// Records which stream received the attempt that has just begun.
-    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId) {
-        self.change(key, |entry| entry.worker = Some(worker));
+    pub(crate) fn assign(&mut self, key: PendingKey, worker: WorkerId, now: Now) {
+        let is_started = self.queues.load(worker) == 0 && self.health.idle_at(worker).is_due(now);
+        self.health.enter(worker);
+        self.change(key, |entry| (entry.worker, entry.is_started) = (Some(worker), is_started));
     }
 
     /// Returns the deliveries that a stream holds with their send order, oldest first.
@@ -250,43 +260,6 @@ impl Deliveries {
         let own = |key| self.get(key).filter(|entry| entry.worker == Some(worker)).map(|entry| (entry.order, key));
         let mut held: Vec<_> = in_flight.filter_map(own).take(self.queues.load(worker)).collect();
         held.sort_unstable();
-        held
-    }
-
-    /// Keeps a worker's leases when it replaces its stream. The old stream may have lost a delivery, so a lease that
-    /// now runs out without progress uses no attempt.
-    pub(crate) fn carry_over(&mut self, worker: WorkerId) {
-        for (_, key) in self.held_by(worker) {
-            self.change(key, |entry| entry.is_interrupted = true);
-        }
-    }
-
-    /// Makes the deliveries of a departed stream available to the others at once, and returns them.
-    ///
-    /// A failure costs an attempt for the oldest delivery, which the worker was most likely running, and for each
-    /// delivery that was already a suspect. It uses a delivery's last attempt only if the stream held nothing else.
-    pub(crate) fn release(&mut self, worker: WorkerId, why: Departure, now: Now) -> Vec<PendingKey> {
-        let mut held: Vec<_> = self.held_by(worker).into_iter().map(|(_, key)| key).collect();
-        held.retain(|&key| {
-            self.extend_timeout(key);
-            self.get(key).is_some_and(|entry| entry.is_in_flight(now))
-        });
-        let has_failed = why == Departure::Failure;
-        for (index, &key) in held.iter().enumerate() {
-            self.change(key, |entry| {
-                let is_last = entry.attempts() >= entry.policy().max_attempts;
-                let is_blamed = held.len() == 1 || (!is_last && (index == 0 || entry.crashes > 0));
-                if has_failed && is_blamed {
-                    entry.fail(Nack { error: WORKER_FAILED.into(), retryable: true }, now);
-                } else {
-                    (entry.lease, entry.is_interrupted) = (QueueLease::Ended, true);
-                }
-                entry.crashes = entry.crashes.saturating_add(has_failed.into());
-                if !entry.is_last() {
-                    entry.fails_at = NEVER;
-                }
-            });
-        }
         held
     }
 }

@@ -129,3 +129,8 @@ fn dismissed_worker_keeps_its_lease_and_uses_no_attempt() {
 fn worker_whose_token_expires_keeps_its_lease_and_uses_no_attempt() {
     run_seeds(SEEDS / 16, |world| world.dismiss_a_busy_worker(Some(TokenLapse::Expired)));
 }
+
+#[test]
+fn frozen_worker_loses_its_stream_and_no_task() {
+    run_seeds(SEEDS / 16, World::freeze_the_only_worker);
+}

@@ -33,6 +33,8 @@ struct Post {
     at: SimConn,
     /// Its events, by their index in `sent`.
     events: Vec<usize>,
+    /// The id of the dead letter that it redrives.
+    letter: Option<String>,
 }
 
 /// An entry of a session's log, as streams received it.
@@ -67,6 +69,8 @@ pub(super) struct World {
     pub(super) listeners: Vec<Listener>,
     /// Events whose dead letters may have been redriven.
     pub(super) redriven: BTreeSet<usize>,
+    /// The ids of the dead letters whose redrive got 202.
+    removed_letters: BTreeSet<String>,
     /// By session.
     pub(super) logs: Vec<BTreeMap<Place, Logged>>,
     posts: Vec<Post>,
@@ -105,6 +109,7 @@ impl World {
             subscriptions: Vec::new(),
             listeners: Vec::new(),
             redriven: BTreeSet::new(),
+            removed_letters: BTreeSet::new(),
             posts: Vec::new(),
             gone: Vec::new(),
             replies: Vec::new(),

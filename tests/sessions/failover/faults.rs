@@ -1,5 +1,5 @@
-//! Kills, pauses, partitions and database crashes under load, with two relays behind HAProxy. `FAILOVER_ROUNDS` and
-//! `FAILOVER_SEED` choose the faults.
+//! Kills, pauses, partitions and database crashes under load, with two relays behind HAProxy and workers that
+//! reconnect and freeze. `FAILOVER_ROUNDS` and `FAILOVER_SEED` choose the faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,8 +21,10 @@ use crate::support::wait_until;
 const PAUSE: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An event id and its sequence. If a post's commit fails, the event may already have been sent to a worker, and the
-/// retried post then rightly delivers it with a new sequence.
+const WORKERS: usize = 3;
+const ACK_TIMEOUT_MS: u64 = 1000;
+
+/// An event id and its sequence.
 type Delivery = (String, u64);
 
 fn text(value: &Value) -> String {
@@ -40,10 +42,15 @@ struct Ledger {
     accepted: BTreeSet<String>,
     /// The ids of the tasks for which a worker has sent an ack.
     answered: BTreeSet<String>,
-    /// When each ack got 202.
-    acknowledged: BTreeMap<Delivery, Instant>,
-    /// Tasks that arrived on a stream which was opened after their ack got 202.
+    /// When each task's first ack got 202, by its id.
+    acknowledged: BTreeMap<String, Instant>,
+    /// The sequence with which each task first arrived, by its id.
+    sequences: BTreeMap<String, u64>,
+    /// Tasks that arrived on a stream which was opened after their ack got 202, and tasks to acknowledge that the queue
+    /// took twice.
     returned: Vec<Delivery>,
+    /// How many streams the workers have closed on purpose.
+    reconnects: usize,
 }
 
 /// Producers and workers that retry every request until it gets 202.
@@ -51,6 +58,10 @@ struct Workload {
     client: Client,
     ledger: Mutex<Ledger>,
     stopped: AtomicBool,
+    /// For each worker, whether it neither reads nor answers.
+    frozen: [AtomicBool; WORKERS],
+    /// For each worker, whether it must close its stream after the next task.
+    reconnecting: [AtomicBool; WORKERS],
 }
 
 /// Stops the workload when dropped, also if the test fails.
@@ -65,18 +76,24 @@ impl Drop for Running {
 impl Workload {
     fn spawn_clients(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         let mut threads = Vec::new();
-        for worker in 0..2 {
+        for worker in 0..WORKERS {
             let (sender, tasks) = mpsc::channel();
             let [producer, reader, answerer] = [(); 3].map(|()| Arc::clone(self));
             threads.push(thread::spawn(move || producer.produce()));
             threads.push(thread::spawn(move || reader.receive(worker, &sender)));
-            threads.push(thread::spawn(move || answerer.answer(&tasks)));
+            threads.push(thread::spawn(move || answerer.answer(worker, &tasks)));
         }
         threads
     }
 
     fn is_running(&self) -> bool {
         !self.stopped.load(Ordering::SeqCst)
+    }
+
+    fn wait_while_frozen(&self, worker: usize) {
+        while self.is_running() && self.frozen[worker].load(Ordering::SeqCst) {
+            sleep(PAUSE);
+        }
     }
 
     /// Posts until the response is 202. Returns false if the workload stops first.
@@ -103,22 +120,32 @@ impl Workload {
         }
     }
 
-    fn receive(&self, worker: u32, tasks: &mpsc::Sender<Value>) {
+    fn receive(&self, worker: usize, tasks: &mpsc::Sender<Value>) {
         while self.is_running() {
             let opened = Instant::now();
             for task in self.client.tasks(&format!("session_id=queue&worker_id=w{worker}")).into_iter().flatten() {
+                self.wait_while_frozen(worker);
                 let mut ledger = self.ledger.lock().unwrap();
-                if ledger.acknowledged.get(&delivery(&task)).is_some_and(|time| *time < opened) {
-                    ledger.returned.push(delivery(&task));
+                let (id, sequence) = delivery(&task);
+                // A rejected task becomes a dead letter, and a late retry of its post then rightly delivers it again.
+                let is_copy =
+                    *ledger.sequences.entry(id.clone()).or_insert(sequence) != sequence && task["payload"] == "ack";
+                if is_copy || ledger.acknowledged.get(&id).is_some_and(|time| *time < opened) {
+                    ledger.returned.push((id, sequence));
                 }
                 let _ = tasks.send(task);
+                if self.reconnecting[worker].swap(false, Ordering::SeqCst) {
+                    ledger.reconnects += 1;
+                    break;
+                }
             }
             sleep(PAUSE);
         }
     }
 
-    fn answer(&self, received: &mpsc::Receiver<Value>) {
+    fn answer(&self, worker: usize, received: &mpsc::Receiver<Value>) {
         while let Ok(first) = received.recv() {
+            self.wait_while_frozen(worker);
             let tasks: Vec<Value> = [first].into_iter().chain(received.try_iter()).collect();
             let answer = |task: &Value| {
                 let mut answer = if task["payload"] == "ack" { ack(task) } else { nack(task, false) };
@@ -131,8 +158,8 @@ impl Workload {
                 return;
             }
             let mut ledger = self.ledger.lock().unwrap();
-            for delivery in acks() {
-                ledger.acknowledged.entry(delivery).or_insert_with(Instant::now);
+            for (id, _) in acks() {
+                ledger.acknowledged.entry(id).or_insert_with(Instant::now);
             }
         }
     }
@@ -159,15 +186,16 @@ enum Fault {
     Terminate,
     Partition,
     CrashDatabase,
+    FreezeWorker,
 }
 
 #[test]
 fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     use Fault::*;
-    const FAULTS: [Fault; 5] = [Kill, Pause, Terminate, Partition, CrashDatabase];
+    const FAULTS: [Fault; 6] = [Kill, Pause, Terminate, Partition, CrashDatabase, FreezeWorker];
     let Some(postgres) = find("haproxy").and_then(|_| Postgres::start()) else { return };
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-    let (rounds, seed): (u64, u64) = (setting("FAILOVER_ROUNDS", 5), setting("FAILOVER_SEED", 1));
+    let (rounds, seed): (u64, u64) = (setting("FAILOVER_ROUNDS", 6), setting("FAILOVER_SEED", 1));
     let mut state = seed;
     let mut random = |below: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -189,12 +217,14 @@ fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     let faster_checks = [("inter 500ms", "inter 200ms"), ("timeout check 2s", "timeout check 500ms")];
     let balancer = Balancer::start("haproxy", addresses, &faster_checks).unwrap();
     let client = Client::new(balancer.address, REQUEST_TIMEOUT);
-    let queue = with(with(with(tracked(), "types", "task.submitted"), "prefetch", 20), "ack_timeout_ms", 1000);
+    let queue =
+        with(with(with(tracked(), "types", "task.submitted"), "prefetch", 20), "ack_timeout_ms", ACK_TIMEOUT_MS);
     for (session, filter) in [("queue", queue), ("absent", with(tracked(), "types", "task.output"))] {
         let request = [event("subscription.requested", filter)];
         wait_until("the subscription is stored", || client.submit(session, &request));
     }
-    let workload = Arc::new(Workload { client, ledger: Mutex::default(), stopped: AtomicBool::new(false) });
+    let (stopped, frozen, reconnecting) = Default::default();
+    let workload = Arc::new(Workload { client, ledger: Mutex::default(), stopped, frozen, reconnecting });
     let (running, threads) = (Running(Arc::clone(&workload)), workload.spawn_clients());
 
     for round in 0..rounds {
@@ -208,12 +238,21 @@ fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
         // of the lease, and some hit the standby.
         let is_first_cycle = round < FAULTS.len() as u64;
         let fault = FAULTS[if is_first_cycle { round } else { random(FAULTS.len() as u64) } as usize];
-        let awaits_takeover = (is_first_cycle || random(3) == 0) && fault != CrashDatabase;
+        let awaits_takeover = (is_first_cycle || random(3) == 0) && !matches!(fault, CrashDatabase | FreezeWorker);
         let victim = holder.unwrap() ^ usize::from(random(6) == 0 && !awaits_takeover);
         let (time, directions) = (Duration::from_millis(random(1500)), random(3));
         let length = if awaits_takeover { "until the takeover".to_owned() } else { format!("for {time:?}") };
         eprintln!("seed {seed}, round {round}: {fault:?} (relay {victim}) {length}");
+        // In every round one worker reconnects. In some, one is also frozen during the relay's fault.
+        let [reconnecting, frozen] = [(); 2].map(|()| random(WORKERS as u64) as usize);
+        workload.reconnecting[reconnecting].store(true, Ordering::SeqCst);
+        workload.frozen[frozen].store(fault == FreezeWorker || random(3) == 0, Ordering::SeqCst);
         match fault {
+            // Its leases run out, and the other workers go on.
+            FreezeWorker => {
+                sleep(Duration::from_millis(2 * ACK_TIMEOUT_MS));
+                workload.await_progress();
+            }
             Kill => relays[victim].kill(),
             Terminate => assert!(relays[victim].term().success()),
             Pause => relays[victim].signal("STOP"),
@@ -231,7 +270,9 @@ fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
             Pause => relays[victim].signal("CONT"),
             Partition => links[victim].release(),
             CrashDatabase => postgres.control(&format!("start -D primary -o -p{}", postgres.port)),
+            FreezeWorker => {}
         }
+        workload.frozen[frozen].store(false, Ordering::SeqCst);
     }
     workload.await_progress();
     relays.iter_mut().for_each(|server| server.kill());
@@ -247,13 +288,16 @@ fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     let ledger = workload.ledger.lock().unwrap();
     let mut kept = BTreeSet::new();
     for delivery in pending.iter().chain(&dead) {
-        assert!(kept.insert(&delivery.0), "{delivery:?} is stored twice");
-        assert!(!ledger.acknowledged.contains_key(delivery), "{delivery:?} was acknowledged and is still stored");
+        // A late retry of a post delivers a dead letter's event again. Any other second copy is an error.
+        let follows_dead_letter = dead.iter().any(|(id, sequence)| *id == delivery.0 && *sequence < delivery.1);
+        assert!(follows_dead_letter || kept.insert(&delivery.0), "{delivery:?} is stored twice");
+        assert!(!ledger.acknowledged.contains_key(&delivery.0), "{delivery:?} was acknowledged and is still stored");
     }
     let lost: Vec<_> =
         ledger.accepted.iter().filter(|id| !kept.contains(id) && !ledger.answered.contains(*id)).collect();
     assert!(lost.is_empty(), "accepted and lost: {lost:?}");
     assert!(ledger.returned.is_empty(), "acknowledged and delivered again: {:?}", ledger.returned);
+    assert!(ledger.reconnects > 0);
     eprintln!(
         "{rounds} rounds: {} accepted, {} acknowledged, {} pending, {} dead letters",
         ledger.accepted.len(),

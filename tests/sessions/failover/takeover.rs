@@ -48,7 +48,7 @@ fn expect_takeover(postgres: &Postgres, url: &str, mut first: Server, stop: impl
     stop(&mut first, &mut holder);
     await_active(&second);
     assert_eq!(second.subscriptions(), subscriptions);
-    second.submit(&tasks);
+    second.submit(&[done, held, waiting].map(Clone::clone));
     assert_eq!((second.stat("pending"), second.stat("deadLettered")), (6, 1), "a retried post is deduplicated");
     Stream::resume(&second, "audit", done["id"].as_str().unwrap()).expect_tasks(&tasks[1..]);
     let mut unanswered = Stream::open(&second, "unanswered");

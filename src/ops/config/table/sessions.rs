@@ -148,6 +148,18 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         },
     },
     SettingRow {
+        flag: "session-reconnect-time",
+        heading: SESSIONS,
+        help: "How long a worker with a worker_id keeps its tasks after its stream ends; 0 gives them to other \
+               workers at once",
+        default: None,
+        reloadable: false,
+        kind: SettingKind::Seconds {
+            field: |limits| &mut limits.extra.session_reconnect_time,
+            range: DURATION_OR_ZERO_RANGE,
+        },
+    },
+    SettingRow {
         flag: "session-dedup-window",
         heading: SESSIONS,
         help: "A tracked event that is posted again within this time is delivered only once; 0 disables this",

@@ -17,7 +17,8 @@ pub(crate) fn send_queued(desk: &mut Desk, at: Moment, of: SessionRef) {
     let mut spent = 0;
     while spent < DELIVERIES_PER_CALL
         && let Some(session) = desk.book.get_mut(of)
-        && let Some(key) = session.next_queued()
+        && let Some((from, key)) = session.next_queued()
+        && from.is_due(at.now)
     {
         spent += 1;
         if session.deliveries.is_sent(key) {

@@ -4,6 +4,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use super::SessionBook;
+use super::held::LoggedDelivery;
 use super::message::write_message;
 use super::session_log::LogNote;
 use crate::base::segment_log::PackedRecords;
@@ -79,6 +80,12 @@ impl SessionBook {
         }
         self.metrics.session_entries.add(events.len() as u64);
         self.resize(to);
+        if let Some(session) = self.get(to).filter(|session| !session.held.is_empty()) {
+            for (sequence, one) in (session.log.next() - events.len() as u64..).zip(events) {
+                self.hold(to, &one.event, LoggedDelivery::untracked(sequence));
+            }
+            return bytes;
+        }
         let Some(session) = self.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else {
             return bytes;
         };

@@ -27,12 +27,17 @@ impl SessionBook {
             }
             return false;
         }
+        self.pause(of);
+        true
+    }
+
+    /// Makes a session's live streams read pages, beginning with the first event that they have not been sent.
+    pub(crate) fn pause(&mut self, of: SessionRef) {
         self.seal(of);
-        let Some(session) = self.sessions.get_mut(of) else { return false };
-        let from = LogPlace { pending_from: session.log.next(), log_from: session.log.next() };
+        let Some(session) = self.sessions.get_mut(of) else { return };
+        let from = LogPlace { pending_from: session.readable_end(), log_from: session.readable_end() };
         let cores = session.viewers.pause();
         self.outgoing.extend(cores.iter().map(|core| (core, SessionMail::Pause { session: of, from })));
-        true
     }
 
     /// Queues an instruction for one stream, after all text that is already queued for the session's streams.

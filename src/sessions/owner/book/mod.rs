@@ -9,6 +9,7 @@
 pub(crate) mod batch;
 mod dormant;
 mod flow;
+pub(crate) mod held;
 pub(crate) mod listing;
 pub mod message;
 pub mod session;
@@ -80,6 +81,8 @@ pub struct SessionBook {
     fresh: Vec<SessionRef>,
     /// The total size of that text.
     fresh_bytes: usize,
+    /// The total size of the copies of held events.
+    held_bytes: usize,
     pool: SegmentPool,
     metrics: Arc<CoreMetrics>,
     hasher: RandomState,
@@ -102,6 +105,7 @@ impl SessionBook {
             sizes: BTreeSet::new(),
             fresh: Vec::new(),
             fresh_bytes: 0,
+            held_bytes: 0,
             pool: SegmentPool::new(budget),
             metrics: shared.metrics.core(usize::from(core.0)),
             hasher: RandomState::new(),
@@ -119,7 +123,7 @@ impl SessionBook {
         let left: Vec<_> = self.sessions.iter().collect();
         assert!(left.is_empty(), "{left:?}");
         assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
-        assert!(self.fresh.is_empty());
+        assert!(self.fresh.is_empty() && self.held_bytes == 0);
         assert_eq!((self.busy.total(None), self.metrics.session_dormant_subscriptions.value()), (0, 0));
         assert_eq!((self.pool.budget().used_bytes(), self.metrics.session_pending.value()), (0, 0));
     }

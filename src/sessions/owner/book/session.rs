@@ -11,6 +11,7 @@ use crate::limits::{Limits, SESSION_BYTES};
 use crate::store::EventRow;
 use crate::wire::json::write_number;
 
+use super::held::HeldEvents;
 use super::session_log::SessionLog;
 use super::viewers::Viewers;
 use crate::protocol::moment::{Moment, milliseconds};
@@ -104,6 +105,22 @@ pub struct OpenSession {
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
     pub(crate) last_shown: u64,
+    /// The end of its log that waits for a commit.
+    pub(crate) held: HeldEvents,
+    /// Oldest first.
+    pub(crate) superseded: Vec<SupersededRequest>,
+}
+
+/// An earlier request for a subscription, with other options than the current one (`subscriptions/updates.rs`).
+#[derive(Debug)]
+pub(crate) struct SupersededRequest {
+    /// The subscription's number.
+    pub(crate) subscription: u32,
+    /// The number of its own row in the database.
+    pub(crate) row: u32,
+    pub(crate) id: Box<str>,
+    pub(crate) source: Box<str>,
+    pub(crate) posted: Box<str>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -208,6 +225,8 @@ impl OpenSession {
             counted_dormant: (0, 0),
             restored: VecDeque::new(),
             last_shown: 0,
+            held: HeldEvents::default(),
+            superseded: Vec::new(),
         }
     }
 
@@ -215,6 +234,11 @@ impl OpenSession {
     #[must_use]
     pub fn oldest(&self) -> u64 {
         self.replayable_since.map_or(self.log.first(), |since| since.min(self.log.first()))
+    }
+
+    /// Returns the first sequence that streams may not read yet.
+    pub(crate) fn readable_end(&self) -> u64 {
+        self.held.first().map_or(self.log.next(), |(sequence, _)| sequence)
     }
 
     /// Returns whether the session is ending or over.
@@ -239,7 +263,7 @@ impl OpenSession {
     /// Returns when the session times out if no event arrives. A connected worker that holds a task is not idle.
     #[must_use]
     pub fn idle_ends(&self, limits: &Limits) -> Option<Deadline> {
-        let is_working = !self.viewers.is_empty() && self.deliveries.has_active();
+        let is_working = !self.viewers.is_empty() && (self.deliveries.has_active() || !self.held.is_empty());
         let has_idle_time = !is_working && !self.is_local() && !limits.session_idle_time.is_zero();
         has_idle_time.then(|| self.last_traffic.after(limits.session_idle_time).max(self.stays_until))
     }
@@ -252,23 +276,27 @@ impl OpenSession {
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        let can_send = !self.fetched.is_coming && self.next_queued().is_some();
-        if can_send {
-            return Some(Deadline(self.last_traffic.0));
-        }
+        let queued = self.next_queued().filter(|_| !self.fetched.is_coming);
+        let queued = queued.map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
+        let worker = self.deliveries.next_worker_timer().map(|(at, ..)| at);
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],
             None => [self.grace_ends(limits), self.idle_ends(limits)],
         };
-        [deliveries, self.fetched.again_at, grace, idle, self.trims_at()].into_iter().flatten().min()
+        [deliveries, queued, worker, self.fetched.again_at, grace, idle, self.trims_at()].into_iter().flatten().min()
     }
 
-    /// Returns the next delivery that a work queue can send to a live stream.
-    pub(crate) fn next_queued(&self) -> Option<PendingKey> {
+    /// Returns the next delivery that a work queue can send to a live stream, and from when.
+    pub(crate) fn next_queued(&self) -> Option<(Deadline, PendingKey)> {
         if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        self.deliveries.next_queued(self.viewers.workers())
+        self.deliveries.next_queued(self.viewers.workers(), self.has_responsive_worker())
+    }
+
+    /// Returns false if all connected workers have let a lease run out and have shown no life since.
+    pub(crate) fn has_responsive_worker(&self) -> bool {
+        self.deliveries.has_responsive(self.viewers.staying_workers())
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.

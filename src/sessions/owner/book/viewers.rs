@@ -40,7 +40,7 @@ impl SessionViewer {
 #[derive(Debug, Default)]
 pub struct Viewers {
     streams: HashMap<StreamAddress, SessionViewer>,
-    /// The named workers and their streams. A worker that keeps leases across a restart or a dismissal has none.
+    /// The named workers and their streams. A worker that keeps leases while it is disconnected has none.
     names: HashMap<Arc<str>, (WorkerId, Option<StreamAddress>)>,
     /// The number of live streams on each core that has any.
     live: Vec<(CoreId, usize)>,
@@ -118,6 +118,27 @@ impl Viewers {
         let named = self.streams.get(&stream).and_then(|viewer| Some((viewer.name.clone()?, (viewer.worker, None))));
         self.leave(stream.0, stream.1);
         self.names.extend(named);
+    }
+
+    /// Forgets the name of a disconnected worker.
+    pub(crate) fn forget(&mut self, gone: WorkerId) {
+        self.names.retain(|_, (worker, _)| *worker != gone);
+    }
+
+    /// Returns the id of the worker with this name, whether or not it is connected.
+    pub(crate) fn id_of(&self, name: &str) -> Option<WorkerId> {
+        self.names.get(name).map(|(worker, _)| *worker)
+    }
+
+    /// Returns a worker's stream, and whether the worker has a name.
+    pub(crate) fn stream_of(&self, worker: WorkerId) -> Option<(StreamAddress, bool)> {
+        let found = self.streams.iter().find(|(_, viewer)| viewer.worker == worker);
+        found.map(|(stream, viewer)| (*stream, viewer.name.is_some()))
+    }
+
+    /// Iterates over the workers that take tasks, or will once their streams have caught up.
+    pub(crate) fn staying_workers(&self) -> impl Iterator<Item = WorkerId> {
+        self.streams.values().filter(|viewer| !viewer.is_draining && !viewer.is_dismissed).map(|viewer| viewer.worker)
     }
 
     pub(crate) fn named(&mut self, name: &str) -> Option<&mut SessionViewer> {

@@ -35,7 +35,7 @@ pub enum LedgerEntry {
     Settled(SessionRef, PendingKey, Pending),
     /// A repeated ack of a delivery whose first ack was not stored yet.
     SettledAgain(SessionRef, PendingKey),
-    /// A redriven dead letter, which a rollback stores again.
+    /// Has no effect. A dead letter is deleted only after its redrive has been stored.
     Redriven(Box<DeadLetterRow>),
     /// A nacked delivery, with its previous state.
     Refused(SessionRef, PendingKey, Pending),
@@ -56,6 +56,15 @@ pub enum LedgerEntry {
     Resubscribed(SessionRef, u32, Arc<SessionEvent>),
     /// An admin request that waits for a subscription's deletion, with the core that serves the request.
     Unsubscribed(CoreId),
+}
+
+/// An admin request that waits for a commit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CommitWaiter {
+    /// A redrive that `core` serves, and that added deliveries for this many subscriptions.
+    Redrive { core: CoreId, subscriptions: usize },
+    /// The deletion of a dead letter by this core.
+    LetterDeletion,
 }
 
 /// The `Stored` replies of one POST that must be merged into a later one.
@@ -85,6 +94,7 @@ pub struct Ledger {
     unstored: VecDeque<(u64, Fingerprint)>,
     /// Each with the ticket of its commit.
     entries: VecDeque<(u64, LedgerEntry)>,
+    waiters: VecDeque<(u64, CommitWaiter)>,
     /// The event ids with a repeated ack since the last commit.
     settled_again: HashSet<(SessionRef, String)>,
     merged: Vec<MergedReplies>,
@@ -108,6 +118,7 @@ impl Ledger {
             remembered: None,
             unstored: VecDeque::new(),
             entries: VecDeque::new(),
+            waiters: VecDeque::new(),
             settled_again: HashSet::new(),
             merged: Vec::new(),
             last_token: 0,
@@ -155,15 +166,27 @@ impl Ledger {
             );
         }
         self.unstored.push_back((self.ticket + 1, fingerprint));
-        let row = self.remembered.get_or_insert_with(|| RecentEventsRow::new(milliseconds(at.time), whole_ms(window)));
-        row.push(session, fingerprint.0);
+        self.recent_row(at, shared).push(session, fingerprint.0);
+    }
+
+    /// Forgets that a subscription of `session` took an event, so that it takes the event again. The stored record has
+    /// the complement of `session`.
+    pub(crate) fn forget_event(&mut self, session: u64, fingerprint: Fingerprint, at: Moment, shared: &SessionsShared) {
+        if self.recent.remove(fingerprint) {
+            self.recent_row(at, shared).push(!session, fingerprint.0);
+        }
+    }
+
+    fn recent_row(&mut self, at: Moment, shared: &SessionsShared) -> &mut RecentEventsRow {
+        let window_ms = whole_ms(shared.dedup.window);
+        self.remembered.get_or_insert_with(|| RecentEventsRow::new(milliseconds(at.time), window_ms))
     }
 
     /// Forgets the events of a failed commit, so that their retries are delivered. A duplicate that waits for a later
     /// commit may be a copy of one of them, so it fails too.
     pub(super) fn forget_unstored(&mut self, ticket: u64) {
         let lost = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
-        self.recent.remove(self.unstored.drain(..lost).map(|(_, fingerprint)| fingerprint));
+        self.unstored.drain(..lost).for_each(|(_, fingerprint)| _ = self.recent.remove(fingerprint));
         for (_, entry) in self.entries.iter_mut().filter(|(other, _)| *other > ticket) {
             if let LedgerEntry::Post { stored, failed, .. } = entry {
                 failed
@@ -181,6 +204,17 @@ impl Ledger {
     /// Adds an entry that waits for the next commit.
     pub fn wait(&mut self, entry: LedgerEntry) {
         self.entries.push_back((self.ticket + 1, entry));
+    }
+
+    /// Adds a request that waits for the next commit. It must have posted a change.
+    pub(crate) fn await_commit(&mut self, waiter: CommitWaiter) {
+        self.waiters.push_back((self.ticket + 1, waiter));
+    }
+
+    /// Takes the oldest request that waits for a commit up to `ticket`.
+    pub(super) fn take_waiter(&mut self, ticket: u64) -> Option<CommitWaiter> {
+        self.waiters.front().filter(|(other, _)| *other <= ticket)?;
+        self.waiters.pop_front().map(|(_, waiter)| waiter)
     }
 
     /// Makes the events that an unfinished message has `stored` so far wait for the next commit, which may fail even
@@ -299,6 +333,10 @@ impl Ledger {
     /// Returns whether no change or entry is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.entries.is_empty() && self.posted.is_empty() && self.kept.is_empty() && self.extra.is_empty()
+        self.entries.is_empty()
+            && self.waiters.is_empty()
+            && self.posted.is_empty()
+            && self.kept.is_empty()
+            && self.extra.is_empty()
     }
 }

@@ -1,8 +1,9 @@
 //! The events that this core's tracked subscriptions took recently, so that a producer's retry is delivered once.
 //!
-//! Invariant: `order` and `known` hold the same fingerprints, and never more than the capacity.
+//! Invariant: every fingerprint in `known` is in `order` with the same deadline. `order` never exceeds the capacity.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 
 use siphasher::sip128::SipHasher13;
 
@@ -25,12 +26,23 @@ impl Fingerprint {
     pub(crate) fn within(self, session: u64, subscription: u32) -> Self {
         Self([self.0[0] ^ session, self.0[1] ^ u64::from(subscription)])
     }
+
+    /// Returns the fingerprint of the dead letter that replaced this delivery because the subscription was full.
+    pub(crate) const fn overflowed(self) -> Self {
+        Self([!self.0[0], self.0[1]])
+    }
+
+    /// Returns the 96 bits that are compared in memory.
+    const fn key(self) -> [u32; 3] {
+        [(self.0[0] >> 32) as u32, self.0[0] as u32, self.0[1] as u32]
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct DedupWindow {
-    known: HashSet<Fingerprint>,
-    /// Oldest first, each with the end of its window.
+    /// Each with the low bits of its deadline, which tell its entry in `order` from that of a removed predecessor.
+    known: HashMap<[u32; 3], u32>,
+    /// Oldest first, each with the end of its window. A removed fingerprint stays here until then.
     order: VecDeque<(Fingerprint, Deadline)>,
 }
 
@@ -38,35 +50,37 @@ impl DedupWindow {
     /// Returns whether the fingerprint was added and its window has not ended.
     pub(crate) fn contains(&mut self, fingerprint: Fingerprint, now: Now) -> bool {
         self.expire(now, EXPIRED_PER_LOOKUP);
-        if !self.known.contains(&fingerprint) {
+        if !self.known.contains_key(&fingerprint.key()) {
             return false;
         }
         self.expire(now, usize::MAX);
-        self.known.contains(&fingerprint)
+        self.known.contains_key(&fingerprint.key())
     }
 
     fn expire(&mut self, now: Now, most: usize) {
         let expired = self.order.iter().take(most).take_while(|(_, until)| until.is_due(now)).count();
-        self.order.drain(..expired).for_each(|(fingerprint, _)| _ = self.known.remove(&fingerprint));
+        (0..expired).for_each(|_| _ = self.pop_oldest());
+    }
+
+    /// Drops the oldest entry. Returns whether its fingerprint was still known.
+    fn pop_oldest(&mut self) -> bool {
+        let Some((fingerprint, until)) = self.order.pop_front() else { return false };
+        self.known.get(&fingerprint.key()) == Some(&(until.0 as u32)) && self.remove(fingerprint)
     }
 
     /// Adds a fingerprint. Returns whether that evicted the oldest one, because `capacity` was reached.
     pub(crate) fn insert(&mut self, fingerprint: Fingerprint, until: Deadline, capacity: usize) -> bool {
-        let evicted = if self.order.len() >= capacity { self.order.pop_front() } else { None };
-        if let Some((oldest, _)) = evicted {
-            self.known.remove(&oldest);
-        }
-        if self.known.insert(fingerprint) {
+        let has_evicted = self.order.len() >= capacity && self.pop_oldest();
+        if let Entry::Vacant(entry) = self.known.entry(fingerprint.key()) {
+            entry.insert(until.0 as u32);
             self.order.push_back((fingerprint, until));
         }
-        evicted.is_some()
+        has_evicted
     }
 
-    pub(crate) fn remove(&mut self, fingerprints: impl Iterator<Item = Fingerprint>) {
-        fingerprints.for_each(|fingerprint| _ = self.known.remove(&fingerprint));
-        if self.known.len() < self.order.len() {
-            self.order.retain(|(fingerprint, _)| self.known.contains(fingerprint));
-        }
+    /// Removes a fingerprint. Returns whether it was known.
+    pub(crate) fn remove(&mut self, fingerprint: Fingerprint) -> bool {
+        self.known.remove(&fingerprint.key()).is_some()
     }
 }
 
@@ -91,7 +105,7 @@ mod tests {
     fn a_removed_event_gets_a_whole_window_when_it_is_added_again() {
         let mut recent = DedupWindow::default();
         recent.insert(nth(1), Deadline(10), 9);
-        recent.remove([nth(1)].into_iter());
+        recent.remove(nth(1));
         assert!(!recent.contains(nth(1), Now(5)));
         recent.insert(nth(1), Deadline(15), 9);
         assert!(recent.contains(nth(1), Now(14)));

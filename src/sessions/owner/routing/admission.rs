@@ -67,8 +67,12 @@ pub(super) fn has_room(desk: &mut Desk, of: SubscriptionRef, count: usize) -> bo
 fn note_full(desk: &mut Desk, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
     let Some(session) = desk.book.get(of.session) else { return };
     let Some(subscription) = session.subscriptions.get(&of.number) else { return };
-    let full =
-        FullSubscription { core: desk.core, id: Arc::from(&*subscription.id), session: Arc::clone(&session.name) };
+    let full = FullSubscription {
+        core: desk.core,
+        address: [of.session.slot, of.session.generation, of.number],
+        id: Arc::from(&*subscription.id),
+        session: Arc::clone(&session.name),
+    };
     if !event.receipt().note_full(full) {
         dead_letter_overflow(desk, at, event, of);
     }
@@ -81,11 +85,12 @@ pub(crate) fn overflow(desk: &mut Desk, at: Moment, event: &SessionEvent) -> Res
     }
     let own: Vec<_> = event.receipt().full().iter().filter(|full| full.core == desk.core).cloned().collect();
     let content = Fingerprint::of(event.json());
-    for FullSubscription { id, .. } in own {
-        let found = desk.subscribers.by_id().starting_at(None, Arc::clone(&id)).next();
-        let Some(of) = found.filter(|(found, _)| **found == id).map(|(_, of)| of) else { continue };
-        let Some(incarnation) = desk.book.get(of.session).map(|session| session.incarnation) else { continue };
-        let fingerprint = content.within(incarnation, of.number);
+    for FullSubscription { address: [slot, generation, number], .. } in own {
+        let of = SubscriptionRef { session: SessionRef { slot, generation }, number };
+        let session = desk.book.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
+        let Some(incarnation) = session.map(|session| session.incarnation) else { continue };
+        // A retry gets no second dead letter, but is delivered once there is room.
+        let fingerprint = content.within(incarnation, number).overflowed();
         if desk.ledger.recent().contains(fingerprint, at.now) {
             event.receipt().note_duplicate();
         } else {

@@ -6,6 +6,7 @@ use super::World;
 use crate::engine::service::Response;
 use crate::sessions::simulation::listener::{SseMessage, first};
 use crate::sessions::simulation::model::{PostOutcome, Reply, number};
+use crate::store::Edit;
 
 impl World {
     pub(super) fn collect_responses(&mut self) {
@@ -15,8 +16,13 @@ impl World {
             let post = self.posts.swap_remove(post);
             let _unseen = self.machine.disconnect(at);
             self.clock += 1;
-            if post.events.is_empty() {
+            if let Some(letter) = post.letter {
                 assert!(matches!(response.status, 202 | 404 | 409 | 500 | 503), "{response:?}");
+                if response.status == 202 {
+                    let held = self.store.texts("SELECT id FROM dead_letter");
+                    assert!(!held.contains(&letter), "the redrive of {letter} was answered before its commit");
+                    self.removed_letters.insert(letter);
+                }
             } else {
                 self.settle_post(&post.events, &response);
             }
@@ -65,6 +71,12 @@ impl World {
             }
         }
         let is_tracked = !message.data.contains(r#""mode":"best_effort""#);
+        if let Some(place) = message.place.as_ref().filter(|_| is_tracked && number(&message.id).is_some()) {
+            let is_stored = |edit: &Edit| matches!(edit, Edit::SaveEvent(row) if row.sequence == place.sequence && row.event_id == message.id);
+            // A replay may track an event that was logged as best effort.
+            let may_replay = self.subscriptions.iter().any(|one| one.session == session && one.after.is_some());
+            assert!(may_replay || self.store.edits().iter().any(is_stored), "sent before its commit: {message:?}");
+        }
         if let Some(place) = message.place.as_ref().filter(|_| is_tracked && self.random.chance(2, 3)) {
             let refuses = self.random.chance(1, 4).then(|| self.random.chance(4, 5));
             self.replies.push(Reply {

@@ -73,7 +73,8 @@ impl World {
 
     /// Runs until nothing is pending, reconnecting the streams that close.
     pub(super) fn pass_time(&mut self) {
-        for _ in 0..1000 {
+        // A worker that answers nothing gets its tasks one at a time.
+        for _ in 0..5000 {
             if self.store.rows("pending") == 0 {
                 return;
             }
@@ -117,7 +118,7 @@ impl World {
             }
         }
         let held = self.store.texts("SELECT id FROM dead_letter");
-        assert!(held.iter().all(|id| letters.contains_key(id)), "a deleted dead letter is still there");
+        assert!(held.is_disjoint(&self.removed_letters), "a deleted dead letter is still there");
         // The commit of an overflow's dead letter may fail. `check_accounted_for` covers the events that were accepted.
         letters.retain(|id, row| {
             !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow(row)

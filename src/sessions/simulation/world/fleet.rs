@@ -1,5 +1,6 @@
-//! Workers that hold leases on tasks of up to six minutes, with the default timeouts. They are redeployed, the relay
-//! restarts, producers retry and share ids, and one task may crash every worker that starts it.
+//! Workers that hold leases on tasks of up to six minutes, with the default timeouts. They are redeployed and lose
+//! their streams, the relay restarts, producers retry and share ids, and one task may crash every worker that starts
+//! it.
 
 use std::collections::VecDeque;
 
@@ -17,6 +18,7 @@ const TASKS: usize = 24;
 const POISON: u64 = 5;
 /// The longest step of the clock. Workers report progress after each.
 const STEP_MS: u64 = 20_000;
+const RECONNECT_MS: u64 = 5000;
 
 struct FleetWorker {
     name: String,
@@ -67,24 +69,29 @@ impl World {
             match self.random.below(16) {
                 0 | 1 => self.drain_worker(&mut fleet),
                 2 => self.restart_with_busy_workers(&mut fleet),
+                3 | 4 => self.cut_streams(&mut fleet),
                 _ => {}
             }
+            let mut step_ms = self.random.below(STEP_MS);
             for mut worker in std::mem::take(&mut fleet.workers) {
                 if self.work(&mut worker, &mut fleet.runs, has_poison) {
                     fleet.workers.push(worker);
                 } else {
                     let _unseen = self.machine.disconnect(worker.stream.at);
                     self.catch_up();
+                    // The relay notices a crash only after the reconnect time, and a restart before that would hide it.
+                    step_ms = step_ms.max(RECONNECT_MS);
                 }
             }
             if posted == TASKS && self.store.rows("pending") == 0 {
                 break;
             }
-            self.clock += self.random.below(STEP_MS);
+            self.clock += step_ms;
             self.catch_up();
         }
         let expected = std::array::from_fn(|task| if has_poison && task as u64 == POISON { 3 } else { 1 });
-        assert_eq!((fleet.runs, self.store.rows("pending"), self.store.rows("subscription")), (expected, 0, 1));
+        let subscriptions = self.store.texts("SELECT id FROM subscription WHERE mode != 'superseded'").len();
+        assert_eq!((fleet.runs, self.store.rows("pending"), subscriptions), (expected, 0, 1));
         let dead = self.store.texts("SELECT payload -> '$.original_event.payload.task' FROM dead_letter");
         assert_eq!(dead, has_poison.then(|| POISON.to_string()).into_iter().collect());
     }
@@ -117,6 +124,32 @@ impl World {
         self.receive(idle);
         let attempts: Vec<_> = idle.tasks.iter().map(|task| task["delivery"]["attempt"].as_u64()).collect();
         assert_eq!(attempts, [Some(1)]);
+    }
+
+    /// Checks that the relay ends the stream of a worker that stays silent, and that reconnecting gets it tasks again.
+    pub(in crate::sessions::simulation) fn freeze_the_only_worker(&mut self) {
+        self.limits = Limits::default();
+        self.crash();
+        let mut fleet =
+            Fleet { workers: Vec::new(), started: 0, has_prefetch: true, runs: [0; TASKS], retries: Vec::new() };
+        self.start_worker(&mut fleet);
+        let tasks: Vec<_> = (0..9).map(|number| event("task.submitted", &number.to_string(), json!({}))).collect();
+        assert_eq!(self.send("boss", &tasks), 202);
+        let frozen = &mut fleet.workers[0];
+        for _ in 0..20 {
+            self.clock += 10_000;
+            self.catch_up();
+        }
+        self.receive(frozen);
+        assert!(frozen.tasks.iter().all(|task| task["id"] == "0" || task["id"] == "1"), "{:?}", frozen.tasks);
+        assert!(self.machine.socket(frozen.stream.at).unwrap().is_closing());
+        assert_eq!(self.store.rows("dead_letter"), 0);
+
+        let _unseen = self.machine.disconnect(frozen.stream.at);
+        frozen.tasks.clear();
+        frozen.stream = self.open_stream(&frozen.name);
+        self.receive(frozen);
+        assert_eq!(frozen.tasks.len(), 2);
     }
 
     /// Posts events and returns the status, after the relay has done everything that is due.
@@ -157,16 +190,14 @@ impl World {
         let mut task = event("task.submitted", &(number / 2).to_string(), json!({"task": number, "ms": duration}));
         (task["source"], task["task_id"]) = (json!(format!("p{}", number % 2)), json!(format!("job{number}")));
         fleet.retries.push((self.clock, task.clone()));
-        // A worker could receive a task whose commit then fails, so the store fails only for a task that must wait.
-        if number == 0 && self.random.chance(1, 2) {
-            self.post_to_a_failing_store(fleet, &task);
+        if self.random.chance(1, 4) {
+            self.post_to_a_failing_store(&task);
         }
         assert_eq!(self.send("boss", &[task]), 202);
     }
 
-    /// Posts a task twice while no worker is connected. The commit of the first copy fails, and the next succeeds.
-    fn post_to_a_failing_store(&mut self, fleet: &mut Fleet, task: &Value) {
-        fleet.workers.drain(..).for_each(|worker| _ = self.machine.disconnect(worker.stream.at));
+    /// Posts a task twice. The commit of the first copy fails, and the next succeeds. No worker may get either.
+    fn post_to_a_failing_store(&mut self, task: &Value) {
         assert_eq!(self.send("boss", &[]), 202);
         let posts = [(); 2].map(|()| {
             let body = [task.to_string().into_bytes()];
@@ -188,7 +219,9 @@ impl World {
     }
 
     fn retry_posts(&mut self, fleet: &mut Fleet) {
-        fleet.retries.retain(|(first, _)| self.clock < first + 110_000);
+        // A task that has become a dead letter would rightly be delivered again.
+        let is_dead = |task: &Value| task["payload"]["task"] == POISON && fleet.runs[POISON as usize] >= 3;
+        fleet.retries.retain(|(first, task)| self.clock < first + 110_000 && !is_dead(task));
         let again: Vec<_> =
             fleet.retries.iter().filter(|_| self.random.chance(1, 4)).map(|(_, task)| task.clone()).collect();
         assert_eq!(self.send("boss", &again), 202);
@@ -210,6 +243,20 @@ impl World {
         for worker in fleet.workers.iter_mut().rev() {
             worker.stream = self.open_stream(&worker.name);
             worker.is_draining = false;
+        }
+    }
+
+    /// Cuts the streams of the workers that are not draining. They reconnect within the reconnect time.
+    fn cut_streams(&mut self, fleet: &mut Fleet) {
+        fleet.workers.iter_mut().for_each(|worker| self.receive(worker));
+        eprintln!("{} ms: the streams are cut", self.clock);
+        for worker in fleet.workers.iter().filter(|worker| !worker.is_draining) {
+            let _unseen = self.machine.disconnect(worker.stream.at);
+        }
+        self.catch_up();
+        self.clock += self.random.below(RECONNECT_MS - 1000);
+        for worker in fleet.workers.iter_mut().filter(|worker| !worker.is_draining) {
+            worker.stream = self.open_stream(&worker.name);
         }
     }
 

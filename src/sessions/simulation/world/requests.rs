@@ -55,7 +55,7 @@ impl World {
         let line = format!("POST /aep/events?{}", self.sessions[session].query());
         let at =
             self.connect(SimRequest::with_body(&line, "Content-Type: application/x-ndjson\r\n", [body.into_bytes()]));
-        self.posts.push(Post { at, events: (first..self.sent.len()).collect() });
+        self.posts.push(Post { at, events: (first..self.sent.len()).collect(), letter: None });
     }
 
     pub(super) fn post_events(&mut self) {
@@ -141,7 +141,7 @@ impl World {
             let to = self.random.pick(&["", "?to=all"]);
             let at = self.connect(SimRequest::new(&format!("POST /aep/api/dlq/{id}/redrive{to}"), ""));
             self.redriven.insert(event);
-            self.posts.push(Post { at, events: Vec::new() });
+            self.posts.push(Post { at, events: Vec::new(), letter: Some(id) });
         }
     }
 

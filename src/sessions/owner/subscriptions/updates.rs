@@ -1,0 +1,173 @@
+//! Changes the options of a subscription, and cancels the requests for it (protocol §4).
+//!
+//! A client may change `max_in_flight` or `distribution` by subscribing again and cancelling the first id. So each set
+//! of options has its own id, and the earlier requests are kept as *superseded* ones. The subscription ends only when
+//! its last request is cancelled. Clients that set `prefetch` or `ack_timeout_ms` expect a single id instead.
+//!
+//! A superseded request is stored as a subscription row with the mode [`SUPERSEDED`], and with its subscription's
+//! number in `last_sequence`.
+
+use std::borrow::Cow;
+
+use super::{named, stored_options};
+use crate::protocol::moment::{Moment, milliseconds};
+use crate::sessions::event::SessionEvent;
+use crate::sessions::mail::SessionRef;
+use crate::sessions::owner::book::session::{OpenSession, SessionSubscription, SupersededRequest};
+use crate::sessions::owner::desk::Desk;
+use crate::sessions::owner::ledger::rows;
+use crate::sessions::owner::matching::SubscriptionRef;
+use crate::store::{Edit, SubscriptionRow};
+use crate::wire::json::value_at;
+
+pub(crate) const SUPERSEDED: &str = "superseded";
+
+/// The most superseded requests per subscription. Above it, the oldest is forgotten, as if it had been cancelled.
+const SUPERSEDED_MAX: usize = 8;
+
+/// Gives a subscription the options of `request`, which differ from its current ones.
+pub(super) fn update(desk: &mut Desk, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
+    desk.subscribers.index_ids(&desk.book, of, false);
+    let posted = request.payload().text;
+    let Some(session) = desk.book.get(of.session) else { return };
+    let Some(known) = session.subscriptions.get(&of.number) else { return };
+    let id = if expects_one_id(posted) && expects_one_id(&known.posted) {
+        known.id.clone()
+    } else {
+        let earlier = find_superseded(session, of.number, posted).and_then(|index| remove(desk, of.session, index));
+        earlier.map_or_else(|| desk.announcer.id("sub", at.time).into(), |earlier| earlier.id)
+    };
+    let (source, row) = (request.source().into(), 0);
+    let replaced =
+        install(desk, at, of, SupersededRequest { subscription: of.number, row, id, source, posted: posted.into() });
+    match replaced {
+        Some(replaced) if !expects_one_id(posted) => supersede(desk, at, of, replaced),
+        _ => drop_superseded(desk, of),
+    }
+    desk.subscribers.index_ids(&desk.book, of, true);
+}
+
+/// Cancels the request with this id. Returns its subscription's number if that must end, because it has no other
+/// request. Otherwise the newest remaining request sets the options.
+pub(crate) fn cancel(desk: &mut Desk, at: Moment, session: SessionRef, id: &str) -> Option<u32> {
+    let open = desk.book.get(session)?;
+    let Some(number) = named(open, id) else {
+        let number = open.superseded.iter().find(|request| *request.id == *id)?.subscription;
+        if !open.subscriptions.get(&number)?.is_over {
+            withdraw_superseded(desk, SubscriptionRef { session, number }, id);
+        }
+        return None;
+    };
+    let Some(index) = open.superseded.iter().rposition(|request| request.subscription == number) else {
+        return Some(number);
+    };
+    let of = SubscriptionRef { session, number };
+    desk.subscribers.index_ids(&desk.book, of, false);
+    let newest = remove(desk, session, index)?;
+    install(desk, at, of, newest);
+    desk.subscribers.index_ids(&desk.book, of, true);
+    None
+}
+
+/// Removes the superseded request with this id from a subscription that has not ended. Returns whether there was one.
+pub(crate) fn withdraw_superseded(desk: &mut Desk, of: SubscriptionRef, id: &str) -> bool {
+    let session = desk.book.get(of.session);
+    let Some(index) = session.and_then(|session| session.superseded.iter().position(|one| *one.id == *id)) else {
+        return false;
+    };
+    desk.subscribers.index_ids(&desk.book, of, false);
+    remove(desk, of.session, index);
+    desk.subscribers.index_ids(&desk.book, of, true);
+    true
+}
+
+/// Removes all superseded requests of a subscription whose ids are not in the index.
+pub(crate) fn drop_superseded(desk: &mut Desk, of: SubscriptionRef) {
+    while let Some(session) = desk.book.get(of.session)
+        && let Some(index) = session.superseded.iter().position(|request| request.subscription == of.number)
+    {
+        remove(desk, of.session, index);
+    }
+}
+
+/// Restores a superseded request after a restart. Its subscription must have been restored.
+pub(crate) fn restore(desk: &mut Desk, of: SessionRef, row: SubscriptionRow) {
+    let Some(session) = desk.book.get_mut(of) else { return };
+    session.next_subscription = session.next_subscription.max(row.number + 1);
+    let number = u32::try_from(row.last_sequence).ok().filter(|number| session.subscriptions.contains_key(number));
+    let Some(number) = number else { return };
+    let (id, source, posted) = (row.id.into(), row.source.into(), row.filter.into());
+    push(session, SupersededRequest { subscription: number, row: row.number, id, source, posted });
+    desk.subscribers.index_ids(&desk.book, SubscriptionRef { session: of, number }, true);
+}
+
+/// Returns the index of the superseded request that has the same options as the payload `posted`.
+pub(super) fn find_superseded(session: &OpenSession, number: u32, posted: &str) -> Option<usize> {
+    let mode = session.subscriptions.get(&number)?.mode;
+    session.superseded.iter().position(|request| {
+        request.subscription == number && stored_options(&request.posted, mode) == stored_options(posted, mode)
+    })
+}
+
+fn expects_one_id(posted: &str) -> bool {
+    value_at(posted, 0)
+        .is_some_and(|payload| payload.present("prefetch").or(payload.present("ack_timeout_ms")).is_some())
+}
+
+/// Makes `request` the current one of its subscription. Returns the request that it replaces.
+fn install(
+    desk: &mut Desk,
+    at: Moment,
+    of: SubscriptionRef,
+    mut request: SupersededRequest,
+) -> Option<SupersededRequest> {
+    let session = desk.book.get_mut(of.session)?;
+    let known = session.subscriptions.get_mut(&of.number)?;
+    session.subscription_bytes -= known.bytes();
+    std::mem::swap(&mut known.id, &mut request.id);
+    std::mem::swap(&mut known.source, &mut request.source);
+    std::mem::swap(&mut known.posted, &mut request.posted);
+    session.subscription_bytes += known.bytes();
+    session.deliveries.configure(of.number, stored_options(&known.posted, known.mode), at.now);
+    desk.spent += session.deliveries.count(of.number);
+    desk.ledger.keep(Edit::SaveSubscription(rows::subscription(session.incarnation, of.number, known)));
+    Some(request)
+}
+
+/// Keeps and stores a request that has been replaced.
+fn supersede(desk: &mut Desk, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
+    let Some(session) = desk.book.get_mut(of.session) else { return };
+    request.row = session.next_subscription;
+    session.next_subscription += 1;
+    desk.ledger.keep(Edit::SaveSubscription(SubscriptionRow {
+        session: session.incarnation,
+        number: request.row,
+        id: request.id.to_string(),
+        source: request.source.to_string(),
+        filter: request.posted.to_string(),
+        mode: Cow::Borrowed(SUPERSEDED),
+        created_at_ms: milliseconds(at.time),
+        last_sequence: of.number.into(),
+    }));
+    push(session, request);
+    let is_own = |request: &SupersededRequest| request.subscription == of.number;
+    if session.superseded.iter().filter(|request| is_own(request)).count() > SUPERSEDED_MAX
+        && let Some(oldest) = session.superseded.iter().position(is_own)
+    {
+        remove(desk, of.session, oldest);
+    }
+}
+
+fn push(session: &mut OpenSession, request: SupersededRequest) {
+    session.subscription_bytes += SessionSubscription::bytes_of(&request.posted, &request.source);
+    session.superseded.push(request);
+}
+
+/// Removes a superseded request from memory and from the database.
+fn remove(desk: &mut Desk, of: SessionRef, index: usize) -> Option<SupersededRequest> {
+    let session = desk.book.get_mut(of)?;
+    let request = session.superseded.remove(index);
+    session.subscription_bytes -= SessionSubscription::bytes_of(&request.posted, &request.source);
+    desk.ledger.keep(Edit::DropSubscription { session: session.incarnation, subscription: request.row });
+    Some(request)
+}

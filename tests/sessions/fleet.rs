@@ -1,0 +1,182 @@
+//! A relay with example workers, which reach it through a proxy that can cut their connections.
+
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::{fs, io, thread};
+
+use serde_json::{Value, json};
+
+use crate::client::{Server, task_with, with};
+use crate::support::{Options, wait_until};
+
+/// Runs the worker with a `handle` that records each run, and can crash, post a result or wait until the
+/// test creates a file.
+const DRIVER: &str = r#"
+import os, sys, time
+sys.dont_write_bytecode = True
+sys.path.insert(0, sys.argv[1])
+import worker
+
+def handle(task):
+    name = task["payload"]["do"]
+    with open("runs", "a") as runs:
+        runs.write(f"{name} {task['delivery']['attempt']} {os.getpid()}\n")
+    if name == "poison":
+        os._exit(9)
+    if name.startswith("result"):
+        worker.post(worker.envelope("task.completed", {"of": name}))
+    while name.startswith(("long", "checked")) and not os.path.exists("finish"):
+        if name.startswith("checked"):
+            worker.check_lease(task)
+        time.sleep(0.01)
+
+worker.handle = handle
+worker.main()
+"#;
+
+pub const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples");
+const LEASE_MS: u64 = 2400;
+
+type Settings = &'static [(&'static str, &'static str)];
+
+/// A relay on a port that survives restarts, and its worker processes.
+pub struct Fleet {
+    pub workers: Vec<Child>,
+    pub server: Server,
+    /// The directory of the `worker.py` that [`Self::add_worker`] runs.
+    pub examples: String,
+    port: TcpListener,
+    settings: Settings,
+    proxy: Proxy,
+    python: String,
+}
+
+fn configure(options: &mut Options, port: &TcpListener, settings: Settings) {
+    options.token("sesame").given(port);
+    settings.iter().for_each(|(name, value)| _ = options.env(name, value));
+}
+
+impl Fleet {
+    pub fn start(settings: Settings) -> Option<Self> {
+        let python = std::env::var("AEP_PYTHON").unwrap_or_else(|_| "python3".to_owned());
+        if Command::new(&python).arg("--version").output().is_err() {
+            crate::support::skip("python3", "apt install python3");
+            return None;
+        }
+        let port = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = Server::start(|options| configure(options, &port, settings));
+        let proxy = Proxy::to(server.address());
+        Some(Self { workers: Vec::new(), server, examples: EXAMPLES.to_owned(), port, settings, proxy, python })
+    }
+
+    /// Kills the relay, if it is running, and starts another.
+    pub fn restart_relay(&mut self) {
+        self.server.crash_into(|options| configure(options, &self.port, self.settings));
+    }
+
+    /// Closes the workers' connections, and refuses new ones until [`Self::restore_connections`].
+    pub fn cut_connections(&self) {
+        let open = self.proxy.connections.lock().unwrap().take();
+        open.into_iter().flatten().for_each(|connection| _ = connection.shutdown(Shutdown::Both));
+    }
+
+    pub fn restore_connections(&self) {
+        self.proxy.connections.lock().unwrap().get_or_insert_default();
+    }
+
+    /// Returns the number of open event streams.
+    pub fn streams(&self) -> u64 {
+        self.server.metric("connections", "kind=\"sse\"")
+    }
+
+    /// Sends a signal, such as `TERM`, to a worker.
+    pub fn signal(&self, worker: usize, name: &str) {
+        let command = format!("kill -{name} {}", self.workers[worker].id());
+        assert!(Command::new("sh").args(["-c", &command]).status().unwrap().success());
+    }
+
+    pub fn spawn(&mut self, arguments: &[&str]) {
+        let mut command = Command::new(&self.python);
+        command.args(arguments).current_dir(self.server.directory()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.env("AEP_URL", format!("http://{}", self.proxy.address)).env("AEP_TOKEN", "sesame");
+        self.workers.push(command.env("no_proxy", "*").spawn().unwrap());
+        wait_until("a worker subscribes", || !self.server.subscriptions().is_empty());
+    }
+
+    pub fn add_worker(&mut self) {
+        self.spawn(&["-c", DRIVER, &self.examples.clone()]);
+    }
+
+    /// Returns each run so far as its task, attempt and process id.
+    pub fn runs(&self) -> Vec<(String, u32, u32)> {
+        let runs = fs::read_to_string(self.server.directory().join("runs")).unwrap_or_default();
+        let read = |line: &str| {
+            let words: Vec<_> = line.split(' ').collect();
+            (words[0].to_owned(), words[1].parse().unwrap(), words[2].parse().unwrap())
+        };
+        runs.lines().map(read).collect()
+    }
+
+    pub fn finish_long_tasks(&self) {
+        fs::write(self.server.directory().join("finish"), "").unwrap();
+    }
+
+    /// Waits until nothing is pending, and checks that each task ran once, as its first attempt.
+    #[track_caller]
+    pub fn expect_each_once(&self, tasks: &[Value]) {
+        wait_until("all tasks are done", || self.server.stat("pending") == 0);
+        let mut runs: Vec<_> = self.runs().into_iter().map(|(name, attempt, _)| (name, attempt)).collect();
+        let mut expected: Vec<_> =
+            tasks.iter().map(|task| (task["payload"]["do"].as_str().unwrap().to_owned(), 1)).collect();
+        runs.sort();
+        expected.sort();
+        assert_eq!((runs, self.server.stat("deadLettered")), (expected, 0));
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        for worker in &mut self.workers {
+            let _ = worker.kill();
+            let _ = worker.wait();
+        }
+    }
+}
+
+pub fn job(name: &str) -> Value {
+    with(task_with(json!({"ack_timeout_ms": LEASE_MS})), "payload", json!({"do": name}))
+}
+
+/// Returns the job `first` and `count` short ones.
+pub fn jobs(first: &str, count: usize) -> Vec<Value> {
+    std::iter::once(job(first)).chain((0..count).map(|number| job(&format!("short{number}")))).collect()
+}
+
+/// A TCP proxy. It has no list of connections while it refuses them.
+struct Proxy {
+    address: SocketAddr,
+    connections: Arc<Mutex<Option<Vec<TcpStream>>>>,
+}
+
+impl Proxy {
+    fn to(relay: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxy =
+            Self { address: listener.local_addr().unwrap(), connections: Arc::new(Mutex::new(Some(Vec::new()))) };
+        let connections = Arc::clone(&proxy.connections);
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let mut connections = connections.lock().unwrap();
+                let Some(open) = connections.as_mut() else { continue };
+                let Ok(server) = TcpStream::connect(relay) else { continue };
+                open.push(client.try_clone().unwrap());
+                for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)]
+                {
+                    thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+                }
+            }
+        });
+        proxy
+    }
+}

@@ -1,0 +1,214 @@
+//! Runs the example worker and the producer recipes of every released commit, unchanged, against this relay. They come
+//! from the Git history, so these tests need a full clone.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::client::{Server, Stream, ack, event, task, tracked, with};
+use crate::fleet::Fleet;
+use crate::support::{scratch, skip, wait_until};
+
+/// Each released commit, with its manual page for sessions and whether it has an example worker.
+const RELEASES: [(&str, &str, bool); 3] =
+    [("0d44905", "README.md", false), ("ae8b413", "docs/sessions.md", true), ("282b774", "docs/sessions.md", true)];
+
+/// Returns a file as it was in a commit.
+fn released(commit: &str, path: &str) -> Option<String> {
+    let show =
+        Command::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "show", &format!("{commit}:{path}")]).output();
+    let file = show.ok().filter(|show| show.status.success()).map(|show| String::from_utf8(show.stdout).unwrap());
+    if file.is_none() {
+        skip("the Git history", "git fetch --unshallow");
+    }
+    file
+}
+
+/// Returns the page's code blocks that have this info string.
+fn blocks<'a>(page: &'a str, info: &str) -> impl Iterator<Item = &'a str> {
+    let start = format!("{info}\n");
+    page.split("```").skip(1).step_by(2).filter_map(move |block| block.strip_prefix(&start))
+}
+
+/// Runs a script from a manual against `server` instead of the default port, and returns its output.
+#[track_caller]
+fn run(script: &str, server: &Server) -> String {
+    let script = script.replace("127.0.0.1:8787", &server.address().to_string());
+    let output = Command::new("bash").args(["-c", &script]).env("no_proxy", "*").output().unwrap();
+    assert!(output.status.success(), "{script}\n{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Checks that `actual` has everything that `shown` has, apart from ids and times.
+#[track_caller]
+fn assert_includes(actual: &Value, shown: &Value) {
+    match shown {
+        Value::Object(members) => {
+            let stable = members.iter().filter(|(name, _)| !name.ends_with("_at"));
+            stable.for_each(|(name, member)| assert_includes(&actual[name], member));
+        }
+        Value::Array(items) => {
+            assert_eq!(actual.as_array().map(Vec::len), Some(items.len()), "{actual} is not {shown}");
+            items.iter().enumerate().for_each(|(index, item)| assert_includes(&actual[index], item));
+        }
+        Value::String(id) if id.starts_with("dl_") || id.starts_with("sub_") => assert!(actual.is_string()),
+        _ => assert_eq!(actual, shown),
+    }
+}
+
+fn check_walkthrough(commit: &str, page: &str) {
+    let Some(page) = released(commit, page) else { return };
+    let server = Server::start(|options| _ = options.token("sesame"));
+    let lines = blocks(&page, "console sessions").next().unwrap().lines();
+    let (commands, shown): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with("$ "));
+    let script: String = commands.iter().map(|command| format!("{}; echo\n", &command[2..])).collect();
+    let printed = run(&script, &server);
+    let printed: Vec<_> = printed.lines().filter(|line| !line.is_empty()).collect();
+    assert_eq!(printed.len(), shown.len(), "{commit}: {printed:#?}");
+    for (printed, shown) in printed.into_iter().zip(shown) {
+        let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| json!(line));
+        assert_includes(&parse(printed), &parse(shown));
+    }
+}
+
+#[test]
+fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
+    std::thread::scope(|scope| {
+        RELEASES.iter().for_each(|(commit, page, _)| _ = scope.spawn(|| check_walkthrough(commit, page)));
+    });
+}
+
+/// Writes a release's example worker to a new file, and returns its path.
+fn released_worker(commit: &str) -> Option<String> {
+    let path = scratch("worker.py");
+    fs::write(&path, released(commit, "docs/examples/worker.py")?).unwrap();
+    Some(path.display().to_string())
+}
+
+fn jobs(prefix: &str, count: usize) -> Vec<Value> {
+    (0..count).map(|number| event("task.submitted", json!({"do": format!("{prefix}{number}")}))).collect()
+}
+
+/// Stops the workers, and returns the sorted names of the jobs that they have printed.
+fn finished_jobs(fleet: &mut Fleet) -> Vec<String> {
+    let mut done = Vec::new();
+    for mut worker in fleet.workers.drain(..) {
+        worker.kill().unwrap();
+        let printed = String::from_utf8(worker.wait_with_output().unwrap().stdout).unwrap();
+        done.extend(printed.lines().map(|line| line.strip_prefix("working on: ").unwrap().to_owned()));
+    }
+    done.sort();
+    done
+}
+
+/// Runs the workers of these releases on one queue, through a cut connection and a restart of the relay.
+fn check_workers(commits: &[&str]) {
+    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    let mut expected = vec!["sweep".to_owned()];
+    for commit in commits {
+        let Some(worker) = released_worker(commit) else { return };
+        fleet.spawn(&[&worker]);
+    }
+    let page = released(commits[0], "docs/sessions.md").unwrap();
+    let producer = blocks(&page, "sh").find(|block| block.contains("session_id=boss")).unwrap();
+    let outcome: Value = serde_json::from_str(&run(producer, &fleet.server)).unwrap();
+    assert_eq!(outcome, json!({"accepted": 2, "rejected": 0, "errors": []}));
+
+    // The workers reject a task without a job.
+    fleet.server.submit(&[with(task(), "delivery", json!({"retry": {"backoff_ms": 0}}))]);
+    for phase in ["first", "cut", "restart"] {
+        match phase {
+            "cut" => {
+                fleet.cut_connections();
+                wait_until("the streams end", || fleet.streams() == 0);
+            }
+            "restart" => fleet.restart_relay(),
+            _ => {}
+        }
+        let tasks = jobs(phase, 40);
+        fleet.server.submit(&tasks);
+        expected.extend(tasks.iter().map(|task| task["payload"]["do"].as_str().unwrap().to_owned()));
+        fleet.restore_connections();
+        wait_until("the tasks are done", || {
+            (fleet.server.stat("pending"), fleet.server.stat("deadLettered")) == (0, 1)
+        });
+        // The relay answers an ack after its commit. This request waits for a later commit.
+        fleet.server.accept("worker", &[ack(&tasks[0])]);
+    }
+    assert_eq!(fleet.server.subscriptions().len(), 1);
+    expected.sort();
+    assert_eq!(finished_jobs(&mut fleet), expected, "{commits:?}");
+}
+
+#[test]
+fn the_worker_and_producer_of_each_release_run_every_task_once() {
+    let commits: Vec<_> = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit).collect();
+    std::thread::scope(|scope| {
+        commits.iter().for_each(|&commit| _ = scope.spawn(move || check_workers(&[commit, commit])));
+        scope.spawn(|| check_workers(&commits));
+    });
+}
+
+fn queue(max_in_flight: u32) -> Value {
+    with(with(tracked(), "distribution", "shared"), "max_in_flight", max_in_flight)
+}
+
+fn cancel(server: &Server, id: &str) {
+    server.accept("s", &[event("subscription.cancelled", json!({"subscription_id": id}))]);
+}
+
+/// The manual of ae8b413 changes options this way.
+#[test]
+fn a_queue_survives_until_each_of_its_ids_is_cancelled() {
+    for (cancelled, restarts) in [(0, false), (0, true), (1, false), (1, true)] {
+        let mut server = Server::start(|options| _ = options.token("sesame"));
+        let mut stream = Stream::first(&server, "s");
+        let options = [queue(16), queue(32)];
+        let ids = options.clone().map(|options| server.subscribe("s", &mut stream, options));
+        assert_ne!(ids[0], ids[1]);
+        // Workers of both versions reconnect during a deploy.
+        assert_eq!(options.clone().map(|options| server.subscribe("s", &mut stream, options)), ids);
+        drop(stream);
+        let tasks = [task(), task()];
+        server.submit(&tasks[..1]);
+        let restart = |server: &mut Server| {
+            if restarts {
+                server.crash_into(|options| _ = options.token("sesame"));
+            }
+        };
+        restart(&mut server);
+        (0..2).for_each(|_| cancel(&server, &ids[cancelled]));
+        restart(&mut server);
+        server.submit(&tasks[1..]);
+        let left: Vec<_> =
+            server.subscriptions().iter().map(|one| (one["id"].clone(), one["filter"].clone())).collect();
+        assert_eq!(left, [(json!(ids[1 - cancelled]), options[1 - cancelled].clone())]);
+        Stream::open(&server, "s").expect_tasks(&tasks);
+        cancel(&server, &ids[1 - cancelled]);
+        assert_eq!((server.subscriptions().len(), server.stat("deadLettered")), (0, 2));
+    }
+}
+
+#[test]
+fn deleting_a_superseded_id_keeps_the_queue_and_deleting_the_listed_id_ends_it() {
+    let server = Server::start(|options| _ = options.token("sesame"));
+    let mut stream = Stream::first(&server, "s");
+    let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, queue(limit)));
+    let delete = |id: &str| server.request("DELETE", &format!("/aep/api/subscriptions/{id}"), &[], b"").status;
+    assert_eq!((delete(&ids[0]), delete(&ids[0]), server.subscriptions().len()), (204, 404, 1));
+    assert_eq!((delete(&ids[2]), delete(&ids[1]), server.subscriptions().len()), (204, 404, 0));
+}
+
+/// The manual of 282b774 changes options this way.
+#[test]
+fn a_queue_with_prefetch_keeps_its_id_and_ends_with_one_cancellation() {
+    let server = Server::plain();
+    let mut stream = Stream::first(&server, "s");
+    let first = server.subscribe("s", &mut stream, queue(16));
+    let ids = [1, 2].map(|prefetch| server.subscribe("s", &mut stream, with(tracked(), "prefetch", prefetch)));
+    cancel(&server, &first);
+    assert_eq!((&ids[0], server.subscriptions().len()), (&ids[1], 1));
+    cancel(&server, &ids[0]);
+    assert!(server.subscriptions().is_empty());
+}

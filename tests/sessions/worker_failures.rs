@@ -1,0 +1,199 @@
+//! Workers of a shared queue that exit, reconnect, freeze or lose their leases (contract §5).
+
+use std::slice::from_ref;
+
+use serde_json::{Value, json};
+
+use crate::client::{Server, Stream, ack, event, on_cores, task, task_with, tracked, with};
+use crate::leases::{expect_attempt, expect_no_task, named, pending, prefetch, queue, shared};
+use crate::support::wait_until;
+
+/// Closes a stream, and waits until the relay has taken its tasks back.
+#[track_caller]
+fn exit(server: &Server, stream: Stream) {
+    drop(stream);
+    wait_until("no task is held", || pending(server, "next_retry_at").iter().all(Value::is_null));
+}
+
+#[test]
+fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
+    for filter in [shared(), prefetch(1)] {
+        let server = Server::plain();
+        server.enrol("s", filter);
+        let tasks = [(); 10].map(|()| task_with(json!({"max_attempts": 1})));
+        server.submit(&tasks);
+        for task in &tasks {
+            let mut stream = Stream::open(&server, "s");
+            expect_attempt(&mut stream, task, 1);
+            server.accept("s", &[ack(task)]);
+            // The relay has sent the next task by now, and the worker leaves it unread.
+            exit(&server, stream);
+        }
+        assert_eq!((server.stat("acknowledged"), server.stat("deadLettered")), (10, 0));
+    }
+}
+
+#[test]
+fn a_last_attempt_goes_to_an_idle_worker_and_is_used_if_that_fails() {
+    let (server, mut first) = queue(prefetch(1));
+    let [good, other, poison] = [(); 3].map(|()| task_with(json!({"max_attempts": 1})));
+    let mut second = Stream::join(&server, "s");
+    server.submit(&[good.clone(), other.clone(), poison.clone()]);
+    expect_attempt(&mut first, &good, 1);
+    expect_attempt(&mut second, &other, 1);
+    server.accept("s", &[ack(&good)]);
+    expect_attempt(&mut first, &poison, 1);
+    drop(first);
+    server.accept("s", &[ack(&other)]);
+    // The first worker may just have exited after its task, so that attempt does not count.
+    expect_attempt(&mut second, &poison, 1);
+    drop(second);
+    wait_until("the task becomes a dead letter", || server.stat("deadLettered") == 1);
+}
+
+#[test]
+fn a_restarted_worker_gets_only_the_suspect_singly() {
+    let (server, mut stream) = queue(shared());
+    let tasks: Vec<_> = (0..300).map(|_| task()).collect();
+    server.submit(&tasks);
+    stream.expect_tasks(&tasks);
+    exit(&server, stream);
+    let mut stream = Stream::open(&server, "s");
+    expect_attempt(&mut stream, &tasks[0], 2);
+    expect_no_task(&server, &mut stream);
+    server.accept("s", &[ack(&tasks[0])]);
+    tasks[1..].iter().for_each(|task| _ = expect_attempt(&mut stream, task, 1));
+}
+
+#[test]
+fn a_poison_task_among_parallel_ones_is_found() {
+    let server = Server::plain();
+    server.enrol("s", shared());
+    let tasks: Vec<_> = (0..40).map(|_| task()).collect();
+    server.submit(&tasks);
+    let poison = &tasks[30];
+    let mut crashes = 0;
+    while server.stat("deadLettered") == 0 {
+        // This worker finishes a task only if the poison does not arrive together with it.
+        let mut stream = Stream::open(&server, "s");
+        loop {
+            let received = stream.skip_to("task.submitted");
+            let records = server.get("/aep/api/pending").json()["records"].clone();
+            let is_poisoned = |record: &Value| record["event_id"] == poison["id"] && !record["next_retry_at"].is_null();
+            if records.as_array().unwrap().iter().any(is_poisoned) {
+                break;
+            }
+            server.accept("s", &[ack(&received)]);
+        }
+        exit(&server, stream);
+        // A dead letter is counted after its commit, and this ack waits for a later one.
+        server.accept("s", &[ack(&task())]);
+        crashes += 1;
+    }
+    assert!(crashes <= 8, "{crashes} crashes");
+    let letters = server.get("/aep/api/dlq").json();
+    assert_eq!((&letters["deadLettered"], &letters["records"][0]["original_event_id"]), (&json!(1), &poison["id"]));
+}
+
+#[test]
+fn a_named_worker_that_reconnects_in_time_keeps_its_lease() {
+    on_cores(|cores| {
+        let server =
+            Server::start(|options| _ = options.env("AEP_CORES", cores).env("AEP_SESSION_RECONNECT_TIME", 600));
+        server.enrol("s", submitted(prefetch(1)));
+        let mut holder = named(&server, "holder");
+        let sent = task_with(json!({"max_attempts": 1}));
+        server.submit(from_ref(&sent));
+        expect_attempt(&mut holder, &sent, 1);
+        let mut other = named(&server, "other");
+        for _ in 0..4 {
+            drop(holder);
+            wait_until("the stream ends", || server.metric("connections", "kind=\"sse\"") == 1);
+            expect_no_task(&server, &mut other);
+            holder = named(&server, "holder");
+            expect_no_task(&server, &mut holder);
+        }
+        server.accept("s", &[progress(&sent, json!({"worker_id": "holder", "attempt": 1})), ack(&sent)]);
+        assert_eq!((server.stat("pending"), server.stat("deadLettered")), (0, 0));
+    });
+}
+
+fn progress(of: &Value, payload: Value) -> Value {
+    with(event("task.progress", payload), "causation_id", of["id"].clone())
+}
+
+fn submitted(filter: Value) -> Value {
+    with(filter, "types", "task.submitted")
+}
+
+#[test]
+fn a_frozen_worker_gets_nothing_more_until_it_shows_life() {
+    for sign in ["heartbeat", "progress", "ack", "stream"] {
+        let server = Server::plain();
+        server.enrol("s", submitted(prefetch(1)));
+        let mut healthy = named(&server, "healthy");
+        let busy = task();
+        server.submit(from_ref(&busy));
+        expect_attempt(&mut healthy, &busy, 1);
+        let mut frozen = if sign == "ack" { Stream::join(&server, "s") } else { named(&server, "frozen") };
+        let tasks = [task_with(json!({"ack_timeout_ms": 10, "backoff_ms": 0, "max_attempts": 1})), task()];
+        server.submit(&tasks);
+        expect_attempt(&mut frozen, &tasks[0], 1);
+        wait_until("the lease runs out", || server.stat("deadLettered") == 1);
+        expect_no_task(&server, &mut frozen);
+        assert_eq!(pending(&server, "attempts"), [1, 0]);
+        match sign {
+            "heartbeat" => server.accept("s", &[event("session.heartbeat", json!({"worker_id": "frozen"}))]),
+            "progress" => _ = server.outcome("s", progress(&tasks[0], json!({})).to_string()),
+            "ack" => server.accept("s", &[ack(&tasks[0])]),
+            _ => frozen = named(&server, "frozen"),
+        }
+        expect_attempt(&mut frozen, &tasks[1], 1);
+    }
+}
+
+#[test]
+fn tasks_that_wait_behind_a_frozen_workers_first_use_no_attempt() {
+    let server = Server::plain();
+    server.enrol("s", prefetch(3));
+    let mut frozen = named(&server, "frozen");
+    let tasks = [(); 3].map(|()| task_with(json!({"ack_timeout_ms": 300, "max_attempts": 1})));
+    server.submit(&tasks);
+    frozen.expect_tasks(&tasks);
+    wait_until("all leases run out", || pending(&server, "next_retry_at") == [Value::Null, Value::Null]);
+    expect_no_task(&server, &mut frozen);
+    let mut healthy = named(&server, "healthy");
+    tasks[1..].iter().for_each(|task| _ = expect_attempt(&mut healthy, task, 1));
+}
+
+#[test]
+fn progress_on_a_lost_lease_is_reported() {
+    let server = Server::plain();
+    server.enrol("s", submitted(prefetch(1)));
+    let mut first = named(&server, "first");
+    let sent = task_with(json!({"backoff_ms": 0}));
+    server.submit(from_ref(&sent));
+    expect_attempt(&mut first, &sent, 1);
+    let is_lost = |session, payload| {
+        let outcome = server.outcome(session, progress(&sent, payload).to_string());
+        assert_eq!(outcome["accepted"], 1, "{outcome}");
+        outcome.get("lost_leases").inspect(|lost| assert_eq!(**lost, json!([{"event_index": 0}]))).is_some()
+    };
+    assert!(!is_lost("s", json!({})) && !is_lost("s", json!({"worker_id": "first", "attempt": 1})));
+
+    let mut second = named(&server, "second");
+    server.accept("s", &[crate::client::nack(&sent, true)]);
+    expect_attempt(&mut second, &sent, 2);
+    assert!(is_lost("s", json!({"attempt": 1})) && is_lost("s", json!({"worker_id": "first"})));
+    assert!(!is_lost("s", json!({"worker_id": "second", "attempt": 2})));
+    server.accept("s", &[ack(&sent)]);
+    assert!(is_lost("s", json!({})));
+    assert!(!is_lost("publisher", json!({})), "a session without tracked subscriptions has no leases");
+
+    server.enrol("plain", submitted(tracked()));
+    let mut stream = Stream::open(&server, "plain");
+    let brief = task_with(json!({"ack_timeout_ms": 10, "max_attempts": 1}));
+    server.submit(from_ref(&brief));
+    stream.skip_to("event.dead_lettered");
+    assert!(server.outcome("plain", progress(&brief, json!({})).to_string())["lost_leases"].is_array());
+}
