@@ -3,11 +3,14 @@
 //! Codex runs only in a network namespace that has nothing but loopback, with an empty environment and a temporary
 //! home directory. `AEP_CODEX` names the program.
 
+mod sign_on;
+mod team;
+
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
@@ -47,6 +50,11 @@ wire_api = "responses"
 
 #[test]
 fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
+    run_in_network_namespace("codex::inside_the_network_namespace");
+}
+
+/// Runs an ignored test in a new network namespace, unless a program that it needs is missing.
+fn run_in_network_namespace(name: &str) {
     if std::env::var_os("AEP_CODEX").is_none() {
         return skip("the Codex CLI", "install the npm package @openai/codex, and set AEP_CODEX to its codex program");
     }
@@ -63,17 +71,21 @@ fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
     let Some(flags) = ["-n", "-rn"].into_iter().find(works) else {
         return skip("network namespaces", "install util-linux and iproute2, and run as root");
     };
-    let mut test = isolated(flags, r#"exec "$0" --ignored --exact codex::inside_the_network_namespace"#);
+    let mut test = isolated(flags, &format!(r#"exec "$0" --ignored --exact {name}"#));
     let output = test.arg(std::env::current_exe().unwrap()).env("AEP_CODEX_ISOLATED", "1").output().unwrap();
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
 }
 
+fn assert_isolated() {
+    assert!(std::env::var_os("AEP_CODEX_ISOLATED").is_some(), "Codex must not run outside a network namespace");
+    assert_eq!(fs::read_to_string("/proc/net/route").unwrap().lines().skip(1).count(), 0, "there is a route out");
+}
+
 #[test]
 #[ignore = "the test above starts it in a network namespace"]
 fn inside_the_network_namespace() {
-    assert!(std::env::var_os("AEP_CODEX_ISOLATED").is_some(), "Codex must not run outside a network namespace");
-    assert_eq!(fs::read_to_string("/proc/net/route").unwrap().lines().skip(1).count(), 0, "there is a route out");
+    assert_isolated();
     let home = Home::new();
     let (model, tool_outputs) = start_model();
 
@@ -84,9 +96,7 @@ fn inside_the_network_namespace() {
     let relay = Relay::start(|options| {
         options.token(token.trim()).env("AEP_PORT", 8787);
     });
-    let config = CONFIG.replace("ADDRESS", &model.to_string());
-    fs::write(home.0.join(".codex/config.toml"), &config).unwrap();
-    fs::write(home.0.join(".codex/config.toml"), config + &trusted_hooks(&home)).unwrap();
+    configure_codex(&home, model);
     let url = format!("http://127.0.0.1:8787/#token={}", token.trim());
     let mut page = Page::open(&Chromium::find().unwrap(), &relay, &url);
 
@@ -94,9 +104,7 @@ fn inside_the_network_namespace() {
         let project = home.0.join(button);
         fs::create_dir(&project).unwrap();
         let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"agent":"codex"}"#)]);
-        let mut exec = codex(&home);
-        exec.args(["exec", "--skip-git-repo-check", "make hello.txt"]).current_dir(&project).stdin(Stdio::null());
-        let mut exec = exec.spawn().unwrap();
+        let mut exec = start_codex(&home, &project);
         page.press("#sessions button", "question waiting");
         page.wait_for(".question pre", &format!("Working directory: ~/{button}"));
         page.wait_for(".question pre", "touch hello.txt (Create hello.txt?)");
@@ -121,6 +129,20 @@ fn inside_the_network_namespace() {
         assert_valid(&events.collect::<Vec<_>>());
     }
     assert_eq!(page.complaints(), Vec::<String>::new());
+}
+
+/// Points Codex at the scripted model, and trusts the installed hooks.
+fn configure_codex(home: &Home, model: SocketAddr) {
+    let config = CONFIG.replace("ADDRESS", &model.to_string());
+    fs::write(home.0.join(".codex/config.toml"), &config).unwrap();
+    fs::write(home.0.join(".codex/config.toml"), config + &trusted_hooks(home)).unwrap();
+}
+
+/// Starts a turn in which Codex asks for permission to create `hello.txt` in `project`.
+fn start_codex(home: &Home, project: &Path) -> Child {
+    let mut exec = codex(home);
+    exec.args(["exec", "--skip-git-repo-check", "make hello.txt"]).current_dir(project).stdin(Stdio::null());
+    exec.spawn().unwrap()
 }
 
 fn codex(home: &Home) -> Command {

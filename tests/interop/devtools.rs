@@ -189,11 +189,14 @@ impl Page {
     /// Presses the first element of that kind that shows this text, once there is one.
     #[track_caller]
     pub fn press(&mut self, selector: &str, text: &str) {
-        self.wait_for(selector, text);
-        let (selector, text) = (json!(selector), json!(text));
-        self.evaluate(&format!(
-            "[...document.querySelectorAll({selector})].find((one) => one.textContent.includes({text})).click()"
-        ));
+        // One script finds and clicks the element, so that the page cannot change in between.
+        let click = format!(
+            "((all) => all.some((one) => one.checkVisibility()) && (all[0].click(), true))
+             ([...document.querySelectorAll({})].filter((one) => one.textContent.includes({})))",
+            json!(selector),
+            json!(text)
+        );
+        self.wait(&format!("{selector} with {text:?}"), &click);
     }
 
     /// Types into what has the focus, in place of what is there, and ends with Enter.

@@ -1,0 +1,202 @@
+//! The manual's recipe for a team with single sign-on, with TLS, compression and a write delay.
+
+use std::fs;
+use std::io::Write;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::process::Child;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use serde_json::{Value, json};
+
+use super::sign_on::{self, Deployment, PAGE_URL};
+use super::{assert_isolated, configure_codex, run_in_network_namespace, start_codex, start_model};
+use crate::devtools::Page;
+use crate::hooks::{Home, PATIENT};
+use crate::support::*;
+
+const HOOK_TOKEN: &str = "token-of-the-developer";
+const ALLOW: &str = ".question button:enabled";
+
+#[test]
+fn a_teammate_approves_through_single_sign_on_but_other_teams_and_origins_cannot() {
+    if sign_on::has_tools() {
+        run_in_network_namespace("codex::team::inside_the_network_namespace");
+    }
+}
+
+#[test]
+#[ignore = "the test above starts it in a network namespace"]
+fn inside_the_network_namespace() {
+    assert_isolated();
+    let (server, developer) = (Home::new(), Home::new());
+    let mut deployment = Deployment::start(&server.0, HOOK_TOKEN);
+    install_hooks(&developer);
+    let (model, _tool_outputs) = start_model();
+    configure_codex(&developer, model);
+    let [mut teammate, mut outsider] = ["payments", "search"].map(|group| deployment.sign_in(group));
+
+    let turn = Turn::start(&developer, "first", &mut teammate);
+    let question = open_question(&mut teammate);
+    assert!(question["session"].as_str().unwrap().starts_with("payments/ann/"), "{question}");
+
+    // Another team connects, but gets no event and cannot answer, even with the ids of the session and the question.
+    let seen = try_to_answer(&mut outsider, &question);
+    assert_eq!(seen["socket"], json!({"compressed": true, "events": 0, "error": "unauthorized"}), "{seen}");
+    assert_eq!(seen["history"], json!([]), "{seen}");
+    assert_eq!(outsider.evaluate("document.querySelectorAll('#sessions li').length"), 0);
+    drop(outsider);
+
+    // A page on another port runs in the teammate's browser, which sends the teammate's cookie.
+    teammate.visit(&serve_other_origin());
+    assert_eq!(try_to_answer(&mut teammate, &question), json!({"socket": "refused", "history": "refused"}));
+    let complaints = teammate.complaints().concat();
+    assert!(complaints.contains("Unexpected response code: 403"), "the relay refuses, not the proxy: {complaints}");
+    teammate.visit(PAGE_URL);
+    teammate.press("#sessions button", "question waiting");
+    turn.allow(&mut teammate);
+
+    let turn = Turn::start(&developer, "after-expiry", &mut teammate);
+    // The key changes with the token that the proxy adds.
+    let page_key = "fetch('healthz').then(({ headers }) => headers.get('aep-page-key'))";
+    let old_key = teammate.evaluate(page_key);
+    deployment.expire_new_tokens_after(Duration::from_secs(12));
+    wait_until("the proxy gets a short-lived token", || teammate.evaluate(page_key) != old_key);
+    // This is the last reload: the page must recover from the expiry and the restart by itself.
+    teammate.reload();
+    teammate.wait_for(".question pre", "touch hello.txt");
+    wait_until("the relay closes the page's connection", || deployment.relay.stderr().contains("token-expired"));
+    wait_for_reconnect(&mut teammate, "the token has expired");
+    turn.allow(&mut teammate);
+
+    let turn = Turn::start(&developer, "after-restart", &mut teammate);
+    deployment.restart_relay();
+    wait_for_reconnect(&mut teammate, "Disconnected");
+    turn.allow(&mut teammate);
+}
+
+/// Waits until the page has reported a disconnect for this reason, and is live again.
+#[track_caller]
+fn wait_for_reconnect(page: &mut Page, reason: &str) {
+    page.wait_for("#log", reason);
+    page.wait_for("#log", "Reconnected after");
+    page.wait_for("#link", "live");
+}
+
+/// Runs the recipe's `hook install` command.
+fn install_hooks(home: &Home) {
+    fs::write(home.0.join("ann.token"), HOOK_TOKEN).unwrap();
+    let line = sign_on::recipe("sh");
+    let mut install = home.aep_relay(&line.split_whitespace().skip(1).collect::<Vec<_>>());
+    let output = install.args([PATIENT, "--wait=5m", "--tls-ca"]).arg(Certificate::ca()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// A run of Codex that waits for permission to create a file.
+struct Turn {
+    codex: Child,
+    file: PathBuf,
+}
+
+impl Turn {
+    /// Starts Codex in a new directory, and opens its question on the page.
+    fn start(home: &Home, name: &str, page: &mut Page) -> Self {
+        let project = home.0.join(name);
+        fs::create_dir(&project).unwrap();
+        let turn = Self { codex: start_codex(home, &project), file: project.join("hello.txt") };
+        page.press("#sessions button", "question waiting");
+        page.wait_for(".question pre", &format!("Working directory: ~/{name}"));
+        page.wait_for(".question pre", "touch hello.txt");
+        turn
+    }
+
+    /// Presses Allow, and checks that the command runs only then.
+    #[track_caller]
+    fn allow(mut self, page: &mut Page) {
+        assert!(!self.file.exists() && self.codex.try_wait().unwrap().is_none(), "Codex still waits");
+        page.press(ALLOW, "Allow");
+        wait_until("Codex exits", || self.codex.try_wait().unwrap().is_some());
+        assert!(self.file.exists(), "the command ran");
+        page.wait(
+            "the question closes",
+            "!document.querySelector('#sessions').textContent.includes('question waiting')",
+        );
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let _ = self.codex.kill();
+        let _ = self.codex.wait();
+    }
+}
+
+/// Returns the `attention.requested` event of the only session.
+fn open_question(page: &mut Page) -> Value {
+    page.evaluate(
+        "(async () => {
+           const get = async (query) => (await fetch(`history${query}`)).json();
+           const [{ session }] = (await get('')).sessions;
+           const { events } = await get(`?session=${encodeURIComponent(session)}`);
+           return events.find(({ type }) => type === 'attention.requested');
+         })()",
+    )
+}
+
+/// Makes the current page read the relay and allow the command, with the browser's cookies. Returns what it got.
+fn try_to_answer(page: &mut Page, question: &Value) -> Value {
+    let answer = command("control.attention.respond", question["session"].as_str().unwrap())
+        .text("subject", question["id"].as_str().unwrap())
+        .data(r#"{"answer":{"option":"allow"}}"#)
+        .build();
+    let script = "async (relay, answer) => {
+      const socket = await new Promise((resolve) => {
+        const ws = new WebSocket(`${relay.replace('http', 'ws')}socket`);
+        let events = 0;
+        ws.onerror = () => resolve('refused');
+        ws.onclose = ({ reason }) => resolve(reason);
+        ws.onopen = () => {
+          ws.send(JSON.stringify({ type: 'hello', versions: ['0.1'], role: 'consumer', identity: { agent: 'page' } }));
+          ws.send(JSON.stringify({ type: 'subscribe', id: 'all', cursor: 'start' }));
+        };
+        ws.onmessage = ({ data }) => {
+          const { type, live, code } = JSON.parse(data);
+          if (type.includes('.')) events++;
+          if (type === 'cursor' && live) ws.send(answer);
+          if (type === 'error' || type === 'control.accepted')
+            resolve({ compressed: ws.extensions.includes('permessage-deflate'), events, error: code });
+        };
+      });
+      const read = async (response) => (await response.json()).sessions;
+      return { socket, history: await fetch(`${relay}history`, { credentials: 'include' }).then(read, () => 'refused') };
+    }";
+    page.evaluate(&format!("({script})({}, {})", json!(PAGE_URL), json!(answer)))
+}
+
+/// Serves an empty page over HTTPS on another port of the relay's host, and returns its URL.
+fn serve_other_origin() -> String {
+    let certificate = Certificate::shared();
+    #[expect(deprecated, reason = "selects ring, the only provider that is built")]
+    let builder = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let key = PrivateKeyDer::from_pem_file(&certificate.key).unwrap();
+    let config = Arc::new(builder.with_single_cert(vec![certificate.der()], key).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://localhost:{}/", listener.local_addr().unwrap().port());
+    thread::spawn(move || {
+        for socket in listener.incoming().map(Result::unwrap) {
+            let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), socket);
+            // Browsers open spare connections and leave them idle.
+            thread::spawn(move || {
+                let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 5\r\n\r\nother");
+                let _ = std::io::copy(&mut stream, &mut std::io::sink());
+            });
+        }
+    });
+    url
+}
