@@ -14,6 +14,9 @@ use crate::store::error::{SqlError, SqlResult};
 
 /// The timeout for logging in and creating the tables.
 const SETUP_TIME: Duration = Duration::from_secs(5);
+/// The least timeout of a standby's check. It covers a new login, which can take longer than a short lease allows a
+/// renewal.
+const CHECK_TIME_MIN: Duration = Duration::from_secs(3);
 /// Follows the holder's address until the holder has loaded the store and serves it.
 const LOADING: &str = " (loading)";
 
@@ -102,7 +105,8 @@ impl StoreLease {
     /// Reads the lease. Also returns whether this process may take it.
     pub(crate) fn state(&mut self) -> SqlResult<(LeaseReading, bool)> {
         self.prepare()?;
-        let (state, instance) = read(&mut self.connection)?;
+        let (state, instance) =
+            self.connection.with_timeout((self.time / 3).clamp(CHECK_TIME_MIN, SETUP_TIME), read)?;
         let is_available = state.address.is_none() || instance == Some(self.instance);
         Ok((state, is_available))
     }

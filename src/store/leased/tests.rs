@@ -107,6 +107,19 @@ fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
 }
 
 #[test]
+fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
+    let Some(store) = ScratchStore::new() else { return };
+    let (mut location, name) = (store.location("default"), uuid::Uuid::new_v4().simple());
+    location.url += &format!("%20-cpost_auth_delay%3D1&application_name={name}");
+    let mut lease = StoreLease::new(location, Duration::from_secs(1), false).unwrap();
+    lease.prepare().unwrap();
+    store.run(&format!(
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name = '{name}'"
+    ));
+    assert!(lease.state().unwrap().1);
+}
+
+#[test]
 fn the_privilege_check_covers_every_table() {
     let Some(store) = ScratchStore::new() else { return };
     drop(store.lease("default", false));
