@@ -5,7 +5,7 @@
 //! the pages and live delivery.
 //!
 //! Invariants: at most one page is outstanding. A core's next page is requested only after the write queue has emptied.
-//! Cores are read in order, each to its end.
+//! Cores are read in order, each to its end, unless the protocol rotates them.
 
 use std::collections::VecDeque;
 
@@ -40,6 +40,12 @@ impl<C> Paging<C> {
     /// Adds a core, which is read after the others.
     pub(crate) fn push(&mut self, core: CoreId, cursor: C) {
         self.cores.push_back((core, Some(cursor)));
+    }
+
+    /// Moves the current core after the others. No page may be outstanding, and the next need not wait for a drain.
+    pub(crate) fn rotate(&mut self) {
+        self.cores.rotate_left(self.cores.len().min(1));
+        self.awaits_drain = false;
     }
 
     /// Returns whether every core has been read to the end.

@@ -300,8 +300,8 @@ impl GapReason {
     }
 }
 
-/// The cursor of all live consumers on one core, or of one replay. Its text is updated in place, because it changes with
-/// every event.
+/// The cursor of all live consumers on one core, or of one replay. Its text is updated in place, because it changes
+/// with every event.
 #[derive(Debug)]
 pub struct LiveCursor {
     timeline: u64,

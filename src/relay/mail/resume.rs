@@ -33,28 +33,33 @@ impl ResumeWalk {
         Self { after, until, point: None, is_start: false, reported: 0, stage, pending }
     }
 
-    /// Begins the next round, which ends at the arrival number `until`.
-    pub(crate) fn begin_round(&mut self, until: u64) {
-        *self = Self { point: self.point.take(), reported: self.reported, ..Self::new(self.until, until) };
-    }
-
-    /// Ends the round earlier, so that about `sessions` sessions have an event in it. The next round lists the others.
-    pub(crate) fn shorten_round(&mut self, sessions: usize) {
-        let mut pending = std::mem::take(&mut self.pending).into_vec();
-        pending.sort_unstable_by_key(|next| next.arrival);
-        if let (Some(first), Some(excluded)) = (pending.first(), pending.get(sessions)) {
-            // Events with one arrival number stay in one round.
-            self.until = first.arrival.max(excluded.arrival - 1);
-            pending.retain(|next| next.arrival <= self.until);
-            pending.shrink_to_fit();
-        }
-        self.pending = pending.into();
+    /// Returns whether the current round has not begun.
+    pub(crate) fn is_between_rounds(&self) -> bool {
+        matches!(self.stage, ResumeStage::Listing { name: None })
     }
 
     /// Returns the bytes that the list of sessions uses.
     pub(crate) fn pending_bytes(&self) -> usize {
         footprint::allocation(self.pending.capacity() * size_of::<NextEvent>())
     }
+}
+
+/// Begins the next round, which ends at the arrival number `until`.
+pub(crate) fn begin_round(walk: &mut ResumeWalk, until: u64) {
+    *walk = ResumeWalk { point: walk.point.take(), reported: walk.reported, ..ResumeWalk::new(walk.until, until) };
+}
+
+/// Ends the round earlier, so that about `sessions` sessions have an event in it. The next round lists the others.
+pub(crate) fn shorten_round(walk: &mut ResumeWalk, sessions: usize) {
+    let mut pending = std::mem::take(&mut walk.pending).into_vec();
+    pending.sort_unstable_by_key(|next| next.arrival);
+    if let (Some(first), Some(excluded)) = (pending.first(), pending.get(sessions)) {
+        // Events with one arrival number stay in one round.
+        walk.until = first.arrival.max(excluded.arrival - 1);
+        pending.retain(|next| next.arrival <= walk.until);
+        pending.shrink_to_fit();
+    }
+    walk.pending = pending.into();
 }
 
 /// What a round is doing.

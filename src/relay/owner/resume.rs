@@ -20,7 +20,7 @@ use crate::relay::cursor::{GapReason, ResumePoint};
 use crate::relay::event::{Attribute, Capture};
 use crate::relay::filter::Filter;
 use crate::relay::mail::page::{PageItem, SessionNote};
-use crate::relay::mail::resume::{NextEvent, ResumeStage, ResumeWalk, SessionProgress};
+use crate::relay::mail::resume::{NextEvent, ResumeStage, ResumeWalk, SessionProgress, begin_round, shorten_round};
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
 use crate::relay::owner::replay::ReplayPageWriter;
 use crate::relay::owner::visibility::may_know;
@@ -130,6 +130,7 @@ pub(super) fn read(
     walk: ResumeWalk,
     end: Option<u64>,
 ) -> Option<ResumeWalk> {
+    let is_long_round = !walk.is_between_rounds();
     let mut reading = RoundReading { view, writer, walk };
     loop {
         let next = match std::mem::replace(&mut reading.walk.stage, ResumeStage::Merging) {
@@ -146,7 +147,11 @@ pub(super) fn read(
             if walk.until >= end {
                 return None;
             }
-            walk.begin_round(end);
+            begin_round(walk, end);
+            if is_long_round {
+                // Between rounds, the reader gives the other owners a turn.
+                return Some(reading.walk);
+            }
         }
         if writer.is_full() {
             return Some(reading.walk);
@@ -205,7 +210,7 @@ impl RoundReading<'_, '_> {
         }
         walk.pending.push(NextEvent { arrival, session: session.parts() });
         if is_full {
-            walk.shorten_round(MERGED_SESSIONS_MAX / 2);
+            shorten_round(walk, MERGED_SESSIONS_MAX / 2);
         }
         true
     }

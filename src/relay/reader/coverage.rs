@@ -18,7 +18,7 @@ use crate::relay::cursor::ResumePoint;
 use crate::relay::event::{Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
-use crate::relay::reader::class::ClassId;
+use crate::relay::reader::class::{ClassId, ClassKey};
 use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::subscription::{CoveredEvents, ReplayedEvents};
@@ -71,12 +71,16 @@ impl Coverage {
         // A cursor subscription must not rely on one that may have dropped the event.
         let needs_cursors =
             consumers.uses_cursors(except) && subscriptions.consumer(conn).is_some_and(Consumer::has_dropped_events);
+        // An event that would have been delivered live is due at the highest ceiling of the matching subscriptions.
+        let was_live = subscriptions.get(except).filter(|own| own.delivered_until(owner).is_some());
+        let ceiling_min = was_live.and_then(|own| consumers.classes().class(own.class())).map(|own| own.key().ceiling);
+        let is_reliable = |key: &ClassKey| (key.cursors || !needs_cursors) && Some(key.ceiling) >= ceiling_min;
         let mut groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>> = HashMap::new();
         for &sub in subscriptions.of(conn).iter().filter(|sub| **sub != except) {
             let Some(other) = subscriptions.get(sub) else { continue };
             let Some((until, covered)) = other.delivered_until(owner).zip(other.covered()) else { continue };
             let class = consumers.classes().class(other.class());
-            let Some(class) = class.filter(|class| class.key().cursors || !needs_cursors) else { continue };
+            let Some(class) = class.filter(|class| is_reliable(class.key())) else { continue };
             let of_class = groups.entry(other.class()).or_default();
             let at = of_class.iter().position(|group| group.until == until).unwrap_or(of_class.len());
             if at == of_class.len() {

@@ -1,8 +1,8 @@
 //! The reader's state for the replay of a cursor subscription: which owners to read, and how far they have been read
 //! (protocol §10).
 //!
-//! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners are
-//! read one after another. The consumer's cursor consists of the progress on each unfinished owner, and the core's live
+//! A replay begins with the subscription, or when a live subscription's write queue is full (a *catch-up*). Owners take
+//! turns, a round each. The consumer's cursor consists of the progress on each unfinished owner, and the core's live
 //! cursor for the others.
 //!
 //! That needs a cursor with one entry for each current owner. A cursor from a relay that assigned sessions differently
@@ -21,7 +21,7 @@ use crate::relay::mail::resume::ResumeWalk;
 
 /// The arrival numbers in the first levelling pass. Every resume begins with a short pass, so that a connection that
 /// keeps breaking still makes progress.
-const FIRST_PASS_LENGTH: u64 = if cfg!(test) { 2 } else { 64 };
+const FIRST_PASS_LENGTH: u64 = 1;
 /// How many times longer each further pass is.
 const PASS_GROWTH: u64 = 4;
 

@@ -18,13 +18,13 @@ use crate::relay::cursor::LiveCursor;
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::{Frames, append_frame, cursor, message};
-use crate::relay::mail::page::{Cursor, Page, PageItem, PageMemory, PageRequest, SessionNote};
+use crate::relay::mail::page::{Cursor, Page, PageItem, PageMemory, PageRequest, ReplayPhase, SessionNote};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::owner::visibility;
 use crate::relay::reader::consumer::Consumer;
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::coverage::{Coverage, StoredAt};
-use crate::relay::reader::subscription::{PendingGap, Subscription};
+use crate::relay::reader::subscription::{PendingGap, ReplayTurn, Subscription};
 use crate::relay::shared::Shared;
 
 /// A page's frames are queued in pieces of about this size, which fit in shared delivery blocks. A longer piece would
@@ -42,12 +42,14 @@ pub struct Replays {
     frames: Vec<u8>,
     /// The buffers of delivered pages, for the next requests.
     memory: Vec<PageMemory>,
+    /// How often a catch-up has let other replays go first.
+    yields: u64,
 }
 
 impl Replays {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        Self { shared, metrics, frames: Vec::new(), memory: Vec::new() }
+        Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0 }
     }
 
     pub fn reload(&mut self, shared: &Arc<Shared>) {
@@ -76,7 +78,7 @@ impl Replays {
             }
             match replay.paging.go_on() {
                 PageStep::Ask(owner, cursor) => {
-                    replay.has_begun = true;
+                    replay.turn = ReplayTurn::Running;
                     let Some(class) = consumers.classes().class(class) else { return };
                     let (filter, memory) = (class.key().filter.clone(), self.memory.pop().unwrap_or_default());
                     let request = Box::new(PageRequest { sub, filter, cursor, memory });
@@ -139,7 +141,17 @@ impl Replays {
         let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
         let Some(replay) = subscription.replay_mut() else { return };
+        let phase = next.as_ref().map(|cursor| &cursor.phase);
+        let has_ended_round = matches!(phase, Some(ReplayPhase::Resume(walk)) if walk.is_between_rounds());
         if replay.paging.on_page(next) {
+            // An owner that gets events faster than the consumer reads must not keep the others waiting.
+            if has_ended_round {
+                replay.paging.rotate();
+                if replay.cursors.as_ref().is_some_and(|cursors| cursors.is_catch_up()) {
+                    self.yields += 1;
+                    replay.turn = ReplayTurn::Yielded(self.yields);
+                }
+            }
             out.notify_drained(conn);
             return;
         }

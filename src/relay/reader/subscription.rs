@@ -53,8 +53,17 @@ pub struct Replay {
     /// The last gap reported in each session, to avoid repeating it.
     pub announced: HashMap<Box<str>, Position>,
     pub(crate) cursors: Option<Box<CursorReplay>>,
-    /// Whether a page has been requested. The connection's other replays then wait for this one.
-    pub has_begun: bool,
+    pub(crate) turn: ReplayTurn,
+}
+
+/// A replay's place among those of its connection, which run one at a time. The lowest is next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReplayTurn {
+    /// It has requested a page, and the others wait for it.
+    Running,
+    New,
+    /// It is a catch-up that has let the others go first. A higher number did so later.
+    Yielded(u64),
 }
 
 impl Replay {
@@ -88,13 +97,13 @@ impl Replay {
                 Paging::new(owners.every_core().zip(cursors))
             }
         };
-        Some(Box::new(Self { paging, live, announced: HashMap::new(), cursors, has_begun: false }))
+        Some(Box::new(Self { paging, live, announced: HashMap::new(), cursors, turn: ReplayTurn::New }))
     }
 
     /// Creates the replay of a live cursor subscription that is about to fall behind.
     fn catch_up(cores: usize) -> Box<Self> {
         let (paging, cursors) = (Paging::new([]), Some(Box::new(CursorReplay::catch_up(cores))));
-        Box::new(Self { paging, live: true, announced: HashMap::new(), cursors, has_begun: false })
+        Box::new(Self { paging, live: true, announced: HashMap::new(), cursors, turn: ReplayTurn::New })
     }
 
     /// Returns the heap size in bytes of a replay, excluding its positions or cursors.
@@ -366,16 +375,6 @@ impl Subscription {
         }
     }
 
-    /// Returns whether a replay is pending or running.
-    #[must_use]
-    pub fn has_replay(&self) -> bool {
-        match &self.stage {
-            Stage::Registering { replay, .. } => replay.is_some(),
-            Stage::Replaying { .. } => true,
-            Stage::Live => false,
-        }
-    }
-
     /// Switches to live delivery for an owner that is fully replayed, unless the subscription is replay-only.
     pub fn on_owner_replayed(&mut self, owner: CoreId) {
         if let Stage::Replaying { live, replay } = &mut self.stage
@@ -412,9 +411,13 @@ impl Subscription {
         self.cursor_replay().is_some_and(|(replay, _)| replay.is_catch_up())
     }
 
-    /// Returns whether the subscription's replay has requested a page.
-    pub(super) fn has_begun_replay(&self) -> bool {
-        matches!(&self.stage, Stage::Replaying { replay, .. } if replay.has_begun)
+    /// Returns the place of the subscription's replay, if one is pending or running.
+    pub(super) fn replay_turn(&self) -> Option<ReplayTurn> {
+        match &self.stage {
+            Stage::Registering { replay, .. } => replay.as_ref().map(|replay| replay.turn),
+            Stage::Replaying { replay, .. } => Some(replay.turn),
+            Stage::Live => None,
+        }
     }
 
     /// Returns the arrival number up to which an owner's events have been delivered, or `u64::MAX` if they are

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A subscription is in its consumer's list from [`Subscriptions::insert`] until it or the consumer is removed.
 //! - If `named` has an entry for a connection, the entry indexes all of its subscriptions by id.
-//! - A connection's replays run one at a time. Of those that wait, the oldest subscription's is next.
+//! - A connection's replays run one at a time, in the order of their `ReplayTurn` and then of their subscriptions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -123,19 +123,11 @@ impl Subscriptions {
                 .is_some_and(|consumer| consumer.subs().len() == 1 && !consumer.has_unreported_drops())
     }
 
-    /// Returns the connection's subscription whose replay is running, or else the oldest with an unfinished replay.
-    /// Only that one may request pages.
+    /// Returns the connection's subscription whose replay is running or is next. Only that one may request pages.
     #[must_use]
     pub fn replaying(&self, conn: ConnId) -> Option<SubRef> {
-        let mut oldest = None;
-        for &sub in self.of(conn) {
-            let Some(subscription) = self.get(sub).filter(|subscription| subscription.has_replay()) else { continue };
-            if subscription.has_begun_replay() {
-                return Some(sub);
-            }
-            oldest.get_or_insert(sub);
-        }
-        oldest
+        let unfinished = self.of(conn).iter().filter_map(|sub| Some((self.get(*sub)?.replay_turn()?, *sub)));
+        unfinished.min_by_key(|(turn, _)| *turn).map(|(_, sub)| sub)
     }
 
     /// Handles an empty write queue. Returns whether the connection has a replay, which may have been waiting for it.

@@ -91,6 +91,45 @@ fn a_stalled_consumer_gets_a_gap_and_the_remaining_events_if_some_were_evicted()
 }
 
 #[test]
+fn a_session_that_outpaces_the_consumer_does_not_hold_back_the_others() {
+    let relay = relay(&[("AEP_CORES", "4"), ("AEP_MAX_BODY", "512KiB")]);
+    let mut stream = stalled_stream(&relay);
+    let (data, mut seq) = (format!(r#"{{"text":"{}"}}"#, "x".repeat(8000)), 0);
+    let mut publish_busy = || {
+        relay.publish(&(seq..seq + 20).map(|seq| event("busy", seq).data(&data).build()).collect::<Vec<_>>());
+        seq += 20;
+    };
+    wait_until("the consumer is behind", || {
+        publish_busy();
+        relay.metric("replays", "") > 0
+    });
+    let mut quiet: BTreeSet<String> =
+        (0..20).map(|index| event(&format!("quiet{index}"), 0).data(&data).build()).collect();
+    relay.publish(&quiet.iter().collect::<Vec<_>>());
+    // The consumer reads 15 events for every 20 that are published, so it never reaches the busy session's end.
+    for _ in 0..400 {
+        publish_busy();
+        stream.events(15).iter().for_each(|event| _ = quiet.remove(event));
+        if quiet.is_empty() {
+            return;
+        }
+    }
+    panic!("{} buffered events did not arrive", quiet.len());
+}
+
+#[test]
+fn a_catch_up_delivers_content_that_a_subscription_with_a_lower_ceiling_removed() {
+    let relay = relay(&[("AEP_CORES", "1")]);
+    let mut ws = Ws::narrow(&relay, "consumer", "dashboard", "{}");
+    ws.subscribe("outline", r#""filter":{"session":"private"},"capture":"none""#);
+    ws.subscribe("all", r#""cursor":"now""#);
+    publish(&relay, 4000, 8000);
+    let private = event("private", 0).severity("warning").capture("full").data(r#"{"text":"secret"}"#).build();
+    relay.publish(&[&private]);
+    while ws.message() != private {}
+}
+
+#[test]
 fn a_stalled_consumer_is_told_how_many_events_without_a_session_it_lost() {
     let relay = relay(&[]);
     let mut stream = stalled_stream(&relay);
@@ -153,10 +192,11 @@ fn an_interrupted_replay_continues_after_restarts_with_other_core_counts() {
     let snapshot = SnapshotFile::new("interrupted");
     let mut relay = snapshot.relay(&[("AEP_CORES", "4")]);
     let (mut cursor, mut seen) = (CursorStream::now(&relay, "{}").cursor, Seen::default());
-    publish(&relay, 2000, 300);
-    for cores in ["1", "3", "2"].into_iter().cycle().take(12) {
+    // So few of these fit between two breaks that the cursor must advance in small steps.
+    publish(&relay, 150, 8000);
+    for cores in ["4", "1", "3", "2"].into_iter().cycle().take(20) {
         (cursor, _) = read_until_the_link_breaks(&relay, &cursor, &mut seen);
-        if seen.0.len() == 2000 {
+        if seen.0.len() == 150 {
             return;
         }
         assert!(relay.term().success());

@@ -13,6 +13,7 @@ use crate::relay::event::{Event, Position};
 use crate::relay::frames::Arrived;
 use crate::relay::mail::SubRef;
 use crate::relay::mail::page::{Cursor, ReplayPhase};
+use crate::relay::mail::resume::shorten_round;
 use crate::relay::reader::class::{ClassId, EventOrigin};
 use crate::relay::reader::consumer::ConsumerPush;
 use crate::relay::reader::consumers::Consumers;
@@ -109,7 +110,7 @@ impl Consumers {
         let mut bytes = 0;
         if let Some(Cursor { phase: ReplayPhase::Resume(walk), .. }) = next {
             if self.shared.remembers_too_much(walk.pending_bytes().saturating_sub(cursors.pending_bytes())) {
-                walk.shorten_round(MERGED_SESSIONS_MIN);
+                shorten_round(walk, MERGED_SESSIONS_MIN);
             }
             bytes = walk.pending_bytes();
         }
