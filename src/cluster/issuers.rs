@@ -7,6 +7,8 @@
 //!   were in use until then. An operator does the same with the record [`RESTORED`](super::record::RESTORED).
 //! - If no relay was running, the lost records are replaced by a `Join` and what follows it. The earlier relays write
 //!   nothing after that `Join`, so a cursor of theirs that is past it must refer to lost records.
+//! - A relay that was cut off during all the lost records notices nothing and writes no `Join`. The restore still leaves
+//!   a pause in the stream's heartbeats, so the first record after a pause counts as a `Join`.
 //!
 //! The result depends only on the records read, so relays that start later reach it too.
 
@@ -47,12 +49,17 @@ struct CursorIssuer {
 pub(super) struct IssuerTable {
     /// By instance id.
     issuers: BTreeMap<u64, CursorIssuer>,
+    /// When NATS stored the last record of any relay, in Unix milliseconds.
+    last_ms: u64,
     has_changed: bool,
 }
 
 impl IssuerTable {
     /// Notes that the relay `instance` wrote `record`. Call this before the methods for the record's notes.
     pub(super) fn on_record(&mut self, instance: u64, record: &StoredRecord) {
+        if record.time_ms.abs_diff(std::mem::replace(&mut self.last_ms, record.time_ms)) > WITNESS_SILENCE_MS_MAX {
+            self.on_join(instance, record.sequence);
+        }
         let Some(issuer) = self.issuers.get_mut(&instance) else { return };
         let silence_ms = record.time_ms.abs_diff(std::mem::replace(&mut issuer.last_ms, record.time_ms));
         let Some(outlived) = issuer.end.take() else { return };
@@ -131,6 +138,7 @@ mod tests {
             write(&mut table, 2, (2, 0), false);
             write(&mut table, 3, (3, 500), true);
             write(&mut table, 2, (4, witness_ms), false);
+            write(&mut table, 3, (5, witness_ms), false);
             assert_eq!(table.valid_tags().collect::<Vec<_>>(), [(1, end), (2, u64::MAX), (3, u64::MAX)]);
         }
     }

@@ -352,10 +352,12 @@ impl LiveCursor {
         newest.arrivals.iter().all(|arrival| arrival.saturating_sub(lowest) < SPREAD_MAX)
     }
 
-    /// Returns `cursor` with every entry raised to at least this relay's arrival number `level`.
+    /// Returns `cursor` with every entry raised to at least this relay's arrival number `level`. It gets this relay's
+    /// tag, because the relay that made it may never have reached that level, or may know no tags.
     pub(crate) fn raise(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
         let level = level.saturating_sub(self.offset);
-        StreamCursor { arrivals: cursor.arrivals.iter().map(|entry| level.max(*entry)).collect(), ..*cursor }
+        let timeline = split_tag(cursor.timeline).0 | (u64::from(split_tag(self.timeline).1) << TAG_SHIFT);
+        StreamCursor { timeline, arrivals: cursor.arrivals.iter().map(|entry| level.max(*entry)).collect() }
     }
 
     /// Returns a number that changes whenever the cursor moves.

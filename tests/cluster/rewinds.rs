@@ -5,11 +5,16 @@ use std::net::TcpStream;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 
 use crate::cursors::client::{CursorStream, Received, replayed};
-use crate::nats::Nats;
+use crate::nats::{Nats, relay};
 use crate::support::{Relay, wait_until};
-use crate::{events, is_ready};
+use crate::{events, is_ready, large_events};
 
 const SESSIONS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -209,6 +214,27 @@ fn a_recreated_stream_is_a_gap_with_a_relay_running() {
 }
 
 #[test]
+fn a_restore_is_a_gap_on_a_relay_that_was_cut_off_during_the_lost_records() {
+    let Some(mut nats) = Nats::start() else { return };
+    let (cut_off, mut killed) = (nats.relay(), nats.relay());
+    // The restart closes the paused relay's connection, so that no later record waits in its socket.
+    cut_off.signal("STOP");
+    nats.kill();
+    start_again(&mut nats);
+    publish(&killed, 0..2);
+    let saved = SavedStream::take(&nats, Loss::StoreCopy);
+    let cursors = cursors_after(&killed, 2..4);
+    killed.kill();
+    let end = last_sequence(&nats);
+    // The restore goes back by more than three heartbeats.
+    thread::sleep(Duration::from_millis(3100));
+    saved.put_back(&mut nats, &[&cut_off]);
+    let new = publish_past(&nats, &cut_off, end);
+    expect_gaps(&[&cut_off, &nats.relay()], &cursors, &new);
+    assert_eq!(cut_off.metric("cluster_gaps", ""), 0, "the relay had read no lost record");
+}
+
+#[test]
 fn a_purge_is_a_gap_only_on_relays_that_lack_the_purged_events() {
     let Some(nats) = Nats::start() else { return };
     let mut running = nats.relay();
@@ -274,15 +300,54 @@ fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
 }
 
 #[test]
-fn a_cursor_without_a_tag_resumes() {
+fn a_stopped_relays_last_cursor_resumes_on_a_relay_that_refills_only_the_end_of_the_stream() {
     let Some(nats) = Nats::start() else { return };
-    let relay = nats.relay();
-    let tagged = cursors_after(&relay, 0..2).remove(0);
-    // Earlier versions use the lowest entry as the base. Here both cores are at the start of the next record.
-    let base = (last_sequence(&nats) + 1) << 16;
-    let digits = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let base: String = (0..11).rev().map(|place| char::from(digits[(base >> (6 * place)) as usize % 64])).collect();
-    let missed = publish(&relay, 2..4);
-    let cursor = format!("cBC{}{base}AAAA", &tagged[3..11]);
-    assert_eq!(CursorStream::resume(&nats.relay(), "{}", &cursor).replay(), replayed(&[], &missed));
+    let mut first = relay(&nats.url(), &[("AEP_CORES", "1")]);
+    let mut live = CursorStream::now(&first, "{}");
+    for seq in 0..24 {
+        first.publish(&large_events("s", seq..seq + 1, 100_000));
+        live.events(1);
+    }
+    drop(live.http);
+    assert!(first.term().success());
+    let late = relay(&nats.url(), &[("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")]);
+    assert_eq!(CursorStream::resume(&late, "{}", &live.cursor).replay(), replayed(&[], &[]));
+}
+
+/// The new relay may have read no earlier heartbeat, and must not have to wait for the next one.
+#[test]
+fn a_relay_states_its_tag_when_it_answers_a_join() {
+    let Some(nats) = Nats::start() else { return };
+    let _relay = nats.relay();
+    let record = |sequence: u64| {
+        let reply = nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &format!(r#"{{"seq":{sequence}}}"#));
+        String::from_utf8(STANDARD.decode(reply["message"]["data"].as_str().unwrap()).unwrap()).unwrap()
+    };
+    let answer = || (1..=last_sequence(&nats)).map(record).find(|record| record.contains(r#"{"announced":"#));
+    wait_until("the relay answers its own join", || answer().is_some());
+    assert!(answer().unwrap().contains(r#""tag":"#));
+}
+
+/// Earlier versions use the lowest entry as the base.
+#[test]
+fn a_cursor_without_a_tag_resumes_and_so_does_every_cursor_of_its_replay() {
+    let Some(nats) = Nats::start() else { return };
+    let first = nats.relay();
+    let tagged = cursors_after(&first, 0..2).remove(0);
+    let digits = |number: u64, count: u32| -> String {
+        let alphabet = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+        (0..count).rev().map(|place| char::from(alphabet[(number >> (6 * place)) as usize % 64])).collect()
+    };
+    // One core is at the last record, which is a heartbeat, and the other at the start of the next record.
+    let base = last_sequence(&nats) << 16;
+    let cursor = format!("cBD{}{}AAA{}", &tagged[3..11], digits(base, 11), digits(1 << 16, 3));
+    let missed = publish(&first, 2..4);
+    for cores in ["2", "3"] {
+        let other = relay(&nats.url(), &[("AEP_CORES", cores)]);
+        assert_eq!(CursorStream::resume(&other, "{}", &cursor).replay(), replayed(&[], &missed));
+        let mut stream = CursorStream::resume(&other, "{}", &cursor);
+        while stream.message().unwrap() != Received::Live {
+            assert_eq!(CursorStream::resume(&first, "{}", &stream.cursor).replay().gaps, [""; 0], "{}", stream.cursor);
+        }
+    }
 }

@@ -208,11 +208,14 @@ impl ClusterNode {
     /// is stored after those, so concurrent callers share one heartbeat.
     fn after_sync(&mut self, action: AfterWrite) {
         if !self.writer.has_unsent(RecordTopic::Members) {
-            let beat =
-                ClusterNote::Beat { id: self.id.clone(), lag_ms: whole_ms(self.round_trip), tag: Some(self.tag) };
-            self.writer.note(RecordTopic::Members, &beat, None);
+            self.beat();
         }
         self.writer.then(action);
+    }
+
+    fn beat(&mut self) {
+        let beat = ClusterNote::Beat { id: self.id.clone(), lag_ms: whole_ms(self.round_trip), tag: Some(self.tag) };
+        self.writer.note(RecordTopic::Members, &beat, None);
     }
 
     fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
@@ -335,9 +338,13 @@ impl ClusterNode {
             }
             AfterWrite::Announced(after) => {
                 self.is_announcing = false;
+                // The new relay may have begun to read after this relay last stated its tag.
+                self.beat();
                 self.writer.note(RecordTopic::Members, &ClusterNote::Announced { after }, None);
             }
             AfterWrite::Leave => {
+                // A relay whose refill reaches back to this relay's last cursors must also find their tag.
+                self.beat();
                 self.writer.note(RecordTopic::Members, &ClusterNote::Gone { instance: self.context.instance }, None);
                 self.writer.then(AfterWrite::Exit);
             }
