@@ -63,6 +63,8 @@ const REPLY_TIMEOUT_MS = 10_000;
 /** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
 const REMEMBERED_MAX = 50_000;
 const ACK_TYPES = ["control.accepted", "control.rejected"];
+/** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
+const ACKS_REMEMBERED_MAX = 1000;
 const SUBSCRIPTION_ID = "events";
 
 /** Returns a random id. `crypto.randomUUID` is missing on pages served over plain HTTP. */
@@ -100,6 +102,8 @@ export class RelayClient {
   #uncovered = new Set();
   /** Events that earlier connections delivered, and that this one has yet to send again. @type {Set<string>} */
   #repeats = new Set();
+  /** The latest acknowledgements that were delivered, oldest first. @type {Set<string>} */
+  #acks = new Set();
   /** Requests that wait for a message. @type {Set<(message: Message) => void>} */
   #listeners = new Set();
 
@@ -118,6 +122,7 @@ export class RelayClient {
     this.cursor = subscription.cursor ?? "now";
     this.#uncovered.clear();
     this.#repeats.clear();
+    this.#acks.clear();
     this.#failures = 0;
     this.#open();
     this.#report({ state: "connecting" });
@@ -268,7 +273,12 @@ export class RelayClient {
   /** @param {RelayEvent} event @param {string} json */
   #deliver(event, json) {
     const key = JSON.stringify([event.session, event.source, event.id]);
-    const isRepeat = this.#repeats.delete(key);
+    const isRepeat = this.#repeats.delete(key) || this.#acks.has(key);
+    // A command's own subscription delivers its acknowledgement at once. A stream that is behind sends it again later.
+    if (ACK_TYPES.includes(event.type) && this.#acks.add(key).size > ACKS_REMEMBERED_MAX) {
+      const [oldest = key] = this.#acks;
+      this.#acks.delete(oldest);
+    }
     if (this.#uncovered.size + this.#repeats.size < REMEMBERED_MAX) this.#uncovered.add(key);
     if (!isRepeat) this.#subscription.onEvent?.(event, json);
   }

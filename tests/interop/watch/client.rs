@@ -201,3 +201,36 @@ fn the_client_reports_each_outcome_of_a_command_whatever_its_filter() {
     assert_eq!(page.evaluate("outcome"), json!(["unconfirmed", null]));
     assert_eq!(agent.json()["type"], "control.pause");
 }
+
+#[test]
+fn the_client_delivers_an_acknowledgement_once_while_it_catches_up() {
+    let Some(program) = Chromium::find() else { return };
+    let relay = Relay::start(|options| {
+        options.token("sesame").env("AEP_MAX_BODY", "256KiB");
+    });
+    let mut agent = Ws::hello_with(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
+    agent.text(event("s", 0).build());
+    agent.sync();
+    let wire = Wire::to(relay.address());
+    let mut page = open_dashboard(&program, &relay, wire.address);
+    with_client(
+        &mut page,
+        "window.client = new RelayClient({ token: 'sesame' });
+         client.connect({ filter: { session: 's' }, onEvent: (event) => shown.push(event.type) });
+         window.outcome = client.command({ type: 'control.pause', session: 's' }, { timeoutMs: 120000 });",
+    );
+    let command = agent.json();
+    wire.stalled_during(|| {
+        // The backlog exceeds the socket buffers, so the command has ended before the catch-up reaches its answer.
+        for seq in 1..=80 {
+            agent.text(event("s", seq).text("pad", &"x".repeat(200_000)).build());
+        }
+        let ack = event("s", 81).kind("control.accepted").severity("warning").data("{}");
+        agent.text(ack.text("cause", command["id"].as_str().unwrap()).build());
+        agent.text(event("s", 82).kind("session.ended").build());
+        agent.sync();
+    });
+    page.wait("the last event", "shown.includes('session.ended')");
+    assert_eq!(page.evaluate("outcome.then(({ state }) => state)"), "accepted");
+    assert_eq!(page.evaluate("shown.filter((type) => type === 'control.accepted').length"), 1);
+}
