@@ -169,10 +169,16 @@ fn check(mut relay: Relay, proxy: &Proxy) {
         assert_eq!(stream.next(), Some(Message::Comment("ping".to_owned())));
     }
 
-    // Neither they nor a failure leave the token in a log.
+    // Some proxies log headers, and these two carry secrets.
+    let referer = format!("https://relay.example/dashboard?access_token={TOKEN}");
+    let fields = [("Authorization", bearer.as_str()), ("Referer", &referer)];
+    let health = proxy.send(&request("GET", "/healthz", &fields, b"")).response();
+    let page_key = health.field("aep-page-key").expect("a page key");
+
+    // No request, not even a failed one, leaves a secret in a log.
     drop((stream, ws));
-    wait_until("stream and WebSocket are logged", || {
-        ["/stream", "/socket"].iter().all(|path| proxy.log().contains(path))
+    wait_until("the requests are logged", || {
+        ["/stream", "/socket", "/healthz"].iter().all(|path| proxy.log().contains(path))
     });
     relay.kill();
     let target = query("/healthz", &[("access_token", TOKEN)]);
@@ -181,7 +187,8 @@ fn check(mut relay: Relay, proxy: &Proxy) {
     wait_until("the failure is logged", || {
         [format!(" {status} "), format!(r#""status":{status}"#)].iter().any(|entry| proxy.log().contains(entry))
     });
-    assert!(!proxy.log().contains(TOKEN) && !proxy.log().contains("access_token"), "{}", proxy.log());
+    let log = proxy.log();
+    assert!([TOKEN, "access_token", page_key].iter().all(|secret| !log.contains(secret)), "{log}");
 }
 
 /// Returns whether both proxies and the programs that test them are installed.
