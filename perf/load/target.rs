@@ -250,6 +250,18 @@ impl Target {
         }
     }
 
+    /// Returns how many replays and catch-ups the relays have begun, or `None` if their metrics are not available.
+    pub(crate) fn replays(&self) -> Option<u64> {
+        const METRIC: &str = "aep_relay_replays_total";
+        let mut total = 0;
+        for server in self.servers() {
+            let metrics = server.get("GET /metrics", "/metrics", METRIC).ok()?;
+            let samples = metrics.lines().filter(|line| line.starts_with(METRIC));
+            total += samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
+        }
+        Some(total)
+    }
+
     /// Returns the relay's number of pending tracked deliveries.
     pub(crate) fn pending(&self) -> Result<u64, Failure> {
         let stats = self.get("GET /aep/api/stats", "/aep/api/stats", "\"pending\":")?;

@@ -17,6 +17,15 @@ fn a_stalled_consumer_gets_all_of_a_32_mb_burst_that_is_still_buffered() {
     assert_eq!(status, Some(0), "{stderr}{report:#}");
     let figures = ["stalled_delivered", "stalled_lost", "stalled_gap_notices"].map(|name| &report["figures"][name]);
     assert_eq!(figures, [2 * 4000, 0, 0], "{report:#}");
+    assert!(!report["notes"].to_string().contains("consumer's queue"), "{report:#}");
+}
+
+#[test]
+fn a_load_that_fills_no_queue_gets_a_note() {
+    let relay = Relay::plain();
+    let (status, report, stderr) = slow("--events 20", relay.address());
+    assert_eq!(status, Some(0), "{stderr}{report:#}");
+    assert!(report["notes"].to_string().contains("too light to fill"), "{report:#}");
 }
 
 #[test]

@@ -10,6 +10,10 @@ use crate::load::publishers::Pace;
 use crate::load::report::Report;
 use crate::load::rig::Rig;
 
+const TOO_LIGHT: &str = "the load was too light to fill a stalled consumer's queue, so slow-consumer handling was not \
+    tested; raise --duration, --rate or --size, or lower the relay's AEP_QUEUE_BYTES and AEP_MAX_BODY";
+const NO_METRICS: &str = "GET /metrics failed, so it is unknown whether the load filled a stalled consumer's queue";
+
 pub(super) fn run(common: &Common, consumers: &ConsumerArgs, load: &LoadArgs, share: f64) -> Result<Report, Failure> {
     let stalled = (f64::from(consumers.consumers) * share).round();
     if !(stalled >= 1.0 && stalled < f64::from(consumers.consumers)) {
@@ -42,12 +46,7 @@ fn report_drops(with: &ConsumerStats, report: &mut Report) {
     report.figure("stalled_cut_by_server", with.stalled_cut as f64);
     report.figure("stalled_shed_announced", with.stalled_shed as f64);
     if with.stalled_cut + with.stalled_shed == 0 {
-        report.notes.push(
-            "the load was too light to fill a stalled consumer's queue, so slow-consumer handling was not tested; \
-             raise --duration, --rate or --size, or lower the relay's \
-             AEP_QUEUE_BYTES and AEP_MAX_BODY"
-                .into(),
-        );
+        report.notes.push(TOO_LIGHT.into());
     }
 }
 
@@ -83,6 +82,8 @@ fn load_once(
     if stalled == 0 {
         report.memory(memory, rig.server_memory(), consumers.consumers.into());
     }
+    // A catch-up is invisible to its consumer, so only the relay can show that there was one.
+    let replays_before = (stalled > 0 && consumers.cursor).then(|| rig.target.replays());
     let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
@@ -90,6 +91,13 @@ fn load_once(
     let span = rig.publish(&mut publishers, &pace, report.run)?;
     let seen = fleet.finish();
     rig.finish(report);
+    if let Some(before) = replays_before.filter(|_| seen.caught_up.cuts + seen.caught_up.shed == 0) {
+        match before.zip(rig.target.replays()) {
+            Some((before, after)) if after > before => {}
+            Some(_) => report.notes.push(TOO_LIGHT.into()),
+            None => report.notes.push(NO_METRICS.into()),
+        }
+    }
     if stalled == 0 {
         report.update_verdict(&seen.tally);
         report.timeline(span.timeline);
