@@ -1,7 +1,8 @@
 """Measures how long `aep-relay hook` keeps an agent waiting, from the start of the process to its exit.
 
 The script runs the hooks of tool calls against a local relay, in a new session and in a long one, at the default
-capture level and at `redacted`, there also with output that needs every masking rule. It exits with status 1 if a 99th percentile exceeds the target.
+capture level and at `redacted`, there also with output that needs every masking rule. It exits with status 1 if a
+99th percentile exceeds the target.
 
     python3 perf/hooks.py target/release/aep-relay
 """

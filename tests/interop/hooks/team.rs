@@ -64,6 +64,7 @@ fn install_fails_for_a_token_that_cannot_publish_and_the_check_publishes_nothing
     assert_outcome(&setup.install(Some("team-secret"), &["--session-prefix=ops-"]), 1, "a session named ops-");
     assert_outcome(&setup.install(Some("mistyped"), &["--session-prefix=pay-"]), 1, "401");
     assert_outcome(&setup.install(Some("team-secret"), &["--session-prefix="]), 2, "--session-prefix");
+    assert_outcome(&setup.install(Some("team-secret"), &["--session-prefix=pay-*"]), 2, "without the grant's final *");
     assert!(!setup.home.0.join("hooks.json").exists() && !setup.home.0.join(".config").exists());
     assert_outcome(&setup.install(Some("team-secret"), &["--no-check"]), 0, "are now");
     assert_outcome(&setup.install(Some("team-secret"), &["--session-prefix=pay-"]), 0, "lets the token publish");

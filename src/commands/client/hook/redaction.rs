@@ -13,6 +13,7 @@ mod labelled;
 mod names;
 mod pem;
 mod personal;
+mod shapes;
 mod shell;
 #[cfg(test)]
 mod tests;

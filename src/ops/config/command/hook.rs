@@ -133,9 +133,12 @@ fn options() -> [Arg; 7] {
         let expected = format!("expected 1 to {NAME_BYTES_MAX} bytes without control characters");
         is_valid.then(|| text.to_owned()).ok_or(expected)
     };
+    let prefix = move |text: &str| {
+        if text.ends_with('*') { Err("expected the prefix without the grant's final *".to_owned()) } else { name(text) }
+    };
     [
         valued("session-prefix", "TEXT", "Start each session's name with this text, such as pay- for the grant pay-*")
-            .value_parser(name),
+            .value_parser(prefix),
         valued("machine", "NAME", "Name of this machine in each event's source [default: the host name]")
             .value_parser(name),
         valued("capture", "LEVEL", "How much content to publish [default: metadata, and redacted for questions]")

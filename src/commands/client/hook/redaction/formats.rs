@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::findings::{MaskedParts, has_shell_syntax, run_length};
+use super::shapes::is_ordinary_name;
 use super::shell::ShellRole;
 use super::values::is_harmless;
 
@@ -46,6 +47,19 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
     for (start, _) in text.match_indices("://") {
         find_url_credentials(parts, start + 3);
     }
+    // Go's MySQL driver takes `USER:PASSWORD@tcp(HOST)`, without a scheme.
+    for (end, _) in text.match_indices("@tcp(") {
+        let login = parts.line_before(end).rsplit([' ', '\t', '"', '\'', '`']).next().unwrap_or_default();
+        let password = login.split_once(':').map_or("", |(_, password)| password);
+        let range = end - password.len()..end;
+        if !login.contains("://")
+            && !password.starts_with(['$', '%'])
+            && !parts.has_role(range.clone(), ShellRole::Separator)
+        {
+            parts.doubt_if(has_shell_syntax(password));
+            parts.mask(range);
+        }
+    }
 }
 
 fn find_keys(parts: &mut MaskedParts<'_>, prefix: &str, others: &str, length_min: usize) {
@@ -62,7 +76,8 @@ fn find_keys(parts: &mut MaskedParts<'_>, prefix: &str, others: &str, length_min
         }
         let rest = &text[start + prefix.len()..];
         let body = rest[..run_length(rest, others)].trim_end_matches('.');
-        if body.len() >= length_min {
+        let is_phrase = prefix == "sk-" && body.contains('-') && is_ordinary_name(body);
+        if body.len() >= length_min && !is_phrase {
             end = start + prefix.len() + body.len();
             mask_key(parts, start..end);
         }

@@ -1,7 +1,12 @@
 //! Finds the secrets that a label announces: assignments, settings, headers and flags.
 
+use std::collections::HashSet;
+
 use super::findings::{MaskedParts, run_length};
 use super::names::{FlagForm, PROGRAM_FLAGS, has_program_flags, is_key_name, is_secret_flag, is_secret_name};
+use super::shapes::{
+    converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, looks_random, second_string,
+};
 use super::shell::{ShellRole, is_among};
 use super::values::{ValueExtent, ValueMasker};
 
@@ -9,11 +14,12 @@ use super::values::{ValueExtent, ValueMasker};
 const SCHEMES: &str =
     "apikey api-key aws4-hmac-sha256 basic bearer bot digest dpop key negotiate ntlm oauth ssws token";
 /// Words that follow a capitalized "Bearer" in prose.
-const AFTER_BEARER: &str = "and auth authentication credentials for header in is of or prefix scheme to token tokens";
+const AFTER_BEARER: &str =
+    "and auth authentication bonds credentials for header in is of or prefix scheme support to token tokens";
 /// The words that precede the subcommands in [`PROGRAM_FLAGS`].
-const PARENT_COMMANDS: &str = "az buildah cf docker gh keyvault nerdctl oc podman registry skopeo ssm";
-/// The least length of a value that is masked only because its name ends in "key".
-const RANDOM_BYTES_MIN: usize = 16;
+const PARENT_COMMANDS: &str = "acr az buildah cf docker gh keyvault nerdctl oc podman registry skopeo ssm";
+/// Flags whose value may be a secret in the form `NAME:VALUE`.
+const PAIR_FLAGS: &str = "-H --header -pass -passin -passout -password";
 /// A label this far from the end of a masked value cannot extend the mask. Skipping it avoids a quadratic search.
 const OVERLAP_BYTES_MAX: usize = 512;
 
@@ -21,6 +27,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
     let text = parts.text();
     let mut search = LabelSearch {
         text,
+        expanded: expanded_variables(parts),
         values: ValueMasker::new(parts),
         programs: Vec::new(),
         is_program_doubtful: false,
@@ -48,6 +55,8 @@ struct LabelWord<'a> {
 
 struct LabelSearch<'a, 'b> {
     text: &'a str,
+    /// The result of [`expanded_variables`].
+    expanded: HashSet<&'a str>,
     values: ValueMasker<'a, 'b>,
     /// The words of the current command that have entries in [`PROGRAM_FLAGS`].
     programs: Vec<&'a str>,
@@ -72,13 +81,18 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Masks the value that a word announces, and returns the end of the mask.
     fn read(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let rules = [Self::assignment, Self::flag, Self::program_flag, Self::phrase, Self::pair, Self::piped];
+        let rules =
+            [Self::assignment, Self::flag, Self::program_flag, Self::phrase, Self::pair, Self::expression, Self::piped];
         let end = rules.into_iter().filter_map(|rule| rule(self, word)).max();
         let is_subcommand = is_among(word.name, "login secret put-parameter");
         let is_listed = has_program_flags(word.name) && (!is_subcommand || is_among(self.previous, PARENT_COMMANDS));
         if is_listed && !self.programs.contains(&word.name) && !self.text[word.end..].starts_with([':', '/']) {
             self.programs.push(word.name);
             self.is_program_doubtful = !is_subcommand && self.values.parts().role(word.start) == ShellRole::Unquoted;
+        }
+        if word.name == "mkdir" {
+            // In `docker exec mongo mkdir -p data`, the flag is not one of `mongo`.
+            self.programs.clear();
         }
         self.previous = word.name;
         end
@@ -124,6 +138,7 @@ impl<'a> LabelSearch<'a, '_> {
         }
         let is_parameter = text[..word.start].ends_with(['?', '&']) && operator == "=";
         let is_secret = is_secret_name(word.name)
+            || (word.name == "PASS" && operator == "=")
             || (is_parameter && is_among(word.name, "key sig signature Signature X-Amz-Signature X-Goog-Signature"));
         let value = parts.line_after(at + operator.len()).trim_start_matches([' ', '"', '\'']);
         let is_secret = is_secret || (looks_random(value) && is_key_name(word.name));
@@ -135,28 +150,53 @@ impl<'a> LabelSearch<'a, '_> {
         let mut start = self.skip_spaces(after);
         let line = parts.line_after(start);
         let (is_spaced, is_quoted) = (start > after, line.starts_with(['"', '\'']));
+        let starts_line = parts.line_before(word.start).trim_start_matches([' ', '\t', '-', '+']).is_empty();
         // `NAME= PROGRAM` runs a program with an empty variable.
-        if operator == "=" && at == closed && is_spaced {
+        let may_be_program = operator == "=" && at == closed && is_spaced;
+        if may_be_program {
             let is_last = is_quoted || !line.trim_end().contains(' ');
-            if is_in_word || !is_last || !word.name.contains(char::is_lowercase) {
+            let is_setting = word.name.contains(char::is_lowercase) || !is_ordinary_name(line.trim_end());
+            if is_in_word || !is_last || !is_setting {
                 return None;
             }
         }
+        let is_unlabelled = match word.name {
+            _ if !is_ordinary_name(first_word(line)) || is_among(self.previous, PAIR_FLAGS) => false,
+            // This is a host and its port, an image and its tag, two branches or a task.
+            name if is_in_word && operator == ":" && !is_spaced => is_ordinary_name(name) && !name.contains("passw"),
+            "auth" => !is_login(first_word(line)) && first_word(line) != "bearer" && !is_parameter,
+            "pass" => operator == ":" && is_spaced && !starts_line && line[first_word(line).len()..].starts_with(' '),
+            _ => false,
+        };
+        if is_unlabelled {
+            return None;
+        }
         if parts.role(at) == ShellRole::Quoted {
-            if is_among(line.trim_end(), "| |- > >-") || (line.is_empty() && (operator == ":" || at > closed)) {
+            if is_among(line.trim_end(), "| |- |+ > >- >+ ( [") || (line.is_empty() && (operator == ":" || at > closed))
+            {
                 return self.indented_lines(word, start + line.len());
+            }
+            let takes_login = word.name.to_ascii_lowercase().ends_with("auth");
+            if let Some(offset) = converted_string(line).or_else(|| second_string(line).filter(|_| takes_login)) {
+                return self.values.mask(start + offset, ValueExtent::Word, false);
             }
             if is_spaced && (is_call(line) || (operator.starts_with("==") && !is_quoted)) {
                 return None;
             }
             // A type may precede the value, as in `token: &str = "…"`.
-            let declared = line.split_once(" = ").filter(|(kind, _)| operator == ":" && !kind.contains([' ', '"']));
+            let declared = line
+                .split_once(" = ")
+                .filter(|(kind, _)| operator == ":" && !kind.replace(" | ", "").contains([' ', '"']));
             if let Some((kind, _)) = declared {
                 return self.values.mask(start + kind.len() + 3, ValueExtent::Word, false);
             }
+            // In YAML, an anchor or a tag may precede the value.
+            let is_marked = operator == ":" && is_spaced && (line.starts_with('&') || line.starts_with("!!"));
+            if is_marked {
+                return self.values.mask(start, ValueExtent::Line, false);
+            }
         }
         let name = word.name.to_ascii_lowercase();
-        let starts_line = parts.line_before(word.start).trim_start_matches([' ', '\t', '-', '+']).is_empty();
         // In `export "NAME=TWO WORDS"`, the value ends with the quotes. After `echo -e` or `perl -e`, it may not.
         let is_variable = is_among(self.previous, "-e --env env export") && !line.contains([';', '\\']);
         let fills_quotes = is_variable && text[..word.start].ends_with(['"', '\'']);
@@ -173,7 +213,7 @@ impl<'a> LabelSearch<'a, '_> {
         if let Some(next) = self.next_word(start + scheme.len()).filter(|_| is_header) {
             if is_among(&scheme, SCHEMES) && (is_spaced || !self.is_split(start, next)) {
                 start = next;
-                extent = if is_among(&scheme, "digest oauth") { ValueExtent::Line } else { extent };
+                extent = if is_among(&scheme, "aws4-hmac-sha256 digest oauth") { ValueExtent::Line } else { extent };
             } else if is_spaced {
                 extent = ValueExtent::Line;
             }
@@ -181,6 +221,8 @@ impl<'a> LabelSearch<'a, '_> {
         // An unquoted `NAME:VALUE` can also be a host and a path, or an image and its tag.
         let is_doubtful = self.is_split(word.end, start)
             || (is_in_word && operator == ":")
+            || (is_in_word && text[..word.start].ends_with('/'))
+            || (may_be_program && !word.name.contains(char::is_lowercase))
             || self.is_expanded(word)
             || names_a_secret(word);
         self.values.mask(start, extent, is_doubtful)
@@ -188,15 +230,7 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Returns whether a command uses a variable other than as a labelled secret, as in `rm -r $TOKEN`.
     fn is_expanded(&self, variable: LabelWord<'_>) -> bool {
-        let parts = self.values.parts();
-        let is_assigned = matches!(parts.role(variable.start), ShellRole::Unquoted);
-        is_assigned
-            && self.text[variable.end..].match_indices('$').any(|(index, _)| {
-                let at = variable.end + index;
-                let label = parts.line_before(at).trim_end_matches([' ', '"', '=', ':']);
-                let label = label.rsplit([' ', '"', '\'', '?', '&']).next().unwrap_or_default();
-                self.text[at + 1..].trim_start_matches('{').starts_with(variable.name) && !is_secret_name(label)
-            })
+        self.values.parts().role(variable.start) == ShellRole::Unquoted && self.expanded.contains(variable.name)
     }
 
     /// Masks a value on the lines after its name, which are indented further, unless they are settings themselves.
@@ -206,7 +240,7 @@ impl<'a> LabelSearch<'a, '_> {
         let (mut at, mut end) = (line_end, None);
         for line in self.text[line_end..].split_inclusive('\n') {
             let (start, value) = (at + indentation(line), line[indentation(line)..].trim_end());
-            if at > line_end {
+            if at > line_end && !value.is_empty() {
                 let is_setting = value.ends_with(':') || value.contains(": ") || value.contains(" = ");
                 let is_data = self.values.parts().role(start) == ShellRole::Quoted;
                 if indentation(line) <= outer || is_setting || is_call(value) || !is_data {
@@ -222,6 +256,11 @@ impl<'a> LabelSearch<'a, '_> {
     /// Handles `--password VALUE`.
     fn flag(&mut self, word: LabelWord<'a>) -> Option<usize> {
         let start = self.next_word(self.skip_closers(word.end)).filter(|_| is_secret_flag(word.name))?;
+        let value = first_word(self.values.parts().line_after(start));
+        // `--auth` is often a switch, or takes the name of a method.
+        if word.name == "--auth" && is_ordinary_name(value) && !is_login(value) {
+            return None;
+        }
         // The next word is an operand after `--`, and for programs whose `--password` takes no value.
         let before = self.values.parts().line_before(word.start);
         let is_operand = [" -- ", "psql ", "pg_dump ", "dropdb ", "mysql "].iter().any(|text| before.contains(text));
@@ -235,8 +274,12 @@ impl<'a> LabelSearch<'a, '_> {
         }
         let (programs, flag, form) = PROGRAM_FLAGS.iter().find_map(|(programs, flags, form)| {
             self.programs.iter().find(|program| is_among(program, programs))?;
-            let matches = |flag: &&str| word.name == *flag || (flag.len() == 2 && word.name.starts_with(flag));
-            Some((*programs, flags.split(' ').find(matches)?, *form))
+            // Switches of curl may precede the flag, as in `-sSu`.
+            let switches = word.name[1..].bytes().take_while(|byte| *programs == "curl" && b"fiksvLS".contains(byte));
+            let skipped = switches.count();
+            let name = &word.name[1 + skipped..];
+            let matches = |flag: &&str| name == &flag[1..] || (flag.len() == 2 && name.starts_with(&flag[1..]));
+            Some((*programs, &word.name[..skipped + flags.split(' ').find(matches)?.len()], *form))
         })?;
         // A longer option of OpenSSL, such as `-keyout`, is not `-k` with a value.
         if programs == "openssl" && word.name != flag {
@@ -249,8 +292,14 @@ impl<'a> LabelSearch<'a, '_> {
             ' ' | '\t' => self.next_word(after)?,
             _ => after,
         };
+        let login = self.values.parts().line_after(start);
+        let value = first_word(login.trim_start_matches(['"', '\'']));
+        // Without `=`, curl takes the value of `-b` for a file.
+        let is_file = programs == "curl" && form == FlagForm::Either && !value.contains('=');
+        if is_file || (flag == "-p" && is_port_mapping(value)) {
+            return None;
+        }
         if let FlagForm::AfterUser(separator) = form {
-            let login = self.values.parts().line_after(start);
             let user = login.find([separator, ' ']).filter(|length| login[*length..].starts_with(separator))?;
             // Some services take a key as the user's name, and no password.
             let has_password =
@@ -280,20 +329,23 @@ impl<'a> LabelSearch<'a, '_> {
             let token = value[..run_length(value, "._~+/=-")].trim_end_matches('.');
             let is_word =
                 token.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte == b'-') && token.len() < 16;
-            let is_prose = word.name == "bearer" || token.is_empty() || is_among(token, AFTER_BEARER);
+            let is_prose = word.name == "bearer" || token.is_empty() || is_among(&token.to_lowercase(), AFTER_BEARER);
             !(is_word && is_prose)
         } else if word.name == "login" {
-            self.previous == "vault" && !value.contains('=')
+            is_among(self.previous, "cargo vault") && !value.contains('=')
         } else if word.name.eq_ignore_ascii_case("by") {
-            self.previous.eq_ignore_ascii_case("identified") && is_quoted
+            (self.previous.eq_ignore_ascii_case("identified") || self.previous.ends_with("_password")) && is_quoted
         } else {
             let before = parts.line_before(word.start);
             let is_alone = before.trim().is_empty() && line.trim_end() == value;
-            let is_setting = word.name == "_authToken"
-                || (is_among(self.previous, "set setenv setx ENV") && !is_among(word.name, "secret token"));
+            let is_setting = is_among(word.name, "_authToken add-authtoken")
+                || (word.name.contains('.') && before.contains("git config "))
+                || (is_among(self.previous, "-x -gx -Ux") && before.contains("set -"))
+                || (is_among(self.previous, "define set setenv setx ENV") && !is_among(word.name, "secret token"));
             let is_netrc = word.name == "password" && (before.contains("login ") || before.contains("machine "));
             let is_directive = is_alone && (word.name.contains('_') || is_among(word.name, "password requirepass"));
-            let is_sql = is_quoted && word.name.eq_ignore_ascii_case("password");
+            let is_sql =
+                is_quoted && word.name.eq_ignore_ascii_case("password") && parts.role(word.start) == ShellRole::Quoted;
             (is_setting || is_netrc || is_directive || is_sql) && !value.starts_with(':') && is_secret_name(word.name)
         };
         is_secret.then(|| self.values.mask(start, ValueExtent::Word, self.is_split(word.end, start)))?
@@ -322,20 +374,49 @@ impl<'a> LabelSearch<'a, '_> {
         is_secret.then(|| self.values.mask(start, extent, false))?
     }
 
-    /// Handles `echo VALUE | PROGRAM`, where the program reads a secret from its input.
+    /// Handles `NAME || "VALUE"`, `NAME string = "VALUE"` and `BasicAuth("USER", "VALUE")` in source code.
+    fn expression(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        let parts = self.values.parts();
+        let line = parts.line_after(word.end);
+        let rest = line.trim_start_matches(['"', '\'', ']', ')']);
+        let value = [" || ", " ?? ", " or ", " string = "].into_iter().find_map(|operator| rest.strip_prefix(operator));
+        let offset = match value {
+            Some(value) => value.starts_with(['"', '\'']).then_some(line.len() - value.len())?,
+            None => second_string(line).filter(|_| word.name.ends_with("BasicAuth"))?,
+        };
+        // In prose, `"password" or "token"` only names secrets.
+        let is_name = is_secret_name(first_word(&line[offset + 1..])) && rest.starts_with(" or ");
+        let is_secret = is_secret_name(word.name) && !is_name && !self.is_split(word.end, word.end + offset);
+        is_secret.then(|| self.values.mask(word.end + offset, ValueExtent::Word, false))?
+    }
+
+    /// Handles `echo VALUE | PROGRAM` and `PROGRAM <<< VALUE`, where the program reads a secret from its input.
     fn piped(&mut self, word: LabelWord<'a>) -> Option<usize> {
+        if is_among(word.name, "--password-stdin --with-token") {
+            let (arguments, _) = self.values.parts().line_after(word.end).split_once("<<<")?;
+            let start = self.skip_spaces(word.end + arguments.len() + 3);
+            return (!arguments.contains([';', '|', '&']))
+                .then(|| self.values.mask(start, ValueExtent::Word, false))?;
+        }
         if !is_among(word.name, "echo printf") {
             return None;
         }
         let (arguments, reader) = self.values.parts().line_after(word.end).split_once(" | ")?;
         let readers = ["--password-stdin", "--with-token", "sudo -S", "chpasswd", "secret set", "secret put"];
         let reader = reader.split([';', '|', '&']).next()?;
-        readers.iter().find(|known| reader.contains(*known))?;
         let options = ["-n ", "'%s' ", "\"%s\" ", "%s "];
         let value =
             options.iter().fold(arguments.trim_start(), |rest, option| rest.strip_prefix(option).unwrap_or(rest));
-        self.values.mask(word.end + arguments.len() - value.len(), ValueExtent::Word, false)
+        // A header for Basic authentication is often built with `echo USER:PASSWORD | base64`.
+        let is_encoded_login = reader.starts_with("base64") && value.contains(':') && !value.contains([' ', '{', '$']);
+        let is_secret = is_encoded_login || readers.iter().any(|known| reader.contains(known));
+        is_secret.then(|| self.values.mask(word.end + arguments.len() - value.len(), ValueExtent::Word, false))?
     }
+}
+
+/// Returns whether a word has the form `USER:PASSWORD`.
+fn is_login(word: &str) -> bool {
+    word.contains(':') && !word.contains('/')
 }
 
 /// Returns whether the value may be the name of a stored secret that the command acts on.
@@ -343,16 +424,15 @@ fn names_a_secret(label: LabelWord<'_>) -> bool {
     label.name == "--secret"
 }
 
-/// Returns whether a line starts with a long word of letters and digits that is not part of a path.
-fn looks_random(line: &str) -> bool {
-    let (word, rest) = line.split_at(run_length(line, "_+-"));
-    let digits = word.bytes().filter(u8::is_ascii_digit).count();
-    word.len() >= RANDOM_BYTES_MIN && (2..word.len()).contains(&digits) && !rest.starts_with(['/', '.', '('])
-}
-
-/// Returns whether a line starts with a call or an index expression in source code.
-fn is_call(line: &str) -> bool {
-    let line = line.strip_prefix("await ").or_else(|| line.strip_prefix("new ")).unwrap_or(line);
-    let name = run_length(line, "_.:");
-    name > 0 && line[name..].starts_with(['(', '[']) && line.trim_end().ends_with([')', ']', ';', ',', '(', '{'])
+/// Returns the variables that a command uses other than as a labelled secret.
+fn expanded_variables<'a>(parts: &MaskedParts<'a>) -> HashSet<&'a str> {
+    let text = parts.shell().map_or("", |_| parts.text());
+    let variables = text.match_indices('$').filter_map(|(at, _)| {
+        let label = parts.line_before(at).trim_end_matches([' ', '"', '=', ':']);
+        let label = label.rsplit([' ', '"', '\'', '?', '&']).next().unwrap_or_default();
+        let name = text[at + 1..].trim_start_matches('{');
+        let name = &name[..run_length(name, "_")];
+        (!name.is_empty() && !is_secret_name(label)).then_some(name)
+    });
+    variables.collect()
 }

@@ -9,9 +9,9 @@ use super::shell::is_among;
 const ENDINGS: &str = "password passwd passphrase passcode secret token apikey accesskey privatekey privkey secretkey \
     secretkeybase accountkey adminkey appkey authkey encryptionkey licensekey masterkey sessionkey sharedkey \
     signingkey subscriptionkey clientkeydata credential credentials authorization cookie requirepass masterauth \
-    sshpass storepass keypass dbpass secretstring dockerconfigjson";
+    sshpass storepass keypass dbpass secretstring dockerconfigjson passwords apikeys";
 /// Words that end a secret's name, but also occur at the end of other words.
-const LAST_WORDS: &str = "pass pwd pw psk auth jwt bearer";
+const LAST_WORDS: &str = "pass pwd pw psk auth jwt bearer otp";
 /// Words that may follow the word that makes a name a secret's.
 const QUALIFIERS: &str = "b64 base base64 hex hash value plain prod production staging dev test live old new";
 /// Last words of an environment variable that describes a secret instead of holding it.
@@ -96,7 +96,7 @@ pub(super) const PROGRAM_FLAGS: [(&str, &str, FlagForm); 13] = [
     ("secret", "--body --value -b", FlagForm::Either),
     ("put-parameter", "--value", FlagForm::Either),
     ("curl", "-b", FlagForm::Either),
-    ("curl", "-u -su -U --user --proxy-user", FlagForm::AfterUser(':')),
+    ("curl", "-u -U --user --proxy-user", FlagForm::AfterUser(':')),
     ("http https xh", "-a", FlagForm::AfterUser(':')),
     ("smbclient", "-U", FlagForm::AfterUser('%')),
 ];

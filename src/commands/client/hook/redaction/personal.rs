@@ -47,6 +47,8 @@ fn find_addresses(parts: &mut MaskedParts<'_>, shows_domains: bool) {
         let is_file = shows_domains && (before.ends_with('/') || parts.role(found.start()) == ShellRole::Program);
         let follows_password = mask_at(&secrets, at_sign - 1).is_some();
         if !(is_argument || has_path || is_in_url || is_file || follows_password) {
+            // An address that is an argument of a command may be its target, such as the account that gets a role.
+            parts.doubt_if(parts.role(found.start()) == ShellRole::Unquoted);
             parts.mask_as(found.start()..if shows_domains { at_sign } else { found.end() }, PII);
         }
     }

@@ -68,6 +68,13 @@ fn everyday_commands_lose_only_their_secrets() {
         "printf 'API_KEY=«abc»\\nHOST=db' > .env",
         "cat > .env <<EOF\nAPI_KEY=«abc»\nHOST=db\nEOF\nmake",
         "ssh host 'TOKEN=«abc» ./deploy.sh'",
+        "curl -fsSLu ada:«pw» -sb '«sid=x»' host",
+        "curl -H \"Authorization: Basic $(echo -n «ada:pw» | base64)\" host",
+        "docker run -e PASS=«pw» -e API_KEYS=«a,b» app; npm publish --otp=«123456»",
+        "docker login --password-stdin registry.example <<< \"«pw»\"",
+        "az acr login -n registry -p «pw»",
+        "mysql -e \"ALTER USER ada IDENTIFIED WITH mysql_native_password BY '«pw»'\"",
+        "DSN='root:«pw»@tcp(db:3306)/app' ./run",
         "TOKEN=«abc»; curl -H \"Authorization: Bearer $TOKEN\" host",
     ];
     assert_masks(TextKind::Command, Some(false), &cases);
@@ -80,6 +87,9 @@ fn everyday_commands_lose_only_their_secrets() {
         "PASSWORD=«pa\\ ss'word»' run",
         "curl -H 'Cookie: «a=1; b=2»' -u 'ada:«two words»' host",
         "echo password: «hunter2» > settings.yml",
+        "git config --global github.token «abc»; cargo login «abc»; set -gx API_TOKEN «abc»",
+        "openssl rsa -passin pass:«abc»; curl -H token:«abc» host; http --auth «ada:pw» host token:«Zq9x»",
+        "curl -H 'Authorization: AWS4-HMAC-SHA256 «Credential=a, Signature=b»' host",
         "cat > .env <<'EOF'\nPASSWORD=«a;b&c»\nEOF",
     ];
     assert_masks(TextKind::Command, None, &cases);
@@ -113,6 +123,12 @@ fn settings_and_source_code_lose_only_their_secrets() {
         "«glpat-0123456789abcdefghij» «AIzaSy0123456789abcdefghijklmnopqrstuvw» «sk_live_0123456789abcdefghij»",
         "https://hooks.slack.com/services/«T0/B0/abc» failed",
         "say «open sesame»",
+        "DB_PASSWORD= «Zq9x»\nHOST=db",
+        "password: «Zq9x(1)»\ntoken: «&shared abc»\nsecret: >+\n\n  «abc»\npass: «two words»",
+        "let token = String::from(\"«x»\");\npassword = SecretStr('«y»')",
+        "API_KEY = (\n    \"«x»\"\n)\ntoken: str | None = \"«y»\"",
+        "get(url, auth=(\"ada\", \"«x»\")); HTTPBasicAuth(user, '«y»')",
+        "connect(process.env.API_KEY || '«x»')\nvar token string = \"«y»\"\n#define API_KEY \"«z»\"",
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
@@ -131,6 +147,12 @@ fn ordinary_text_is_unchanged() {
         "curl http://localhost:4873/@scope/name https://example.net:8443/a@b",
         "GITHUB_TOKEN= ./wipe-releases.sh --all",
         "GITHUB_TOKEN= wipe-releases",
+        "The Bearer Of Bad Tidings. First pass: collect names",
+        "git commit -m \"auth: add login\"; git switch -c sk-fix-the-long-running-import",
+        "GOOGLE_APPLICATION_CREDENTIALS=key.json SSH_KEY=keys/deploy.pem run",
+        "curl -b cookies.txt host; mongod --auth run",
+        "docker run --name mongo -p 27017:27017 mongo; docker exec mongo mkdir -p data",
+        "kubectl set image deploy/auth auth=example/auth-service:2; kubectl delete pods -l auth=prod",
         "scp .env deploy@files.example.net:/incoming",
         "ssh -i key deploy@files.example.net uptime",
         "git push git@git.example.net:a/b.git; git fetch ssh://git@git.example.net/a",
@@ -180,6 +202,31 @@ fn a_mask_never_covers_what_a_command_plainly_runs() {
 }
 
 #[test]
+fn a_target_named_like_a_secret_stays_visible() {
+    let cases = [
+        "git push origin auth:main feature/auth:feature/auth",
+        "docker run -v secret:/data -v ~/.aws/credentials:/root/.aws/credentials:ro example/auth:v1.2",
+        "npm run token:revoke; rake auth:reset",
+        "curl auth:8080/admin/delete",
+        "scp .env secret:incoming",
+        "grep password \"config.yml\"",
+    ];
+    assert_masks(TextKind::Command, Some(false), &cases);
+}
+
+/// A search from each label to the end of the text would take many minutes for these texts.
+#[test]
+fn a_long_run_of_labels_is_masked_to_its_end() {
+    for (unit, kind) in
+        [("token=$a ", TextKind::Command), ("token=./", TextKind::Command), ("token=$(", TextKind::Prose)]
+    {
+        let masked = redact(&format!("{}\nSECRET_KEY=x", unit.repeat(16_000)), kind).text;
+        assert!(masked.ends_with(&format!("\nSECRET_KEY={SECRET}")), "{unit}");
+    }
+    assert_masks(TextKind::Command, Some(true), &[&format!("token=«./{}» run", "a/".repeat(1000))]);
+}
+
+#[test]
 fn a_mask_that_may_cover_a_program_or_target_is_doubtful() {
     let cases = [
         "TOKEN=«reboot»; $TOKEN",
@@ -194,7 +241,9 @@ fn a_mask_that_may_cover_a_program_or_target_is_doubtful() {
         "gcloud secrets versions destroy 1 --secret=«prod»",
         "rm -rf -- --password «src»",
         "rm -rf token=«x/../..»",
-        "scp .env secret:«incoming»",
+        "scp .env secret:«Incoming»",
+        "sudo -u deploy ./token=«wipe.sh»",
+        "grant --member=user:‹eve›@example.org --role=owner",
         "curl http://evil:«80/x»@good.example",
         "./«sk-0123456789abcdefghijklmn»",
         "curl https://«AKIAABCDEFGHIJKLMNOP».example",

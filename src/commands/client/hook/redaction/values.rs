@@ -6,7 +6,13 @@ use std::ops::Range;
 
 use super::findings::{MaskedParts, has_shell_syntax, mask_at, run_length};
 use super::names::is_secret_name;
+use super::shapes::is_ordinary_name;
 use super::shell::{ShellRole, is_among, quoted_length};
+
+/// A longer path is masked. Otherwise each label within it would start another search for its end.
+const VISIBLE_BYTES_MAX: usize = 1024;
+/// Extensions of the files that hold secrets.
+const EXTENSIONS: &str = "crt env json key p12 pem pfx txt yaml yml";
 
 /// Where an unquoted value ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,14 +50,15 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             ShellRole::Program if is_detached => return None,
             _ => self.shell_value(start, extent),
         };
-        if matches!(pieces.as_slice(), [only] if is_harmless(&text[only.clone()], is_detached)) {
+        let is_visible = matches!(pieces.as_slice(), [only] if is_harmless(&text[only.clone()], is_detached));
+        if is_visible && pieces[0].len() <= VISIBLE_BYTES_MAX {
             return None;
         }
         for piece in &pieces {
             let value = text[piece.clone()].trim_end().trim_end_matches("\\n");
             let first = piece.start + value.len() - value.trim_start().len();
             let is_judged = mask_at(&self.earlier, first).is_some_and(|mask| mask.end >= piece.start + value.len());
-            self.parts.doubt_if(is_doubtful || (!is_judged && has_shell_syntax(value)));
+            self.parts.doubt_if(is_doubtful || is_visible || (!is_judged && has_shell_syntax(value)));
             self.parts.mask(piece.clone());
         }
         pieces.last().map(|piece| piece.end)
@@ -125,6 +132,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             b'"' | b'\'' | b'`' if self.parts.line_before(start).contains(char::from(*byte)) => {
                 run_length(&rest[index + 1..], "") == 0
             }
+            b'$' => rest[*index..].starts_with("$("),
             b'<' => rest[*index..].starts_with("</"),
             _ => extent != ValueExtent::Line && self.starts_next_setting(start + index, extent),
         };
@@ -159,6 +167,7 @@ pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
         path.starts_with("Users/") || path.starts_with("home/") || (is_lowercase && (is_detached || path.contains('/')))
     });
     let is_path = is_absolute || ["./", "../", "~/"].iter().any(|start| value.starts_with(start));
+    let is_file = is_ordinary_name(value) && value.rsplit_once('.').is_some_and(|(_, end)| is_among(end, EXTENSIONS));
     let is_url = is_detached && value[run_length(value, "+")..].starts_with("://");
-    is_reference || is_path || is_url || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
+    is_reference || is_path || is_file || is_url || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
 }

@@ -1,0 +1,63 @@
+//! Tells by its shape whether the text after a label is a secret, an ordinary name or source code.
+
+use super::findings::run_length;
+use super::shell::is_among;
+
+/// The least length of a value that is masked only because its name ends in "key".
+const RANDOM_BYTES_MIN: usize = 16;
+/// Functions that only convert or wrap their argument.
+const CONVERSIONS: &str = "Secret SecretStr SecretString Some atob b64decode b64encode btoa encode from new of";
+
+/// Returns whether a line starts with a long word of letters and digits that is not part of a path.
+pub(super) fn looks_random(line: &str) -> bool {
+    let (word, rest) = line.split_at(run_length(line, "_+-"));
+    let digits = word.bytes().filter(u8::is_ascii_digit).count();
+    word.len() >= RANDOM_BYTES_MIN && (2..word.len()).contains(&digits) && !rest.starts_with(['/', '.', '('])
+}
+
+/// Returns whether a line starts with a call or an index expression in source code.
+pub(super) fn is_call(line: &str) -> bool {
+    let line = line.strip_prefix("await ").or_else(|| line.strip_prefix("new ")).unwrap_or(line);
+    let name = run_length(line, "_.:");
+    // A generated password may contain brackets too.
+    let is_generated = !line[..name].contains(['_', '.', ':'])
+        && line[..name].contains(|character: char| character.is_ascii_digit())
+        && line[..name].contains(|character: char| character.is_ascii_uppercase());
+    name > 0
+        && !is_generated
+        && line[name..].starts_with(['(', '['])
+        && line.trim_end().ends_with([')', ']', ';', ',', '(', '{'])
+}
+
+/// Returns the position of the string in a line that starts with a conversion such as `String::from("…")`.
+pub(super) fn converted_string(line: &str) -> Option<usize> {
+    let (function, rest) = line.split_at(run_length(line, "_.:"));
+    let is_conversion = function.rsplit(['.', ':']).next().is_some_and(|name| is_among(name, CONVERSIONS));
+    (is_conversion && (rest.starts_with("(\"") || rest.starts_with("('"))).then_some(function.len() + 1)
+}
+
+/// Returns the position of the second string in a line that starts with a pair such as `("ada", "…")`.
+pub(super) fn second_string(line: &str) -> Option<usize> {
+    let (first, rest) = line.strip_prefix('(')?.split_once(',')?;
+    let rest = rest.trim_start_matches(' ');
+    (!first.contains([' ', '(', ')']) && rest.starts_with(['"', '\''])).then_some(line.len() - rest.len())
+}
+
+/// Returns the text before the first space, quote or shell operator of a line.
+pub(super) fn first_word(line: &str) -> &str {
+    line.split([' ', '\t', '"', '\'', ';', '|', '&', ')']).next().unwrap_or(line)
+}
+
+/// Returns whether a word consists of lowercase words and numbers, as a branch, a tag, a task or a port does.
+pub(super) fn is_ordinary_name(word: &str) -> bool {
+    let is_ordinary = |part: &str| {
+        part.bytes().all(|byte| byte.is_ascii_lowercase())
+            || (part.len() <= 5 && part.trim_start_matches('v').bytes().all(|byte| byte.is_ascii_digit()))
+    };
+    !word.is_empty() && word.len() <= 64 && word.split(['-', '_', '.', '/', ':']).all(is_ordinary)
+}
+
+/// Returns whether a word maps one port to another, as `8080:80` does.
+pub(super) fn is_port_mapping(word: &str) -> bool {
+    word.contains(':') && word.bytes().all(|byte| byte.is_ascii_digit() || b":.".contains(&byte))
+}
