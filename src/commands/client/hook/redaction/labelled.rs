@@ -187,6 +187,10 @@ impl<'a> LabelSearch<'a, '_> {
             let declared = line
                 .split_once(" = ")
                 .filter(|(kind, _)| operator == ":" && !kind.replace(" | ", "").contains([' ', '"']));
+            // With a digit before `=` and no string after it, the whole text is more likely a passphrase.
+            let declared = declared.filter(|(kind, value)| {
+                value.contains(['"', '\'']) || !kind.contains(|character: char| character.is_ascii_digit())
+            });
             if let Some((kind, _)) = declared {
                 return self.values.mask(start + kind.len() + 3, ValueExtent::Word, false);
             }
@@ -428,11 +432,11 @@ fn names_a_secret(label: LabelWord<'_>) -> bool {
 fn expanded_variables<'a>(parts: &MaskedParts<'a>) -> HashSet<&'a str> {
     let text = parts.shell().map_or("", |_| parts.text());
     let variables = text.match_indices('$').filter_map(|(at, _)| {
+        let name = text[at + 1..].trim_start_matches('{');
+        let name = Some(&name[..run_length(name, "_")]).filter(|name| !name.is_empty())?;
         let label = parts.line_before(at).trim_end_matches([' ', '"', '=', ':']);
         let label = label.rsplit([' ', '"', '\'', '?', '&']).next().unwrap_or_default();
-        let name = text[at + 1..].trim_start_matches('{');
-        let name = &name[..run_length(name, "_")];
-        (!name.is_empty() && !is_secret_name(label)).then_some(name)
+        (!is_secret_name(label)).then_some(name)
     });
     variables.collect()
 }

@@ -123,6 +123,7 @@ fn settings_and_source_code_lose_only_their_secrets() {
         "«glpat-0123456789abcdefghij» «AIzaSy0123456789abcdefghijklmnopqrstuvw» «sk_live_0123456789abcdefghij»",
         "https://hooks.slack.com/services/«T0/B0/abc» failed",
         "say «open sesame»",
+        "password: «Zq9x = b»\nDB_PASSWORD=«a$(Zq9x»\nTOKEN=«a»$(reboot)\nSECRET=\"«a\"Zq9x» run",
         "DB_PASSWORD= «Zq9x»\nHOST=db",
         "password: «Zq9x(1)»\ntoken: «&shared abc»\nsecret: >+\n\n  «abc»\npass: «two words»",
         "let token = String::from(\"«x»\");\npassword = SecretStr('«y»')",

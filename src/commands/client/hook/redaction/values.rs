@@ -100,8 +100,16 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
         };
         let end = value.clone().find(|at| self.parts.role(*at) != ShellRole::Quoted).unwrap_or(value.end);
         // The text may be a script, in which a substitution runs unless it is in single quotes.
-        let substitution = self.parts.text()[value.start..end].find("$(").filter(|_| !rest.starts_with('\''));
-        Some(value.start..substitution.map_or(end, |length| value.start + length)).filter(|value| !value.is_empty())
+        let substitution = (value.start..end).find(|at| self.starts_substitution(value.start, *at));
+        let end = substitution.filter(|_| !rest.starts_with('\'')).unwrap_or(end);
+        Some(value.start..end).filter(|value| !value.is_empty())
+    }
+
+    /// Returns whether a substitution starts at `at`, in the value at `start`. A generated password may contain `$(`
+    /// too, but then neither a space nor `)` follows on its line.
+    fn starts_substitution(&self, start: usize, at: usize) -> bool {
+        self.parts.text().as_bytes()[at..].starts_with(b"$(")
+            && (at == start || self.parts.line_after(at).contains([' ', ')']))
     }
 
     fn quoted_value(&self, opening: usize, quote: &str) -> Option<Range<usize>> {
@@ -118,7 +126,12 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             let has_code = rest[..length].lines().skip(1).any(|line| line.trim().contains(' '));
             (quote.len() == 3 || !has_code).then_some(length)
         };
-        let length = closed(true).or_else(|| closed(false)).or_else(|| rest.find(['\r', '\n']));
+        // A shell joins the quoted text and the word directly after it.
+        let with_suffix = |length: usize| match run_length(&rest[length + quote.len()..], "") {
+            suffix if suffix > 0 && !is_in_string => length + quote.len() + suffix,
+            _ => length,
+        };
+        let length = closed(true).or_else(|| closed(false)).map(with_suffix).or_else(|| rest.find(['\r', '\n']));
         Some(start..start + length.unwrap_or(rest.len()))
     }
 
@@ -132,7 +145,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             b'"' | b'\'' | b'`' if self.parts.line_before(start).contains(char::from(*byte)) => {
                 run_length(&rest[index + 1..], "") == 0
             }
-            b'$' => rest[*index..].starts_with("$("),
+            b'$' => self.starts_substitution(start, start + index),
             b'<' => rest[*index..].starts_with("</"),
             _ => extent != ValueExtent::Line && self.starts_next_setting(start + index, extent),
         };
