@@ -88,7 +88,8 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
 /// Returns the first frame of a connection that receives answers.
 pub(super) fn hello(agent: CodingAgent, instance: &str) -> String {
     format!(
-        r#"{{"type":"hello","versions":["0.1"],"role":"emitter","identity":{{"agent":"{}","instance":"hook-{instance}"}},
+        r#"{{"type":"hello","versions":["0.1"],"role":"emitter",
+            "identity":{{"agent":"{}","instance":"hook-{instance}"}},
             "capabilities":{{"control":{{"accepts":["control.attention.respond"]}}}}}}"#,
         agent.name()
     )

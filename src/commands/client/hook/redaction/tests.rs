@@ -298,9 +298,9 @@ fn a_secret_that_crosses_the_length_limit_is_masked_and_nothing_follows_it() {
 
 /// Text that starts, ends or resembles a match of some rule.
 fn noise() -> impl Strategy<Value = String> {
-    let fragments = "PRIVATE_KEY=~token: ~password = ~Bearer ~Authorization: Basic ~--password ~curl -u ~mysql -p~https://~\
-                     ada:~@example.org~-----BEGIN X-----~-----END X-----~eyJ~sk-~\"~'~\"\"\"~`~$(~)~${~\\~\\n~\n~ ~;~|~&~#~<<E\n~\
-                     <~>~=~:~,~/~sh -c ~ssh ~echo ~é~語~word~+49 30 ~secret: |\n ~name: token\nvalue: ";
+    let fragments = "PRIVATE_KEY=~token: ~password = ~Bearer ~Authorization: Basic ~--password ~curl -u ~mysql -p~\
+                     https://~ada:~@example.org~-----BEGIN X-----~-----END X-----~eyJ~sk-~\"~'~\"\"\"~`~$(~)~${~\\~\\n~\n~ ~\
+                     ;~|~&~#~<<E\n~<~>~=~:~,~/~sh -c ~ssh ~echo ~é~語~word~+49 30 ~secret: |\n ~name: token\nvalue: ";
     let fragment =
         prop_oneof![9 => select(fragments.split('~').collect::<Vec<_>>()).prop_map(str::to_owned), 1 => ".{0,3}"];
     prop::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
@@ -310,18 +310,18 @@ fn any_kind() -> impl Strategy<Value = TextKind> {
     select(vec![TextKind::Prose, TextKind::Argument, TextKind::Command])
 }
 
-/// Ways to pass the secret `§` in a command.
+/// Ways to pass the secret `¤` in a command.
 fn labelled_form() -> impl Strategy<Value = &'static str> {
     select(vec![
-        "SECRET_KEY=§ run",
-        "export DB_PASSWORD=\"§\"",
-        "run --password §",
-        "run --api-key='§'",
-        "curl -H 'Authorization: Basic §' host",
-        "curl -u ada:§ host",
-        "mysql -p§",
-        "psql postgres://ada:§@db/app",
-        "run '{\"token\": \"§\"}'",
+        "SECRET_KEY=¤ run",
+        "export DB_PASSWORD=\"¤\"",
+        "run --password ¤",
+        "run --api-key='¤'",
+        "curl -H 'Authorization: Basic ¤' host",
+        "curl -u ada:¤ host",
+        "mysql -p¤",
+        "psql postgres://ada:¤@db/app",
+        "run '{\"token\": \"¤\"}'",
     ])
 }
 
@@ -332,10 +332,10 @@ proptest! {
         after in noise(),
         kind in any_kind(),
         body in "[A-Z0-9]{36}",
-        form in select(vec!["ghp_§", "glpat-§", "AIza§", "AKIA§", "xoxb-§", " sk-§", "eyJhbGciOi.§.c2ln", "open sesame"]),
+        form in select(vec!["ghp_¤", "glpat-¤", "AIza¤", "AKIA¤", "xoxb-¤", " sk-¤", "eyJhbGciOi.¤.c2ln", "open sesame"]),
         separator in select(vec!["\n", "\r\n", "\\n", " ", "\n  ", "\\n\" +\n\"", "\n+", "\n# "]),
     ) {
-        let masked = redact(&format!("{before}{}{after}", form.replace('§', &body)), kind).text;
+        let masked = redact(&format!("{before}{}{after}", form.replace('¤', &body)), kind).text;
         prop_assert!(!masked.contains(&body[..12]) && !masked.contains("sesame"), "{masked}");
         let masked = redact(&format!("{before}{}{after}", pem(separator)), kind).text;
         prop_assert!(KEY_LINES.iter().all(|line| !masked.contains(&line[..6])), "{masked}");
@@ -349,7 +349,7 @@ proptest! {
         form in labelled_form(),
         secret in "[A-Z]{8}[a-z0-9/+_.!-]{0,8}[A-Z]{8}",
     ) {
-        let masked = redact(&format!("{before}\n{} {after}", form.replace('§', &secret)), kind).text;
+        let masked = redact(&format!("{before}\n{} {after}", form.replace('¤', &secret)), kind).text;
         prop_assert!(!masked.contains(&secret[..8]) && !masked.contains(&secret[secret.len() - 8..]), "{masked}");
     }
 
@@ -357,12 +357,12 @@ proptest! {
     fn a_program_and_its_target_stay_visible_whatever_precedes_them(
         decoy in noise(),
         form in labelled_form(),
-        wrapper in select(vec!["; §", "&&§", "|§", "\n§", "$(§)", "`§`", " token=\"$(§)\"", " <(§)", ";TOKEN= §"]),
+        wrapper in select(vec!["; ¤", "&&¤", "|¤", "\n¤", "$(¤)", "`¤`", " token=\"$(¤)\"", " <(¤)", ";TOKEN= ¤"]),
         after in noise(),
     ) {
         // Quoted, the decoy is one harmless word.
         let decoy = format!("'{}'", decoy.replace('\'', r"'\''"));
-        let command = format!("echo {decoy}; {}{} {after}", form.replace('§', "x1"), wrapper.replace('§', "wipe prod"));
+        let command = format!("echo {decoy}; {}{} {after}", form.replace('¤', "x1"), wrapper.replace('¤', "wipe prod"));
         let masked = redact(&command, TextKind::Command).text;
         prop_assert!(masked.contains("wipe prod"), "{masked}");
     }
