@@ -76,11 +76,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
 
     /// Returns whether the request's bearer header must not count, because a proxy added it for another origin's page.
     fn must_ignore_header(&self, head: &RequestHead<'_>) -> bool {
-        if !cross_origin::has_ambient_token(head, &self.config.origins) {
-            return false;
-        }
-        // A link may lead to any page of data, but opening a session's stream affects its deliveries.
-        !cross_origin::is_navigation(head) || self.label(head) == Some(Endpoint::SessionEvents)
+        let opens_session = || self.label(head) == Some(Endpoint::SessionEvents);
+        cross_origin::has_ambient_token(head, &self.config.origins, opens_session)
     }
 
     /// Runs all checks. Fails with the response to send, or with [`Verdict::Defer`] while a JWT is being verified.

@@ -18,23 +18,42 @@ const PAGE_KEY_PARAMETER: &str = "page_key";
 
 /// Returns whether the request has a bearer header, comes from a page of another origin that `origins` does not list,
 /// and that page cannot have set the header itself.
-pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins) -> bool {
+///
+/// `opens_session` tells whether the request is for a session's stream. That GET affects the session's deliveries, so
+/// it does harm even if the page cannot read the response.
+pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens_session: impl Fn() -> bool) -> bool {
     if presented(head.field("authorization"), None).is_none() {
         return false;
     }
-    let origin = head.field("origin");
+    let (site, origin) = (head.field("sec-fetch-site"), head.field("origin"));
     // Browsers omit `Sec-Fetch-Site` over plain HTTP, and Chromium omits it on WebSockets.
-    let is_foreign = match head.field("sec-fetch-site") {
-        Some(site) => !matches!(site, b"same-origin" | b"none"),
-        None => origin.is_some_and(|origin| !is_own_origin(head, origin)),
+    let is_foreign = match (site, origin) {
+        (Some(b"same-origin"), _) => false,
+        // The user made the request, unless it is a prefetch, which any page can ask for.
+        (Some(b"none"), _) => head.field("sec-purpose").is_some() && opens_session(),
+        (Some(_), _) => !is_navigation(head) || opens_session(),
+        (None, Some(origin)) => !is_own_origin(head, origin),
+        // An image or a link has no `Origin`. A page can suppress `Referer`, but cannot forge it.
+        (None, None) => has_browser_agent(head) && opens_session() && !has_own_referrer(head),
     };
     let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
-    is_foreign && !is_listed() && !may_have_set_header(head) && !has_page_key(head)
+    is_foreign && !is_listed() && !may_have_set_header(head, origins) && !has_page_key(head)
 }
 
 /// Returns whether the request loads a URL in a tab, as a link does. The linking page cannot read the response.
-pub(super) fn is_navigation(head: &RequestHead<'_>) -> bool {
+fn is_navigation(head: &RequestHead<'_>) -> bool {
     head.method == "GET" && head.field("sec-fetch-dest") == Some(b"document")
+}
+
+fn has_browser_agent(head: &RequestHead<'_>) -> bool {
+    head.field("user-agent").is_some_and(|agent| agent.starts_with(b"Mozilla/"))
+}
+
+fn has_own_referrer(head: &RequestHead<'_>) -> bool {
+    let Some(url) = head.field("referer") else { return false };
+    // The third slash starts the path.
+    let path = url.iter().enumerate().filter(|(_, byte)| **byte == b'/').nth(2);
+    path.and_then(|(start, _)| url.get(..start)).is_some_and(|origin| is_own_origin(head, origin))
 }
 
 /// Returns the key with which a page shows that it has the relay's origin, even if a proxy rewrites `Host`.
@@ -50,12 +69,14 @@ fn has_page_key(head: &RequestHead<'_>) -> bool {
     sent.zip(page_key(head)).is_some_and(|(sent, key)| sent.as_bytes().ct_eq(key.as_bytes()).into())
 }
 
-/// Returns whether the sender of a cross-origin request can have set its `Authorization` header.
+/// Returns whether the sender of a request from an unlisted origin can have set its `Authorization` header.
 ///
 /// A page can do so only with a CORS request. That request has no cookies, because the relay's preflight response
 /// never allows credentials. A program can set any header.
-fn may_have_set_header(head: &RequestHead<'_>) -> bool {
-    if head.field("cookie").is_some() {
+fn may_have_set_header(head: &RequestHead<'_>, origins: &Origins) -> bool {
+    // Unless every origin is allowed, the page's preflight would have failed.
+    let lacks_preflight = *origins != Origins::Any && head.field("sec-fetch-site").is_some();
+    if lacks_preflight || head.field("cookie").is_some() {
         return false;
     }
     // Some proxies remove their cookie, so its absence proves nothing.
@@ -63,8 +84,7 @@ fn may_have_set_header(head: &RequestHead<'_>) -> bool {
         return head.field("sec-fetch-mode").is_none_or(|mode| mode == b"cors");
     }
     let is_website = |origin: &[u8]| origin == b"null" || split_origin(origin).is_some();
-    let is_browser = head.field("user-agent").is_some_and(|agent| agent.starts_with(b"Mozilla/"))
-        && head.field("origin").is_some_and(is_website);
+    let is_browser = has_browser_agent(head) && head.field("origin").is_some_and(is_website);
     !is_browser && head.field("sec-fetch-site").is_none()
 }
 
@@ -76,7 +96,11 @@ fn is_own_origin(head: &RequestHead<'_>, origin: &[u8]) -> bool {
         return false;
     }
     let default_port: &[u8] = if is_secure { b":443" } else { b":80" };
-    let mut hosts = ["host", "x-forwarded-host"].into_iter().filter_map(first);
+    let forwarded = first("x-forwarded-host");
+    // A proxy may drop the port from `Host`, which would then match a page on the default port.
+    let has_port = |host: &[u8]| host.contains(&b':') && !host.ends_with(b"]");
+    let direct = first("host").filter(|_| !forwarded.is_some_and(has_port));
+    let mut hosts = forwarded.into_iter().chain(direct);
     hosts.any(|host| host.strip_suffix(default_port).unwrap_or(host).eq_ignore_ascii_case(authority))
 }
 

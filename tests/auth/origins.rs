@@ -13,6 +13,7 @@ const OTHER: (&str, &str) = ("Origin", "https://relay.example:8443");
 const COOKIE: (&str, &str) = ("Cookie", "_oauth2_proxy=session");
 const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64)");
 const SAME_SITE: (&str, &str) = ("Sec-Fetch-Site", "same-site");
+const TYPED: (&str, &str) = ("Sec-Fetch-Site", "none");
 
 /// Every route of the three protocols and the gateway that needs a token.
 const ROUTES: &[&str] = &[
@@ -97,7 +98,7 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
 #[test]
 fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
     let (server, token) = (start(""), user_token());
-    let cases: [(Headers, u16); 14] = [
+    let cases: [(Headers, u16); 17] = [
         (&[], 101),
         (&[OTHER], 101),
         (&[("Origin", "app://desktop"), BROWSER], 101),
@@ -105,6 +106,9 @@ fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
         (&[OWN, COOKIE, BROWSER, ("Host", "Relay.example:443")], 101),
         (&[OWN, COOKIE, BROWSER, ("Host", "127.0.0.1:8787"), ("X-Forwarded-Host", "relay.example, inner")], 101),
         (&[OTHER, COOKIE, BROWSER, ("Sec-Fetch-Site", "same-origin")], 101),
+        (&[OTHER, COOKIE, BROWSER, ("X-Forwarded-Host", "relay.example:8443")], 101),
+        (&[OTHER, COOKIE, BROWSER, ("Host", "relay.example:8443"), ("X-Forwarded-Host", "relay.example")], 101),
+        (&[OWN, COOKIE, BROWSER, ("X-Forwarded-Host", "relay.example:8443")], 403),
         (&[OTHER, BROWSER], 403),
         (&[OTHER, SAME_SITE], 403),
         (&[("Origin", "null"), BROWSER], 403),
@@ -160,6 +164,35 @@ fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
     };
     assert_eq!([open("GET /history", "document"), open("GET /history", "iframe")], [200, 403]);
     assert_eq!([open("GET /aep/events", "document"), open("POST /api/logout", "document")], [403, 403]);
+}
+
+#[test]
+fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
+    let (server, token) = (start(""), user_token());
+    // Over plain HTTP, a browser sends neither `Sec-Fetch-Site` nor `Origin` with these requests.
+    let cases: [(Headers, u16); 8] = [
+        (&[COOKIE, BROWSER], 403),
+        (&[COOKIE, BROWSER, ("Referer", "http://relay.example:3000/")], 403),
+        (&[COOKIE, BROWSER, ("Referer", "http://other.example/http://relay.example/")], 403),
+        (&[COOKIE, BROWSER, ("Referer", "http://relay.example/app/?a=b")], 200),
+        (&[COOKIE, BROWSER, TYPED, ("Sec-Purpose", "prefetch")], 403),
+        (&[COOKIE, BROWSER, TYPED], 200),
+        (&[COOKIE], 200),
+        (&[BROWSER], 200),
+    ];
+    for (index, (headers, expected)) in cases.into_iter().enumerate() {
+        let line = format!("GET /aep/events?session_id=s{index}");
+        assert_eq!(status(&server, &token, &line, headers), expected, "{headers:?}");
+        assert_eq!(status(&server, &token, "GET /history", headers), 200, "{headers:?}");
+    }
+}
+
+#[test]
+fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
+    let (server, token) = (start("origins = 'https://relay.example'"), user_token());
+    let open = |headers: &[(&str, &str)]| status(&server, &token, "GET /aep/events?session_id=s", headers);
+    assert_eq!(open(&[OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")]), 403);
+    assert_eq!(open(&[OTHER]), 200, "a program may send any origin");
 }
 
 #[test]
