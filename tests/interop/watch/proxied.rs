@@ -46,6 +46,25 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
 }
 
 #[test]
+fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
+    if !has_tools() {
+        return;
+    }
+    let relay = Relay::start(|options| _ = options.token("added"));
+    for proxy in [nginx(&relay, &[]), haproxy(&relay, &[])] {
+        let own = format!("https://{}", proxy.tls_address);
+        let status = |origin: &str| {
+            let mut curl = Command::new("curl");
+            curl.args(["-sk", "--noproxy", "*", "-m", "20", "-o", "/dev/null", "-w", "%{http_code}", "-b", "a=b"]);
+            curl.args(["-H", "Authorization: Bearer added", "-H", &format!("Origin: {origin}")]);
+            String::from_utf8(curl.arg(format!("{own}/history")).output().unwrap().stdout).unwrap()
+        };
+        let origins = [&*own, &own.replace("https", "http"), "https://127.0.0.1"];
+        assert_eq!(origins.map(status), ["200", "403", "403"]);
+    }
+}
+
+#[test]
 fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
     let Some(program) = Chromium::find().filter(|_| has_tools()) else { return };
     let directory = scratch("sign-on");
@@ -73,7 +92,9 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
     for (index, inspect) in [false, true].into_iter().enumerate() {
         let bearer = sign(&json!({"read": true, "command": true, "inspect": inspect}).to_string());
         let header = format!("proxy_set_header Authorization \"{bearer}\"; proxy_set_header X-Forwarded-For");
-        let proxy = nginx(&relay, &[("proxy_set_header X-Forwarded-For", &header)]);
+        // Without `X-Forwarded-Host` the relay does not learn the page's port, so the page needs its key.
+        let lines = [("proxy_set_header X-Forwarded-For", &*header), ("proxy_set_header X-Forwarded-Host", "#")];
+        let proxy = nginx(&relay, &lines);
         let session = format!("s{index}");
         let question = r#"{"kind":"permission","prompt":"May I?","options":[{"id":"allow","label":"Allow"}]}"#;
         agent.text(event(&session, 0).kind("attention.requested").data(question).build());
