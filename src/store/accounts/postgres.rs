@@ -17,10 +17,13 @@ const NARROW_ENCODING: DatabaseRule = (
     "the encoding is {}, so names with other characters are refused; use a UTF8 database",
 );
 
-/// Selects other connections that were made as this one was. Relays keep theirs open.
-const SIMILAR_CONNECTIONS: &str = "SELECT FROM pg_stat_activity
-    WHERE pid <> pg_backend_pid() AND backend_type = 'client backend' AND datname = current_database()
-        AND usename = session_user AND application_name = current_setting('application_name')";
+/// Finds other connections that were made as this one was. Relays keep theirs open.
+const SIMILAR_CONNECTIONS: DatabaseRule = (
+    "SELECT pid FROM pg_stat_activity
+     WHERE pid <> pg_backend_pid() AND backend_type = 'client backend' AND datname = current_database()
+         AND usename = session_user AND application_name = current_setting('application_name')",
+    "{}",
+);
 
 pub(super) struct PostgresAccounts(PostgresEngine);
 
@@ -42,7 +45,7 @@ impl PostgresAccounts {
     /// Returns whether the tables have an earlier schema and a relay seems to be using them.
     pub(super) fn has_older_relay(&mut self) -> SqlResult<bool> {
         let schema = self.schema()?;
-        Ok(schema > 0 && needs_migration(schema)? && !self.0.query(SIMILAR_CONNECTIONS, &[])?.is_empty())
+        Ok(schema > 0 && needs_migration(schema)? && !self.0.violations(&[], &[SIMILAR_CONNECTIONS])?.is_empty())
     }
 
     /// Returns the schema version, which is 0 if there are no tables.

@@ -1,15 +1,18 @@
 //! Finds the privileges and settings of a PostgreSQL database that keep a store from working or endanger its data.
 
 use tokio_postgres::types::Type;
+use tracing::debug;
 
 use super::{PostgresEngine, sql_error};
 use crate::store::error::{SqlError, SqlResult};
 
-/// A table's name, and the privileges that the relay needs on it, separated by spaces.
+/// A table's name, and the privileges that the relay needs on it, separated by spaces. A store's first table is the one
+/// that records its schema version.
 pub(in crate::store) type TableUse = (&'static str, &'static str);
 
 /// A query that selects the names or values that are wrong, and a message in which `{}` stands for them. The query may
-/// read `used`, which has the `pg_class` row and the needed `privileges` of each of the store's existing tables.
+/// read `used`, which has the `pg_class` row and the needed `privileges` of each of the store's existing tables, and
+/// `$1`, the names of all its tables.
 pub(in crate::store) type DatabaseRule = (&'static str, &'static str);
 
 /// How to get tables that the relay's role cannot create or use.
@@ -18,6 +21,13 @@ const MIGRATE_ADVICE: &str =
 
 /// Conditions under which the relay's statements fail or miss rows.
 const UNUSABLE: &[DatabaseRule] = &[
+    (
+        "WITH named AS (
+             SELECT relname, nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+             WHERE relname = ANY ($1) AND nspname = ANY (current_schemas(false))
+         ) SELECT relname FROM named WHERE nspname = current_schema() AND NOT EXISTS (SELECT FROM named WHERE relname = $1[1])",
+        "the relay needs table names that are already taken ({}); use another schema or database",
+    ),
     (
         "SELECT string_agg(privilege, '/') || ' on ' || relname FROM used, unnest(string_to_array(privileges, ' ')) privilege
          WHERE NOT has_table_privilege(used.oid, privilege) GROUP BY relname",
@@ -107,29 +117,44 @@ impl PostgresEngine {
         if reasons.is_empty() { Ok(()) } else { Err(migration_error(SqlError::Failed(reasons.join(", and ")))) }
     }
 
-    /// Returns the message of each rule whose query selects anything.
+    /// Returns the message of each rule whose query selects anything. Skips the rules that the server refuses to run,
+    /// because a database may hide system catalogs that the relay does not otherwise need.
     pub(in crate::store) fn violations(
         &mut self,
         tables: &[TableUse],
         rules: &[DatabaseRule],
     ) -> SqlResult<Vec<String>> {
-        let (names, privileges): (Vec<&str>, Vec<&str>) = tables.iter().copied().unzip();
         // The transaction replaces the role's timeouts, and shows whether a pooler allows transactions.
         self.begin_transaction("")?;
-        let messages = rules.iter().map(|(query, message)| {
-            let query = format!(
-                "WITH used AS (
-                     SELECT c.*, privileges FROM unnest($1, $2) t (name, privileges) JOIN pg_class c ON c.oid = to_regclass(name)
-                 ) SELECT string_agg(item::text, ', ' ORDER BY item::text) FROM ({query}) found (item)"
-            );
-            self.restart_timeout();
-            let rows = self.query(&query, &[(&names, Type::TEXT_ARRAY), (&privileges, Type::TEXT_ARRAY)])?;
-            let items: Option<&str> = rows.first().map_or(Ok(None), |row| row.try_get(0)).map_err(|error| sql_error(&error))?;
-            Ok(items.map(|items| message.replace("{}", items)))
-        });
-        let messages = messages.filter_map(Result::transpose).collect();
+        let mut messages = Vec::new();
+        for (query, message) in rules {
+            match self.select_items(tables, query) {
+                Ok(items) => messages.extend(items.map(|items| message.replace("{}", &items))),
+                Err(error) => {
+                    self.roll_back_transaction();
+                    let SqlError::Failed(why) = error else { return Err(error) };
+                    debug!("skipping a check of the database: {why}");
+                    self.begin_transaction("")?;
+                }
+            }
+        }
         self.roll_back_transaction();
-        messages
+        Ok(messages)
+    }
+
+    /// Runs a rule's query. Returns the items that it selects, separated by commas.
+    fn select_items(&mut self, tables: &[TableUse], query: &str) -> SqlResult<Option<String>> {
+        let (names, privileges): (Vec<&str>, Vec<&str>) = tables.iter().copied().unzip();
+        // Until the store's first table exists, tables with the other names belong to another program.
+        let query = format!(
+            "WITH used AS (
+                 SELECT c.*, privileges FROM unnest($1, $2) t (name, privileges) JOIN pg_class c ON c.oid = to_regclass(name)
+                 WHERE to_regclass($1[1]) IS NOT NULL
+             ) SELECT string_agg(item::text, ', ' ORDER BY item::text) FROM ({query}) found (item)"
+        );
+        self.restart_timeout();
+        let rows = self.query(&query, &[(&names, Type::TEXT_ARRAY), (&privileges, Type::TEXT_ARRAY)])?;
+        rows.first().map_or(Ok(None), |row| row.try_get(0)).map_err(|error| sql_error(&error))
     }
 }
 

@@ -175,6 +175,35 @@ fn the_schema_recipe_keeps_every_table_out_of_public_also_through_pgbouncer() {
 }
 
 #[test]
+fn tables_of_another_program_matter_only_in_the_schema_of_the_relay() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    postgres.admin("plain", "CREATE TABLE account (); CREATE TABLE delivery_event ()");
+    expect(&url, "check-config", 2, "table names that are already taken (account)");
+    expect_no_start(&[("AEP_SESSIONS", "on"), ("AEP_SESSION_DATABASE_URL", &url)], 1, "already taken (delivery_event)");
+
+    // The default search path has the schema that is named after the role, and then `public`.
+    postgres.admin("plain", "CREATE SCHEMA app AUTHORIZATION app");
+    expect(&url, "check-config", 0, "");
+    expect_tasks_survive_a_restart(|| active(&url, |options| with_devices(options, &url)));
+    expect(&url, "check-config", 0, "");
+}
+
+#[test]
+fn hidden_system_catalogs_disable_only_the_checks_that_read_them() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    postgres.admin("plain", "REVOKE SELECT ON pg_roles, pg_database, pg_policy, pg_publication FROM PUBLIC");
+    expect(&url, "check-config", 0, "");
+    expect_tasks_survive_a_restart(|| active(&url, |options| with_devices(options, &url)));
+
+    postgres.admin("plain", "ALTER TABLE delivery_event SET UNLOGGED");
+    expect(&url, "check-config", 0, "unlogged tables delivery_event;");
+    postgres.admin("plain", "REVOKE DELETE ON delivery_pending FROM app");
+    expect_refused(&url, "the role lacks DELETE on delivery_pending;");
+}
+
+#[test]
 fn settings_that_cannot_work_stop_startup_and_check_config() {
     let Some(postgres) = Postgres::start() else { return };
     let url = database(postgres.port);
@@ -218,6 +247,20 @@ fn settings_that_cannot_work_stop_startup_and_check_config() {
         1,
         "CONNECTION LIMIT of the role is 1",
     );
+}
+
+#[test]
+fn an_account_command_upgrades_the_tables_although_it_cannot_see_other_connections() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = database(postgres.port);
+    expect(&url, "account add ann", 0, "");
+    let to_schema_2 = "DELETE FROM accounts_schema WHERE step = 3; ALTER TABLE credential DROP jwt_id;
+                       ALTER TABLE device_deletion DROP deleted_at_ms; DROP TABLE jwt_cutoff;
+                       DROP INDEX push_token_by_credential";
+    psql(&url, to_schema_2);
+    postgres.admin("plain", "REVOKE SELECT ON pg_stat_activity FROM PUBLIC");
+    expect(&url, "account list", 0, "ann");
+    assert_eq!(psql(&url, "SELECT max(step) FROM accounts_schema"), "3");
 }
 
 #[test]
