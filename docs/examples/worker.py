@@ -98,6 +98,8 @@ def post(*events: Event) -> None:
         try:
             errors = send(*events)["errors"]
         except NETWORK_ERRORS as error:  # The relay may be restarting.
+            if isinstance(error, HTTPError) and error.code == 413:
+                raise Rejected("the events are too large for the relay") from error
             check(error)
             time.sleep(0.25)
             continue
@@ -124,9 +126,9 @@ def renew_lease(task: Event, done: threading.Event) -> None:
     while not done.wait(task["delivery"]["ack_timeout_ms"] / 3000):
         with suppress(*NETWORK_ERRORS):
             progress = envelope("task.progress", holder, causation_id=task["id"])
+            # Reports go on after a loss, because the retry may wait in this inbox.
             if "lost_leases" in send(progress):
                 task["delivery"]["lost"] = True
-                return
 
 
 def work(task: Event) -> bool:

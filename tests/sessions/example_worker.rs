@@ -5,7 +5,7 @@ use std::slice::from_ref;
 
 use serde_json::json;
 
-use crate::client::{ack, event, task_with, tracked, with};
+use crate::client::{ack, event, nack, task_with, tracked, with};
 use crate::fleet::{EXAMPLES, Fleet, job, jobs};
 use crate::support::wait_until;
 
@@ -143,4 +143,33 @@ fn a_worker_that_wakes_up_without_its_lease_abandons_the_task() {
     fleet.finish_long_tasks();
     wait_until("all tasks are done", || fleet.server.stat("pending") == 0);
     assert_eq!((fleet.runs().len(), fleet.server.stat("deadLettered")), (3, 0));
+}
+
+#[test]
+fn a_worker_that_gets_the_retry_of_its_running_task_keeps_that_lease() {
+    let Some(mut fleet) = Fleet::start(&[]) else { return };
+    fleet.add_worker();
+    let task = job("long");
+    fleet.server.submit(from_ref(&task));
+    wait_until("the task starts", || fleet.runs().len() == 1);
+    fleet.server.accept("worker", &[nack(&task, true)]);
+    wait_until("the retry is sent", || fleet.server.metric("session_retries", "") == 1);
+    // Five renewals take longer than the ack timeout.
+    let mut observer = crate::client::Stream::open(&fleet.server, "observer");
+    fleet.server.enrol("observer", json!({"types": "task.progress"}));
+    (0..5).for_each(|_| _ = observer.skip_to("task.progress"));
+    fleet.finish_long_tasks();
+    fleet.expect_each_once(&[task]);
+    assert_eq!(fleet.server.metric("session_retries", ""), 1);
+}
+
+#[test]
+fn a_result_that_is_too_large_fails_its_task_and_frees_the_worker() {
+    let Some(mut fleet) = Fleet::start(&[("AEP_MAX_BODY", "65536")]) else { return };
+    fleet.add_worker();
+    let oversized = with(task_with(json!({"max_attempts": 1})), "payload", json!({"do": "oversized"}));
+    fleet.server.submit(&[oversized, job("short")]);
+    wait_until("both tasks end", || (fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")) == (1, 1));
+    let letters = fleet.server.get("/aep/api/dlq").json();
+    assert!(letters["records"][0]["last_error"]["message"].as_str().unwrap().contains("too large"), "{letters}");
 }

@@ -26,6 +26,8 @@ def handle(task):
         os._exit(9)
     if name.startswith("result"):
         worker.post(worker.envelope("task.completed", {"of": name}))
+    if name == "oversized":
+        worker.post(worker.envelope("task.completed", {"text": "x" * 70_000}))
     while name.startswith(("long", "checked")) and not os.path.exists("finish"):
         if name.startswith("checked"):
             worker.check_lease(task)
