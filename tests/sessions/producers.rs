@@ -199,6 +199,30 @@ fn a_dead_letters_event_is_delivered_when_it_is_posted_again() {
 }
 
 #[test]
+fn an_event_that_was_redriven_and_acknowledged_is_a_duplicate() {
+    for restarts in [false, true] {
+        let mut server = Server::start(|options| _ = options.token("sesame"));
+        server.enrol("s", tracked());
+        let sent = task();
+        server.submit(from_ref(&sent));
+        server.accept("s", &[nack(&sent, false)]);
+        wait_until("it becomes a dead letter", || server.stat("deadLettered") == 1);
+        let letters = server.get("/aep/api/dlq").json();
+        let path = format!("/aep/api/dlq/{}/redrive", letters["records"][0]["id"].as_str().unwrap());
+        assert_eq!(server.request("POST", &path, &[], b"").status, 202);
+        let mut stream = Stream::open(&server, "s");
+        // The stream may first replay the original event, which is no longer an attempt.
+        while stream.skip_to("task.submitted")["delivery"]["attempt"].is_null() {}
+        server.accept("s", &[ack(&sent)]);
+        if restarts {
+            server.crash_into(|options| _ = options.token("sesame"));
+        }
+        server.submit(from_ref(&sent));
+        assert_eq!((server.stat("pending"), server.stat("deadLettered")), (0, 0));
+    }
+}
+
+#[test]
 fn an_overflowed_event_is_delivered_when_it_is_posted_again_and_there_is_room() {
     let server = Server::start(|options| _ = options.env("AEP_SESSION_MAX_PENDING", 1));
     let mut stream = Stream::first(&server, "s");

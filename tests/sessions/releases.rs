@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, ack, event, task, tracked, with};
 use crate::fleet::Fleet;
+use crate::support::postgres::{Postgres, url};
 use crate::support::{scratch, skip, wait_until};
 
 /// Each released commit, with its manual page for sessions and whether it has an example worker.
@@ -188,6 +189,33 @@ fn a_queue_survives_until_each_of_its_ids_is_cancelled() {
         cancel(&server, &ids[1 - cancelled]);
         assert_eq!((server.subscriptions().len(), server.stat("deadLettered")), (0, 2));
     }
+}
+
+#[test]
+fn superseded_ids_survive_restarts_on_postgresql() {
+    let Some(postgres) = Postgres::start() else { return };
+    let url = url(&[postgres.port], "plain?sslmode=disable");
+    let start = || {
+        let server =
+            Server::start(|options| _ = options.env("AEP_SESSION_DATABASE_URL", &url).env("AEP_LEASE_TIME", 120));
+        wait_until("the relay becomes active", || server.get("/healthz/active").status == 200);
+        server
+    };
+    let mut server = start();
+    let mut stream = Stream::first(&server, "s");
+    let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, queue(limit)));
+    drop(stream);
+    server.submit(&[task()]);
+    // Each step gives the id that it cancels and the id that is current afterwards.
+    for (cancelled, current) in [(0, Some(2)), (2, Some(1)), (1, None)] {
+        assert!(server.term().success());
+        server = start();
+        cancel(&server, &ids[cancelled]);
+        let left: Vec<_> = server.subscriptions().iter().map(|one| one["id"].clone()).collect();
+        assert_eq!(left, Vec::from_iter(current.map(|index: usize| json!(ids[index]))));
+        assert_eq!(server.stat("pending"), u64::from(current.is_some()));
+    }
+    assert_eq!(postgres.admin("plain", "SELECT count(*) FROM delivery_subscription"), "0");
 }
 
 #[test]

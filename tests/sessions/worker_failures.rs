@@ -52,6 +52,28 @@ fn a_last_attempt_goes_to_an_idle_worker_and_is_used_if_that_fails() {
 }
 
 #[test]
+fn a_busy_second_queue_does_not_starve_a_last_attempt() {
+    let server = Server::plain();
+    server.enrol("s", submitted(prefetch(1)));
+    server.enrol("s", with(prefetch(1), "types", "tool.call.requested"));
+    let mut failing = Stream::open(&server, "s");
+    let suspect = task_with(json!({"max_attempts": 2}));
+    server.submit(from_ref(&suspect));
+    expect_attempt(&mut failing, &suspect, 1);
+    let mut busy = Stream::join(&server, "s");
+    let calls = [(); 2].map(|()| event("tool.call.requested", json!({})));
+    server.submit(&calls);
+    busy.skip_to("tool.call.requested");
+    drop(failing);
+    wait_until("the task is taken back", || pending(&server, "next_retry_at")[0].is_null());
+    server.accept("s", &[ack(&calls[0])]);
+    // If the second call came first, the worker would hold it and have no room for the task.
+    expect_attempt(&mut busy, &suspect, 2);
+    server.accept("s", &[ack(&suspect)]);
+    assert_eq!(busy.skip_to("tool.call.requested")["id"], calls[1]["id"]);
+}
+
+#[test]
 fn a_restarted_worker_gets_only_the_suspect_singly() {
     let (server, mut stream) = queue(shared());
     let tasks: Vec<_> = (0..300).map(|_| task()).collect();
@@ -140,6 +162,8 @@ fn a_frozen_worker_gets_nothing_more_until_it_shows_life() {
         server.submit(&tasks);
         expect_attempt(&mut frozen, &tasks[0], 1);
         wait_until("the lease runs out", || server.stat("deadLettered") == 1);
+        // Another worker's report on that task says nothing about this one.
+        server.outcome("s", progress(&tasks[0], json!({"worker_id": "healthy"})).to_string());
         expect_no_task(&server, &mut frozen);
         assert_eq!(pending(&server, "attempts"), [1, 0]);
         match sign {

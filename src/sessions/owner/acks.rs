@@ -68,15 +68,15 @@ pub(super) fn renew(desk: &mut Desk, at: Moment, of: SessionRef, progress: &Sess
     desk.spent += renewal.examined;
     if let Some(worker) = worker.flatten() {
         session.deliveries.end_silence(worker);
-    }
-    if !renewal.is_held {
+    } else if !renewal.is_held {
         for event_id in causation_id.into_iter().chain(task_id) {
             session.deliveries.note_late_answer(AnswerTarget { event_id, sequence: None, attempt: None }, true);
         }
-        // In a session that takes no tasks, progress is an ordinary event.
-        if report.attempt.is_some() || session.subscriptions.values().any(|one| one.mode.is_tracked()) {
-            progress.receipt().note_lost_lease();
-        }
+    }
+    // In a session that takes no tasks, progress is an ordinary event.
+    if !renewal.is_held && (report.attempt.is_some() || session.subscriptions.values().any(|one| one.mode.is_tracked()))
+    {
+        progress.receipt().note_lost_lease();
     }
     if renewal.examined > 0 {
         note_alive(desk, at, of);

@@ -84,6 +84,7 @@ pub fn redrive(
     } else {
         subscription_of(desk, letter, event).into_iter().collect()
     };
+    admission::note_redriven(desk, at, event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
             append(desk, at, first.by.session, event, matched, None);

@@ -202,8 +202,8 @@ impl Deliveries {
         }
     }
 
-    /// Returns the queued delivery that can be sent first, and from when. `workers` are the streams that take shared
-    /// deliveries.
+    /// Returns the oldest queued delivery for which there is room, and from when it can be sent. `workers` are the
+    /// streams that take shared deliveries.
     pub(crate) fn next_queued(
         &self,
         workers: impl Iterator<Item = WorkerId> + Clone,
@@ -224,7 +224,9 @@ impl Deliveries {
             let first = times.next()?;
             Some((if first == Deadline(0) { first } else { times.fold(first, Deadline::min) }, key))
         });
-        heads.min()
+        // A delivery that waits for a worker to become idle holds back the later ones of all queues. Otherwise those
+        // could keep the worker busy forever.
+        heads.min_by_key(|(_, key)| *key)
     }
 
     /// Returns whether [`Deliveries::next_queued`] stopped at a delivery that was sent before and is not due again.

@@ -56,6 +56,18 @@ pub(super) fn admit(
     skips_own
 }
 
+/// Remembers that subscriptions take a dead letter's event again, so that a producer's retry is a duplicate.
+pub(super) fn note_redriven(desk: &mut Desk, at: Moment, event: &SessionEvent, matched: &[Matched]) {
+    let content = Fingerprint::of(event.json());
+    for Matched { by, .. } in matched {
+        let Some(incarnation) = desk.book.get(by.session).map(|session| session.incarnation) else { continue };
+        let fingerprint = content.within(incarnation, by.number);
+        if !desk.ledger.recent().contains(fingerprint, at.now) {
+            desk.ledger.remember(incarnation, fingerprint, at, &desk.shared);
+        }
+    }
+}
+
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.
 pub(super) fn has_room(desk: &mut Desk, of: SubscriptionRef, count: usize) -> bool {
     let pending = desk.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
