@@ -32,8 +32,6 @@ pub(crate) struct CursorReplay {
     opening: Option<Opening>,
     /// For each owner that is not live, the arrival number up to which the consumer has been sent its events.
     progress: Box<[u64]>,
-    /// The owners from which the subscription has had live delivery.
-    was_live: CoreMask,
     levelling: Option<Levelling>,
     /// Bytes of events that were queued since the last cursor.
     uncovered_bytes: usize,
@@ -74,13 +72,13 @@ impl CursorReplay {
         };
         let (start, beginning, snapshots) = (start.clone(), timeline.beginning(), vec![0; cores].into());
         let opening = Some(Opening { start, beginning, point, gap, snapshots });
-        Self { opening, was_live: CoreMask::NONE, ..Self::catch_up(cores) }
+        Self { opening, ..Self::catch_up(cores) }
     }
 
     /// Creates the state of a subscription that is live on all owners, and is about to fall behind on one.
     pub(super) fn catch_up(cores: usize) -> Self {
-        let (progress, was_live) = (vec![0; cores].into(), CoreMask::all(cores));
-        Self { opening: None, progress, was_live, levelling: None, uncovered_bytes: 0, pending_bytes: 0 }
+        let progress = vec![0; cores].into();
+        Self { opening: None, progress, levelling: None, uncovered_bytes: 0, pending_bytes: 0 }
     }
 
     /// Returns the heap size in bytes of a replay and its page requests, excluding the cursor that it began with.
@@ -187,13 +185,17 @@ impl CursorReplay {
         paging.push(owner, first_request(ResumeWalk::new(after, after), true));
     }
 
-    pub(super) fn on_live(&mut self, owner: CoreId) {
-        self.was_live.insert(owner);
+    /// Returns how far the events of an owner that is not live have been delivered. Returns `None` until all events
+    /// from before the registration have been.
+    pub(super) fn behind_at(&self, owner: CoreId) -> Option<u64> {
+        let owner = usize::from(owner.0);
+        let registered_at = self.opening.as_ref().map_or(0, |opening| opening.snapshots[owner]);
+        Some(self.progress[owner]).filter(|progress| *progress >= registered_at)
     }
 
-    /// Returns how far the events of an owner have been delivered, if that owner was live and has fallen behind.
-    pub(super) fn behind_at(&self, owner: CoreId) -> Option<u64> {
-        self.was_live.contains(owner).then(|| self.progress[usize::from(owner.0)])
+    /// Returns whether the connection's other replays may run first, because they can tell what this one has delivered.
+    pub(super) fn can_yield(&self) -> bool {
+        CoreMask::all(self.progress.len()).iter().all(|owner| self.behind_at(owner).is_some())
     }
 
     /// Returns the consumer's cursor for a page to advance, given the owners that are `live`. Returns `None` if the

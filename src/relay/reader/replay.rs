@@ -42,7 +42,7 @@ pub struct Replays {
     frames: Vec<u8>,
     /// The buffers of delivered pages, for the next requests.
     memory: Vec<PageMemory>,
-    /// How often a catch-up has let other replays go first.
+    /// How often a replay has let the others of its connection go first.
     yields: u64,
 }
 
@@ -147,7 +147,7 @@ impl Replays {
             // An owner that gets events faster than the consumer reads must not keep the others waiting.
             if has_ended_round {
                 replay.paging.rotate();
-                if replay.cursors.as_ref().is_some_and(|cursors| cursors.is_catch_up()) {
+                if replay.cursors.as_ref().is_some_and(|cursors| cursors.can_yield()) {
                     self.yields += 1;
                     replay.turn = ReplayTurn::Yielded(self.yields);
                 }

@@ -62,7 +62,7 @@ pub(crate) enum ReplayTurn {
     /// It has requested a page, and the others wait for it.
     Running,
     New,
-    /// It is a catch-up that has let the others go first. A higher number did so later.
+    /// It has let the others go first. A higher number did so later.
     Yielded(u64),
 }
 
@@ -382,7 +382,6 @@ impl Subscription {
             && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_levelling())
         {
             live.insert(owner);
-            replay.cursors.iter_mut().for_each(|cursors| cursors.on_live(owner));
         }
     }
 
@@ -421,7 +420,7 @@ impl Subscription {
     }
 
     /// Returns the arrival number up to which an owner's events have been delivered, or `u64::MAX` if they are
-    /// delivered live. Returns `None` until the first replay has finished that owner.
+    /// delivered live. Returns `None` until that owner's earlier events have been replayed.
     pub(super) fn delivered_until(&self, owner: CoreId) -> Option<u64> {
         if self.is_live_with(owner) { Some(u64::MAX) } else { self.cursor_replay()?.0.behind_at(owner) }
     }
