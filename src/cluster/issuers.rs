@@ -7,8 +7,8 @@
 //!   were in use until then. An operator does the same with the record [`RESTORED`](super::record::RESTORED).
 //! - If no relay was running, the lost records are replaced by a `Join` and what follows it. The earlier relays write
 //!   nothing after that `Join`, so a cursor of theirs that is past it must refer to lost records.
-//! - A relay that was cut off during all the lost records notices nothing and writes no `Join`. The restore still leaves
-//!   a pause in the stream's heartbeats, so the first record after a pause counts as a `Join`.
+//! - A relay that was cut off during all the lost records notices nothing and writes no `Join`. The restore still
+//!   leaves a pause in the stream's heartbeats, so the first record after a pause counts as a `Join`.
 //!
 //! The result depends only on the records read, so relays that start later reach it too.
 
