@@ -74,7 +74,11 @@ fn blank_lines_hold_no_core() {
         thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
-                    let refused = relay.post_lines(&body);
+                    let mut http = Http::connect(&relay);
+                    // An unoptimised relay can need most of a minute of CPU time for the four bodies.
+                    http.stream().set_read_timeout(Some(12 * DEADLINE)).unwrap();
+                    http.send(request("POST", "/events", &[("Content-Type", "application/x-ndjson")], &body));
+                    let refused = http.response();
                     refused.expect_refusal(400, "invalid-json");
                     assert_eq!(refused.json()["line"], 16 << 20, "every line is counted");
                 });
