@@ -6,8 +6,11 @@ use crate::nats::{Link, Nats, relay};
 use crate::support::{Relay, Sse, Ws, command, event, wait_until};
 use crate::{after, events, replay};
 
+/// Connects the agent of `session`. Each session has its own agent, because a relay passes the claims of a closed
+/// connection to a newer connection with the same identity.
 fn claim(relay: &Relay, session: &str) -> Ws {
-    let mut agent = Ws::hello_with(relay, "both", "coder", "{\"control\":{\"accepts\":\n[\"control.cancel\"]}}");
+    let name = format!("coder-{session}");
+    let mut agent = Ws::hello_with(relay, "both", &name, "{\"control\":{\"accepts\":\n[\"control.cancel\"]}}");
     agent.text(event(session, 0).build());
     agent.sync();
     agent
@@ -88,6 +91,7 @@ fn roster_covers_the_cluster_even_after_the_claims_left_the_stream() {
     assert_eq!(roster(&mut client)[0]["session"], json!("two"));
     closing.close();
     wait_until("the claim ends", || roster(&mut client).len() == 1);
+    assert_eq!(roster(&mut client), roster(&mut same[0])[2..]);
 }
 
 #[test]
@@ -141,7 +145,7 @@ fn agent_that_moves_to_another_relay_gets_its_claim_back() {
     // Its relay crashes, and the agent reconnects before the other relays have noticed.
     let _dead = claim(&first, "s");
     first.kill();
-    let mut agent = Ws::hello_with(&second, "emitter", "coder", r#"{"emits":["second"]}"#);
+    let mut agent = Ws::hello_with(&second, "emitter", "coder-s", r#"{"emits":["second"]}"#);
     wait_until("the claim has moved", || {
         roster(&mut sender).iter().map(|entry| &entry["emits"]).eq([&json!(["second"])])
     });
@@ -149,7 +153,7 @@ fn agent_that_moves_to_another_relay_gets_its_claim_back() {
     // It disconnects, and returns later.
     drop(agent);
     wait_until("the claim has ended", || roster(&mut sender).is_empty());
-    let mut agent = Ws::hello(&third, "emitter", "coder");
+    let mut agent = Ws::hello(&third, "emitter", "coder-s");
     wait_until("the claim is back", || roster(&mut sender).len() == 1);
     expect_routed(&mut sender, &mut agent);
     // The restored claim yields.
