@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 
 use clap::error::ErrorKind;
-use clap::{Arg, Command};
+use clap::{Arg, ArgMatches, Command};
 
 use super::{SettingRow, rows};
 use crate::ops::config::command::extra::ExtraArguments;
@@ -75,17 +75,18 @@ impl CommandLine {
     /// # Errors
     /// The arguments are invalid, or they ask for help or the version.
     pub fn parse(arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
-        let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
-        let is_given = |word: &str| arguments.iter().any(|argument| argument == word);
-        // Defining every setting for every subcommand takes milliseconds, which an agent would pay for each hook.
-        let parser = command_with_settings(is_given);
-        let parser = if is_given("-h") { brief(parser) } else { parser };
-        complete_switches(&mut arguments, &parser);
-        let mut matches = parser.try_get_matches_from(arguments)?;
+        let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+        // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
+        // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
+        let named: Vec<_> = rows().filter(|row| arguments.iter().any(|word| row.is_named_by(word))).collect();
+        let mut matches = match_arguments(command_with_settings(&named), arguments.clone()).or_else(|_| {
+            let parser = if arguments.iter().any(|word| word == "-h") { brief(command()) } else { command() };
+            match_arguments(parser, arguments)
+        })?;
         #[cfg(feature = "client")]
         crate::ops::config::client::validate(&matches)?;
         let mut flags: HashMap<_, _> =
-            rows().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
+            named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
         let name = matches.subcommand_name().unwrap_or_default();
         let scope =
             commands().find(|(command, _)| command.get_name() == name).map_or(SettingScope::Server, |(_, scope)| scope);
@@ -144,7 +145,7 @@ impl CommandLine {
 
 /// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
 #[cfg(feature = "client")]
-fn url_source(matches: &clap::ArgMatches) -> Option<Source> {
+fn url_source(matches: &ArgMatches) -> Option<Source> {
     use clap::parser::ValueSource;
     if let Some((_, inner)) = matches.subcommand() {
         return url_source(inner);
@@ -176,6 +177,11 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
     false
 }
 
+fn match_arguments(parser: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    complete_switches(&mut arguments, &parser);
+    parser.try_get_matches_from(arguments)
+}
+
 /// Rewrites `--sessions dlq` to `--sessions=on dlq`, so that a switch does not take a subcommand as its value. Other
 /// flags always take the next word, even in `--data-dir sessions`.
 fn complete_switches(arguments: &mut [OsString], parser: &Command) {
@@ -193,19 +199,17 @@ fn is_subcommand(parent: &Command, word: &OsStr) -> bool {
     word == "help" || parent.get_subcommands().any(|command| word == command.get_name() || is_subcommand(command, word))
 }
 
-/// Builds the parser for any arguments.
-#[cfg(test)]
+/// Builds the parser with all settings.
 pub(in crate::ops::config) fn command() -> Command {
-    command_with_settings(|_| true)
+    command_with_settings(&rows().collect::<Vec<_>>())
 }
 
-/// Builds the parser. Only the subcommands whose names `is_needed` selects get their own definitions of the settings,
-/// so that their help lists those that they read. Settings may precede or follow any subcommand.
-fn command_with_settings(is_needed: impl Fn(&str) -> bool) -> Command {
-    let with_settings = |(command, scope): (Command, SettingScope)| {
-        if is_needed(command.get_name()) { command.args(rows().map(|row| row.argument_in(scope))) } else { command }
-    };
-    without_commands().subcommands(commands().map(with_settings))
+/// Builds a parser that accepts `settings` before or after any subcommand. Each subcommand gets its own definitions of
+/// them, so that its help lists those that it reads.
+fn command_with_settings(settings: &[&SettingRow]) -> Command {
+    let with_settings =
+        |(command, scope): (Command, SettingScope)| command.args(settings.iter().map(|row| row.argument_in(scope)));
+    root_command().args(settings.iter().map(|row| row.argument())).subcommands(commands().map(with_settings))
 }
 
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
@@ -215,18 +219,17 @@ pub fn documented_command() -> Command {
     let with_settings = |(command, scope): (Command, SettingScope)| {
         command.args(rows().map(|row| row.argument_in(scope)).filter(|setting| !setting.is_hide_set()))
     };
-    let root = without_commands().disable_help_subcommand(true).mut_args(|setting| setting.global(false));
+    let root = root_command().disable_help_subcommand(true).args(rows().map(|row| row.argument().global(false)));
     root.subcommands(commands().map(with_settings))
 }
 
-fn without_commands() -> Command {
+fn root_command() -> Command {
     Command::new("aep-relay")
         .version(VERSION)
         .about("A relay for agent activity events. Without a command, it starts the server.")
         .args_override_self(true)
         .max_term_width(100)
         .after_help(format!("{EXAMPLES}\n\n{NOTES}"))
-        .args(rows().map(SettingRow::argument))
 }
 
 /// Reduces the top-level help to the common settings, for `-h`.
@@ -242,6 +245,12 @@ fn brief(parser: Command) -> Command {
 impl SettingRow {
     fn is_switch(&self) -> bool {
         self.placeholder() == "ON|OFF"
+    }
+
+    /// Returns whether `word` is this setting's flag, alone or followed by `=` and a value.
+    fn is_named_by(&self, word: &OsStr) -> bool {
+        let name = word.as_encoded_bytes().strip_prefix(b"--").and_then(|rest| rest.split(|byte| *byte == b'=').next());
+        name == Some(self.flag.as_bytes())
     }
 
     fn argument(&self) -> Arg {
