@@ -325,28 +325,42 @@ fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
             (0..BATCHES).map(|batch| (batch * 40..batch * 40 + 40).map(build).collect()).collect()
         })
         .collect();
+    // Parsing every delivery would make the one reading thread a slow consumer on a busy machine.
+    let sent: HashMap<_, _> = (batches.iter().flatten().flatten())
+        .map(|text| {
+            let (session, seq) = session_and_seq(text);
+            (id_prefix(text.as_bytes()), (text, session, seq))
+        })
+        .collect();
     thread::scope(|scope| {
         for batches in &batches {
             let relay = &relay;
             scope.spawn(move || batches.iter().for_each(|batch| relay.publish(batch)));
         }
-        let mut next: Vec<HashMap<String, u64>> = vec![HashMap::new(); flock.len()];
-        flock.drive(flock.len() * (PUBLISHERS * BATCHES * 40) as usize, |member, piece| {
-            assert_ne!(piece, Piece::End, "consumer {member} was cut");
+        let mut next: Vec<HashMap<&str, u64>> = vec![HashMap::new(); flock.len()];
+        flock.drive(flock.len() * sent.len(), |member, piece| {
+            assert_ne!(piece, Piece::End, "consumer {member} was disconnected");
+            let mut count = 0;
             for event in piece.events() {
-                let (session, seq) = place(event);
-                let last = next[member].insert(session.clone(), seq);
-                assert!(last.is_none_or(|last| last + 7 == seq), "{session}: {seq} behind {last:?}");
+                let (text, session, seq) = &sent[id_prefix(event)];
+                assert!(event == text.as_bytes(), "{session}: event {seq} was changed");
+                let last = next[member].insert(session, *seq);
+                assert!(last.is_none_or(|last| last + 7 == *seq), "{session}: event {seq} came after {last:?}");
+                count += 1;
             }
-            piece.events().count()
+            count
         });
     });
     assert_eq!(relay.metric("slow_consumers", ""), 0);
 }
 
-/// Session and number of an event, without a look at its data.
-fn place(event: &[u8]) -> (String, u64) {
-    let value: Value = serde_json::from_slice(event).expect("an event is JSON");
+/// Returns enough of the start of a test event to include its unique id.
+fn id_prefix(event: &[u8]) -> &[u8] {
+    &event[..48]
+}
+
+fn session_and_seq(event: &str) -> (String, u64) {
+    let value: Value = serde_json::from_str(event).expect("an event is JSON");
     (value["session"].as_str().unwrap().to_owned(), value["seq"].as_u64().unwrap())
 }
 
