@@ -8,23 +8,27 @@
 //!
 //! A consumer is *in step* if it has received every piece since the stream's last reset, and nothing else has entered
 //! its decoder's window. Other consumers, and private bytes such as replays, get pieces without history. Those pieces
-//! are cached by content, so they too are usually compressed once.
+//! are cached by content, so they too are usually compressed once. A WebSocket message that is longer than a piece
+//! bypasses the shared stream (`compression/long.rs`).
 //!
 //! Invariant: a consumer gets a logged piece only in place of the very bytes, in the same delivery block, that the
 //! piece was made from. Marks serve only to find the piece. The one exception is a logged heartbeat, which a consumer
 //! may get before its own heartbeat is due.
 
+mod long;
 mod standalone;
 mod stream;
 #[cfg(test)]
 mod tests;
 
+use self::long::{FrameTicket, LongFrames};
 use self::standalone::StandalonePieces;
 use self::stream::{LoggedPiece, SharedStream, SharedStreams, StreamKey};
 use crate::base::time::Now;
 use crate::engine::blocks::Blocks;
 use crate::engine::write_queue::{FrontOrigin, WriteQueue};
 use crate::wire::deflate::{Coding, GzipChecksum, PIECE_BYTES_MAX, PieceEncoder, PieceInput, PieceSummary};
+use crate::wire::websocket::frame;
 
 /// One write takes no further piece once it has this many encoded bytes. With the last piece, it still fits in one
 /// TLS write. The limit also keeps the members of a stream close enough together for its log.
@@ -52,6 +56,8 @@ pub(super) struct CompressionState {
     stage: BodyStage,
     /// The queued bytes that remain of a partly encoded message.
     message_left: u32,
+    /// The compressed frame of the long WebSocket message that the queue begins with.
+    long_frame: Option<FrameTicket>,
     stream: Option<StreamKey>,
     /// The serial number of the stream's piece that the decoder's window ends with, or 0 when out of step.
     last_piece: u64,
@@ -73,7 +79,16 @@ impl CompressionState {
     /// Creates the state of a connection. For gzip, `checksum` covers the content that was sent with the headers.
     pub(super) fn new(coding: Coding, checksum: GzipChecksum) -> Box<Self> {
         let (stage, unsent) = (BodyStage::Open, Box::default());
-        Box::new(Self { coding, stage, message_left: 0, stream: None, last_piece: 0, checksum, unsent })
+        Box::new(Self {
+            coding,
+            stage,
+            message_left: 0,
+            long_frame: None,
+            stream: None,
+            last_piece: 0,
+            checksum,
+            unsent,
+        })
     }
 
     /// Records that [`END_MARKER`] has been queued. Nothing more may be queued until the body is finished.
@@ -123,6 +138,7 @@ pub(super) struct EncodeJob<'a> {
 pub(super) struct Compressors {
     streams: SharedStreams,
     standalone: StandalonePieces,
+    long_frames: LongFrames,
     encoder: PieceEncoder,
     /// The input bytes that this flush has compressed without history, for live events and for replays.
     live_work: usize,
@@ -177,8 +193,10 @@ impl Compressors {
         }
     }
 
-    /// Removes a connection from its stream, if it has one.
+    /// Removes a connection from its stream, if it has one. Call this after its queue has been cut.
     pub(super) fn leave(&mut self, state: &mut CompressionState) {
+        // A cut keeps only a message that is partly sent.
+        state.long_frame.take_if(|_| state.message_left == 0);
         state.last_piece = 0;
         if let Some(key) = state.stream.take() {
             self.streams.leave(key);
@@ -227,6 +245,19 @@ impl Compressors {
                 return Some(END_MARKER.len());
             }
         }
+        if job.state.message_left > 0 && matches!(job.state.coding, Coding::WebSocket { .. }) {
+            let left = job.state.message_left as usize;
+            return Some(self.send_long(job.state, bytes, left, out));
+        }
+        if let Some(len) = job.state.coding.long_frame_len(bytes) {
+            let origin = job.queue.front_origin(blocks);
+            let stream = job.state.stream.and_then(|key| self.streams.get_mut(key));
+            let is_shared = stream.zip(origin).is_some_and(|(stream, at)| stream.offset_of(at.mark, len).is_some());
+            let message = bytes.get(..len).filter(|message| frame::is_text(message));
+            let is_ready =
+                message.is_none_or(|message| self.compress_long(job.state, message, origin, is_shared, work));
+            return is_ready.then(|| self.send_long(job.state, bytes, len, out));
+        }
         let step = match (job.state.stream, job.queue.front_origin(blocks)) {
             (Some(key), Some(origin)) => {
                 let front = QueueFront { bytes, origin, heartbeat: job.heartbeat, now: job.now };
@@ -242,6 +273,47 @@ impl Compressors {
                 self.encode_standalone(job.state, bytes, PIECE_BYTES_MAX, may_wait, out)
             }
         }
+    }
+
+    /// Continues compressing a long WebSocket message. Returns whether it can be sent now, compressed or not. A live
+    /// event counts as work on a shared stream, and any other message as part of a replay.
+    fn compress_long(
+        &mut self,
+        state: &mut CompressionState,
+        message: &[u8],
+        origin: Option<FrontOrigin>,
+        is_shared: bool,
+        work: &mut usize,
+    ) -> bool {
+        if state.long_frame.is_none() {
+            state.long_frame = self.long_frames.ticket(origin.map(|at| (at.block_age, at.start)), message.len());
+        }
+        let ticket = state.long_frame.as_ref();
+        let Some((long, is_live)) = ticket.and_then(|ticket| self.long_frames.get_mut(ticket, is_shared)) else {
+            return true;
+        };
+        let (work, work_max) =
+            if is_live { (work, WRITE_WORK_BYTES) } else { (&mut self.replay_work, FLUSH_WORK_BYTES) };
+        while long.is_pending() && *work < work_max {
+            *work += long.compress_piece(message, &mut self.standalone) + PIECE_WORK_BYTES;
+        }
+        !long.is_pending()
+    }
+
+    /// Appends the next part of a long WebSocket message, of which `left` bytes remain at the start of `queued`.
+    /// Returns how many of those it replaces. The queue keeps some until the last part, so that a cut finishes the
+    /// frame.
+    fn send_long(&mut self, state: &mut CompressionState, queued: &[u8], left: usize, out: &mut Vec<u8>) -> usize {
+        let long = state.long_frame.as_ref().and_then(|ticket| self.long_frames.get_mut(ticket, false));
+        let compressed = long.and_then(|(long, _)| long.rest(left));
+        let rest = compressed.unwrap_or(&queued[..left.min(queued.len())]);
+        let len = rest.len().min(PIECE_BYTES_MAX);
+        out.extend_from_slice(&rest[..len]);
+        let used = if compressed.is_some() && len == rest.len() { left } else { len };
+        let message_left = (left - used) as u32;
+        state.add(0, PieceSummary { message_left, enters_window: compressed.is_some(), ..PieceSummary::default() });
+        state.long_frame.take_if(|_| message_left == 0);
+        used
     }
 
     /// Appends the shared stream's piece for the start of `bytes`, and makes that piece if no other member has.
@@ -274,7 +346,7 @@ impl Compressors {
             let len = state.coding.piece_len(bytes, state.message_left, PIECE_BYTES_MAX);
             let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
             if self.streams.extend(key, &mut self.encoder, input, (origin, offset), state.last_piece, now) {
-                *work += if input.is_verbatim() { 0 } else { len + PIECE_WORK_BYTES };
+                *work += len + PIECE_WORK_BYTES;
             }
         }
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
@@ -306,7 +378,7 @@ impl Compressors {
         let len = state.coding.piece_len(bytes, state.message_left, wanted);
         let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
         let work = if may_wait { &mut self.replay_work } else { &mut self.live_work };
-        let summary = if len < STANDALONE_BYTES_MIN || input.is_verbatim() {
+        let summary = if len < STANDALONE_BYTES_MIN {
             self.encoder.encode(input, None, 0, out)
         } else if let Some(summary) = self.standalone.copy(input, out) {
             summary

@@ -13,6 +13,9 @@ use super::{Limits, MemoryBudget};
 const COMPRESSOR_BYTES: usize = 704 << 10;
 /// The memory that each core needs for compression without history: a compressor, a cache and buffers.
 const CORE_COMPRESSION_BYTES: usize = 2 << 20;
+/// The memory that each core may use for the compressed frames of long WebSocket messages. A message that does not fit
+/// is sent uncompressed.
+pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
 /// The compression state of one connection. Compressed output that the socket has not accepted counts as backlog
 /// instead.
 const COMPRESSED_CONNECTION_BYTES: usize = 128;
@@ -67,7 +70,8 @@ impl AllLimits {
     pub(crate) fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let mut budget = self.released.memory_budget(cores);
         if self.extra.compression {
-            let per_core = CORE_COMPRESSION_BYTES + COMPRESSOR_BYTES * self.extra.compressors_max;
+            let per_core =
+                CORE_COMPRESSION_BYTES + LONG_FRAMES_BYTES_MAX + COMPRESSOR_BYTES * self.extra.compressors_max;
             let connections = COMPRESSED_CONNECTION_BYTES * self.released.connections_max;
             budget.items.push(("compression", per_core.saturating_mul(cores).saturating_add(connections)));
         }

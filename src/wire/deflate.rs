@@ -2,11 +2,9 @@
 //! (RFC 7692).
 //!
 //! The input is the bytes that an uncompressed connection would receive. It is encoded one *piece* at a time. A piece
-//! ends with a sync flush, so it ends on a byte boundary and the client can decode it at once. A message that is
-//! longer than [`PIECE_BYTES_MAX`] spans several pieces.
-//!
-//! Such a long WebSocket message stays uncompressed. A frame begins with its length, so compressing it piece by piece
-//! would take several frames, and Safari fails on compressed messages that are fragmented.
+//! ends with a sync flush, so it ends on a byte boundary and the client can decode it at once. An SSE message that is
+//! longer than [`PIECE_BYTES_MAX`] spans several pieces. A WebSocket piece consists of whole messages, and the caller
+//! encodes longer ones itself ([`Coding::long_frame_len`]).
 
 pub(crate) mod offer;
 
@@ -93,6 +91,14 @@ impl Coding {
         end.min(bytes.len())
     }
 
+    /// Returns the length of the WebSocket frame that `bytes` begin with, if it is too long for a piece.
+    pub(crate) fn long_frame_len(self, bytes: &[u8]) -> Option<usize> {
+        match self {
+            Self::Gzip { .. } => None,
+            Self::WebSocket { .. } => frame_len(bytes).filter(|len| *len > PIECE_BYTES_MAX),
+        }
+    }
+
     /// Returns whether `bytes` are exactly the SSE message `content`.
     pub(crate) fn is_message(self, bytes: &[u8], content: &[u8]) -> bool {
         match self {
@@ -128,16 +134,9 @@ impl Coding {
 struct MessagePart<'a> {
     framed: &'a [u8],
     content: &'a [u8],
-    is_whole: bool,
 }
 
 impl<'a> PieceInput<'a> {
-    /// Returns whether the piece is part of a long WebSocket message, which is copied instead of compressed.
-    pub(crate) fn is_verbatim(self) -> bool {
-        matches!(self.coding, Coding::WebSocket { .. })
-            && (self.message_left > 0 || self.coding.message_len(self.bytes) > self.bytes.len())
-    }
-
     /// Calls `visit` for each message, or part of one. Returns the bytes that remain of the last message.
     fn visit(self, mut visit: impl FnMut(MessagePart<'a>)) -> u32 {
         let is_chunked = matches!(self.coding, Coding::Gzip { input: StreamFraming::Chunked, .. });
@@ -152,7 +151,7 @@ impl<'a> PieceInput<'a> {
             let start = if is_first { self.coding.header_len(framed) } else { 0 };
             let end = framed.len().saturating_sub(if is_chunked && left == 0 { CHUNK_END.len() } else { 0 });
             let content = framed.get(start..end).unwrap_or_default();
-            visit(MessagePart { framed, content, is_whole: is_first && left == 0 });
+            visit(MessagePart { framed, content });
         }
         left as u32
     }
@@ -190,8 +189,7 @@ impl PieceEncoder {
             Coding::WebSocket { takeover } => {
                 let mut enters_window = false;
                 let message_left = input.visit(|part| {
-                    let is_eligible =
-                        part.is_whole && part.framed.len() >= FRAME_BYTES_MIN && frame::is_text(part.framed);
+                    let is_eligible = part.framed.len() >= FRAME_BYTES_MIN && frame::is_text(part.framed);
                     let Some(compressor) = compressor.as_deref_mut().filter(|_| is_eligible) else {
                         return out.extend_from_slice(part.framed);
                     };
@@ -209,7 +207,7 @@ impl PieceEncoder {
 }
 
 /// Replaces `out` with `content` as deflate blocks that end with a sync flush.
-fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out: &mut Vec<u8>) {
     out.clear();
     let Some(compressor) = compressor else { return store(content, out) };
     loop {

@@ -54,8 +54,7 @@ impl Site {
     }
 
     /// Checks a client that subscribes with `from=all`. `next` returns the next event that the client has decoded.
-    /// `websockets` is the number of WebSockets among all connections, which get the long event uncompressed.
-    fn check(&self, websockets: u64, mut next: impl FnMut() -> String, join: impl FnOnce() -> Option<Program>) {
+    fn check(&self, mut next: impl FnMut() -> String, join: impl FnOnce() -> Option<Program>) {
         for event in &self.replayed {
             assert_eq!(&next(), event, "{}", self.url);
         }
@@ -76,15 +75,13 @@ impl Site {
         }
         let [input, output] =
             ["input", "output"].map(|side| self.relay.metric(&format!("compression_{side}_bytes"), ""));
-        let copied = websockets * sample(85, 3000).len() as u64;
-        let is_compressed = output > copied && 3 * (output - copied) < input - copied;
-        assert!(input > 100_000 && is_compressed, "{input} bytes became {output}, of which {copied} are copied");
+        assert!(input > 100_000 && 3 * output < input, "{input} bytes were compressed to {output}");
     }
 
     /// Checks a program that prints events, and that it ends without an error when the relay shuts down.
-    fn check_program(mut self, is_websocket: bool, command: impl Fn(&Self) -> Command) {
+    fn check_program(mut self, command: impl Fn(&Self) -> Command) {
         let mut client = Program::start(&mut command(&self));
-        self.check(2 * u64::from(is_websocket), || client.line(), || Some(Program::start(&mut command(&self))));
+        self.check(|| client.line(), || Some(Program::start(&mut command(&self))));
         assert!(self.relay.term().success());
         assert_eq!(client.rest(), [""; 0]);
     }
@@ -135,7 +132,7 @@ fn curl_decodes_each_event_at_once() {
         return tool::skip("curl");
     }
     for site in Site::all() {
-        site.check_program(false, |site| {
+        site.check_program(|site| {
             let pipeline = r#"set -o pipefail; curl -sSN --compressed "$0/stream?from=all" | sed -un 's/^data: //p'"#;
             let mut command = tool::command("bash", &site.relay);
             command.args(["-c", pipeline, &site.url]);
@@ -149,7 +146,7 @@ fn check_node(client: &str) {
         return tool::skip("node");
     }
     for site in Site::all() {
-        site.check_program(client == "websocket", |site| {
+        site.check_program(|site| {
             let mut command = tool::command("node", &site.relay);
             command.args(["--no-warnings", "--experimental-websocket"]).arg(script("compressed.mjs"));
             command.args([client, &site.url]);
@@ -176,7 +173,7 @@ fn check_python(client: &str) {
         return skip("httpx, requests and websockets", tool::INSTALL_PYTHON_PACKAGES);
     }
     for site in Site::all() {
-        site.check_program(client == "websockets", |site| {
+        site.check_program(|site| {
             let mut command = tool::command(&python, &site.relay);
             command.args(["-B", "-X", "utf8"]).arg(script("compressed.py")).args([client, &site.url]);
             command
@@ -232,7 +229,7 @@ fn chromium_decodes_each_event_at_once() {
         page.wait("the page has loaded", &format!("location.href === {url:?} && document.readyState === 'complete'"));
         let kind = serde_json::from_str::<serde_json::Value>(&site.replayed[0]).unwrap()["type"].to_string();
         page.evaluate(&BROWSER_CLIENTS.replace("KIND", &kind));
-        site.check(1, || page.evaluate("next()").as_str().unwrap().to_owned(), || None);
+        site.check(|| page.evaluate("next()").as_str().unwrap().to_owned(), || None);
         assert_eq!(page.evaluate("socket.extensions"), "permessage-deflate; client_no_context_takeover");
         assert_eq!(site.relay.metric("compressors", ""), 2, "both connections are compressed");
     }

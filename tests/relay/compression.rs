@@ -224,9 +224,8 @@ fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
         resumed_stream.expect(&events[..50]);
         resumed_socket.expect(&events[..50]);
         assert!(3 * resumed_stream.wire_bytes < 2 * resumed_stream.plain_bytes, "a replay is compressed");
-        let long: usize = events[..50].iter().map(String::len).filter(|len| *len > 32 << 10).sum();
-        let (wire, plain) = (resumed_socket.wire_bytes - long, resumed_socket.plain_bytes - long);
-        assert!(3 * wire < 2 * plain, "a replay is compressed, except for its long messages");
+        assert!(3 * resumed_socket.wire_bytes < 2 * resumed_socket.plain_bytes, "a replay is compressed");
+        assert!(3 * sockets[0].wire_bytes < 2 * sockets[0].plain_bytes, "long live events are compressed");
 
         relay.publish(&events[50..]);
         streams.iter_mut().chain([&mut resumed_stream]).for_each(|stream| stream.expect(&events[50..]));

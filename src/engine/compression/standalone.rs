@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use flate2::Compress;
 
 use crate::base::footprint;
-use crate::wire::deflate::{Coding, PieceEncoder, PieceInput, PieceSummary, compressor};
+use crate::wire::deflate::{Coding, PieceEncoder, PieceInput, PieceSummary, compressor, deflate};
 
 /// The cache's memory limit. The cache is emptied when a new piece would exceed it.
 const CACHE_BYTES_MAX: usize = 1 << 20;
@@ -18,6 +18,7 @@ pub(super) struct StandalonePieces {
     /// Keyed by the CRC-32 of the input.
     cache: HashMap<u32, CachedPiece>,
     cache_bytes: usize,
+    deflated: Vec<u8>,
 }
 
 #[derive(Debug)]
@@ -37,6 +38,14 @@ impl StandalonePieces {
         })?;
         out.extend_from_slice(&piece.encoded);
         Some(piece.summary)
+    }
+
+    /// Returns `content` as deflate blocks that end with a sync flush. The result is not cached.
+    pub(super) fn deflate(&mut self, content: &[u8]) -> &[u8] {
+        let compressor = self.compressor.get_or_insert_with(compressor);
+        compressor.reset();
+        deflate(Some(compressor), content, &mut self.deflated);
+        &self.deflated
     }
 
     /// Compresses `input`, appends the piece to `out` and caches it.

@@ -6,8 +6,10 @@ use flate2::read::GzDecoder;
 use flate2::{Decompress, FlushDecompress};
 use proptest::prelude::*;
 
+use super::long::MESSAGE_BYTES_MAX;
 use super::*;
 use crate::engine::service::Lane;
+use crate::limits::extra::LONG_FRAMES_BYTES_MAX;
 use crate::wire::http1::StreamFraming::{Chunked, UntilClose};
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::{encode_ping, encode_text, frame_len};
@@ -115,6 +117,8 @@ impl TestCore {
         let job = EncodeJob { state, queue, heartbeat: HEARTBEAT.as_bytes(), now: Now(0) };
         let work = self.compressors.encode(job, &mut self.blocks, &mut out);
         assert!(out.len() <= crate::engine::socket::tls::PLAINTEXT_BYTES_MAX);
+        assert!(work <= WRITE_WORK_BYTES + PIECE_BYTES_MAX + 2 * PIECE_WORK_BYTES, "one write stalls the core");
+        assert!(self.compressors.long_frames.bytes() <= LONG_FRAMES_BYTES_MAX);
         assert!(state.is_finished() || is_flushed(self.coding, &out), "an inflater may hold back this write");
         wire.extend(&out);
         (out.len(), work)
@@ -225,7 +229,7 @@ fn websocket_messages(mut bytes: &[u8], takeover: bool) -> Vec<String> {
                 inflater.reset(false);
             }
             let deflated = [&payload[..], &[0, 0, 0xff, 0xff]].concat();
-            payload = Vec::with_capacity(1 << 17);
+            payload = Vec::with_capacity(MESSAGE_BYTES_MAX.min(1100 * deflated.len()));
             inflater.decompress_vec(&deflated, &mut payload, FlushDecompress::Sync).unwrap();
         }
         messages.push(format!("{} {}", first & 0x0f, String::from_utf8(payload).unwrap()));
@@ -366,15 +370,60 @@ fn heartbeats_and_short_websocket_replies_keep_consumers_in_step() {
 }
 
 #[test]
-fn a_long_websocket_message_is_copied_and_keeps_consumers_in_step() {
-    let mut core = TestCore::new(Coding::WebSocket { takeover: true }, 1);
-    (0..4).for_each(|_| core.join(0));
-    deliver(&mut core, 1);
-    core.publish(1 << 20, 1, None);
+fn a_long_websocket_message_is_compressed_once_for_all_groups() {
+    let mut core = TestCore::new(CODINGS[2], 2);
+    (0..4).for_each(|index| core.join(index % 2));
+    deliver(&mut core, 3);
+    core.publish(1 << 20, 3, None);
     let (lens, work) = core.flush();
-    assert!(work == 0 && lens.iter().all(|len| *len > 1 << 20), "{work} {lens:?}");
-    let (lens, _) = deliver(&mut core, 1);
-    assert!(lens.iter().all(|len| *len < WITH_HISTORY), "{lens:?}");
+    assert!((1 << 20..5 << 18).contains(&work) && lens.iter().all(|len| *len < 3 << 18), "{work} {lens:?}");
+    deliver(&mut core, 3);
+    let (lens, _) = deliver(&mut core, 3);
+    assert!(lens.iter().all(|len| *len < WITH_HISTORY), "the consumers are in step again: {lens:?}");
+    core.finish();
+}
+
+#[test]
+fn a_cut_drops_a_long_websocket_message_unless_its_frame_has_begun() {
+    for has_begun in [false, true] {
+        let mut core = TestCore::new(CODINGS[2], 1);
+        core.join(0);
+        core.publish(300_000, 1, None);
+        while core.write(0).0 == 0 && has_begun {}
+        core.end(0, true);
+        assert_eq!(core.consumers[0].queue.is_empty(), !has_begun);
+        // A `closing` message can be long too.
+        let closing = core.event(200_000);
+        core.push_private(0, &closing, PRIVATE);
+        core.finish();
+    }
+}
+
+#[test]
+fn a_long_websocket_message_goes_uncompressed_beyond_the_size_or_memory_limit() {
+    let mut core = TestCore::new(CODINGS[3], 0);
+    let lens = [MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX - 10, MESSAGE_BYTES_MAX - 10, 100_000];
+    for (index, len) in lens.into_iter().enumerate() {
+        core.join(0);
+        core.push_private(index, &core.framed(&"x".repeat(len)), PRIVATE);
+    }
+    let (sent, _) = core.flush();
+    let is_compressed: Vec<bool> = sent.iter().zip(lens).map(|(sent, len)| *sent < len).collect();
+    assert_eq!(is_compressed, [false, true, true, false], "{sent:?}");
+    core.push_private(3, &core.framed(&"x".repeat(100_000)), PRIVATE);
+    assert!(core.flush().0[3] < 1000, "the memory is free again");
+    core.finish();
+}
+
+#[test]
+fn long_websocket_messages_of_replays_share_the_work_limit() {
+    let mut core = TestCore::new(CODINGS[2], 1);
+    for index in 0..10 {
+        core.join(0);
+        let event = core.event(60_000);
+        core.push_private(index, &event, PRIVATE);
+    }
+    assert_eq!((0..10).filter(|index| core.write(*index).0 > 0).count(), 1);
     core.finish();
 }
 

@@ -163,8 +163,14 @@ pub(crate) fn is_text(bytes: &[u8]) -> bool {
 
 /// Appends a compressed text message as one frame.
 pub(crate) fn encode_deflated(out: &mut Vec<u8>, payload: &[u8]) {
+    encode_deflated_head(out, payload.len());
+    out.extend_from_slice(payload);
+}
+
+/// Appends the header of a compressed text message's only frame. The caller must append `payload_bytes` bytes.
+pub(crate) fn encode_deflated_head(out: &mut Vec<u8>, payload_bytes: usize) {
     let start = out.len();
-    encode_text(out, payload);
+    encode_text_head(out, payload_bytes);
     out[start] |= COMPRESSED;
 }
 

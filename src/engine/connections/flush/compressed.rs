@@ -45,7 +45,8 @@ impl FlushBudget {
             let encoded = &resources.compression.encoded;
             self.bytes = self.bytes.saturating_sub(work * COMPRESSION_COST + encoded.len());
             if encoded.is_empty() {
-                return of.lists.wait_for_compressor(of.id, conn);
+                // A long live event takes several visits to compress, and does not wait behind replays.
+                return if work > 0 { of.after_write(0) } else { of.lists.wait_for_compressor(of.id, conn) };
             }
             match batch.map(|batch| batch.stage_encoded(of.id, conn, encoded)) {
                 Some(Ok(())) => return resources.count_backlog(conn, backlog_before),
