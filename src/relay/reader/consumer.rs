@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use crate::base::footprint;
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::Room;
 use crate::protocol::binding::Binding;
@@ -308,6 +309,11 @@ impl Consumer {
     #[must_use]
     pub fn commands(&self) -> Option<&HashSet<u128>> {
         self.commands.as_deref()
+    }
+
+    /// Returns the memory of the remembered commands, in bytes.
+    pub(crate) fn command_bytes(&self) -> usize {
+        self.commands().map_or(0, HashSet::len) * footprint::table_entry::<u128>()
     }
 
     pub fn forget_commands(&mut self) {

@@ -228,6 +228,9 @@ impl Reader {
         if let Some(positions) = consumer.positions() {
             self.shared.remember(&self.metrics, positions.counted(), 0);
         }
+        if consumer.commands().is_some() {
+            self.shared.remember(&self.metrics, consumer.command_bytes(), 0);
+        }
     }
 
     /// Handles an empty write queue: sends any `dropped` notice or missed cursor, lets the subscription become a class
@@ -290,6 +293,10 @@ impl Reader {
 
     /// Queues a command for its target, after the target's pending events (§7). Returns whether it was queued.
     pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
+        if self.consumers.has_too_many_commands(conn) {
+            self.consumers.disconnect_slow(out, conn);
+            return false;
+        }
         let first = self.consumers.subscriptions().of(conn).first().copied();
         if let Some(class) = first.and_then(|sub| self.consumers.subscriptions().get(sub)).map(Subscription::class) {
             self.consumers.flush_class(out, class);

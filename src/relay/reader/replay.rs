@@ -98,7 +98,10 @@ impl Replays {
                 }
             }
         }
-        if let Some(consumer) = consumers.subscriptions_mut().consumer_mut(conn) {
+        if let Some(consumer) = consumers.subscriptions_mut().consumer_mut(conn)
+            && consumer.commands().is_some()
+        {
+            self.shared.remember(&self.metrics, consumer.command_bytes(), 0);
             consumer.forget_commands();
         }
     }

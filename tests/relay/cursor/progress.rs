@@ -130,6 +130,33 @@ fn a_catch_up_delivers_content_that_a_subscription_with_a_lower_ceiling_removed(
 }
 
 #[test]
+fn an_agent_that_stays_behind_is_disconnected_when_its_commands_exceed_the_memory_limit() {
+    let relay = Relay::start(|options| {
+        options.token("sesame").env("AEP_MAX_BODY", "256KiB").env("AEP_SUBSCRIPTION_BYTES", "1MiB");
+    });
+    let mut sender = Ws::hello(&relay, "consumer", "controller");
+    let idle_bytes = relay.metric("remembered_bytes", "");
+    let mut agent = Ws::narrow(&relay, "both", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    agent.text(event("s", 0).build());
+    agent.sync();
+    agent.subscribe("all", r#""cursor":"now""#);
+    publish(&relay, 2000, 4000);
+    let mut filler = Ws::hello(&relay, "consumer", "filler");
+    for id in 0.. {
+        filler.text(format!(r#"{{"type":"subscribe","id":"{id}","filter":{{"session":"unused"}}}}"#));
+        if filler.json()["code"] == "limit-exceeded" {
+            break;
+        }
+    }
+    // These commands fit in the reserve of the agent's queue, but not in the memory that is left.
+    (0..200).for_each(|_| sender.text(command("control.cancel", "s").build()));
+    sender.expect_error("no-route");
+    assert_eq!(relay.metric("slow_consumers", ""), 1);
+    drop((agent, filler));
+    wait_until("the memory is released", || relay.metric("remembered_bytes", "") == idle_bytes);
+}
+
+#[test]
 fn a_stalled_consumer_is_told_how_many_events_without_a_session_it_lost() {
     let relay = relay(&[]);
     let mut stream = stalled_stream(&relay);

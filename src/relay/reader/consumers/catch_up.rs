@@ -15,7 +15,7 @@ use crate::relay::mail::SubRef;
 use crate::relay::mail::page::{Cursor, ReplayPhase};
 use crate::relay::mail::resume::shorten_round;
 use crate::relay::reader::class::{ClassId, EventOrigin};
-use crate::relay::reader::consumer::ConsumerPush;
+use crate::relay::reader::consumer::{Consumer, ConsumerPush};
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::reader::subscription::Subscription;
 
@@ -122,7 +122,17 @@ impl Consumers {
         if self.subscriptions.replaying(conn).is_some()
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
         {
+            let before = consumer.command_bytes();
             consumer.add_command(command.fingerprint());
+            self.shared.remember(&self.metrics, before, consumer.command_bytes());
         }
+    }
+
+    /// Returns whether no memory is left to record another command for a connection. Only a connection with cursors is
+    /// limited, because it can stay behind indefinitely.
+    pub(crate) fn has_too_many_commands(&self, conn: ConnId) -> bool {
+        let consumer = self.subscriptions.consumer(conn).filter(|consumer| consumer.uses_cursors());
+        let bytes = consumer.map_or(0, Consumer::command_bytes);
+        bytes > self.shared.limits.connection_remembered_bytes_max() || (bytes > 0 && self.shared.remembers_too_much(0))
     }
 }
