@@ -4,6 +4,8 @@
 #[path = "../relay/cursor/client.rs"]
 mod client;
 
+use std::collections::HashMap;
+
 use serde_json::{Value, json};
 
 use crate::fixture::*;
@@ -51,6 +53,40 @@ fn another_clients_cursor_and_history_yield_only_granted_events() {
             assert!(text.contains(r#""seq":3"#) && !text.contains("secret"), "{text}");
         }
     }
+}
+
+#[test]
+fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
+    let server =
+        Guarded::with(Files::new(), HS256, |options| _ = options.token("sesame").env("AEP_MAX_BODY", "256KiB"));
+    let grants = json!([{"filter": {"session": "mine-*"}}, {"filter": {"agent": "peer"}, "capture": "none"}]);
+    let token = granting(json!({"read": grants}));
+    let (mut stream, mut ws) = (open(&server, &token, "now", "{}"), server.socket(&token, "dashboard"));
+    stream.replay();
+    ws.subscribe("all", r#""cursor":"now""#);
+    let (padding, mut rounds, mut rounds_behind) = ("x".repeat(50_000), 0, 0);
+    while rounds_behind < 10 {
+        assert!(rounds < 1000, "the consumers do not fall behind");
+        let build = |name| event(name, rounds).agent(name).capture("full").data(&json!({"text": name}).to_string());
+        let padded = ["mine-a", "mine-b"].map(|name| build(name).text("pad", &padding));
+        server
+            .publish(&padded.iter().chain(&["peer", "theirs"].map(build)).map(EventBuilder::build).collect::<Vec<_>>());
+        rounds += 1;
+        rounds_behind += u64::from(server.relay.metric("replays", "") >= 2);
+    }
+    let check = |next_event: &mut dyn FnMut() -> Value| {
+        let mut next_seq = HashMap::from([("mine-a", 0), ("mine-b", 0), ("peer", 0)]);
+        for _ in 0..3 * rounds {
+            let event = next_event();
+            let session = event["session"].as_str().unwrap();
+            let seq = next_seq.get_mut(session).expect("the session is granted");
+            assert_eq!(event["seq"], *seq, "{session}");
+            assert_eq!(event["data"]["text"] == session, session != "peer", "{session} has the wrong ceiling");
+            *seq += 1;
+        }
+    };
+    check(&mut || stream.events(1)[0].parse().unwrap());
+    check(&mut || std::iter::repeat_with(|| ws.json()).find(|message| message["type"] != "cursor").unwrap());
 }
 
 #[test]

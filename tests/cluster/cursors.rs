@@ -3,6 +3,8 @@
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../relay/cursor/client.rs"]
 pub mod client;
+#[path = "../relay/cursor/commands.rs"]
+mod commands;
 
 use std::ops::Range;
 
@@ -45,6 +47,13 @@ fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
     }
     first.publish(&events("a", 7..9));
     assert_eq!(CursorStream::resume(&second, "{}", &stream.cursor).replay().gaps, ["evicted"]);
+}
+
+#[test]
+fn stalled_consumers_catch_up_with_the_events_and_commands_of_another_relay() {
+    let Some(nats) = Nats::start() else { return };
+    let start = |cores| relay(&nats.url(), &[("AEP_CORES", cores), ("AEP_MAX_BODY", "256KiB")]);
+    commands::check_command_during_catch_up(&start("3"), &start("2"));
 }
 
 #[test]

@@ -243,6 +243,39 @@ fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
 }
 
 #[test]
+fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() {
+    const SESSIONS: u64 = 12;
+    let relay = relay(|options| _ = options.env("AEP_CORES", 8).env("AEP_MAX_BODY", "256KiB"));
+    let mut stream = GzipStream::open(Http::connect_narrow(&relay), "/stream?cursor=now");
+    let mut socket = DeflateSocket::hello(&relay, Http::connect_narrow(&relay), OFFER).subscribe(r#","cursor":"now""#);
+    let (mut sent, mut sent_behind) = (Vec::new(), 0);
+    while sent_behind < 60 {
+        let seq = sent.len() as u64;
+        assert!(seq < 2000, "the consumers do not fall behind");
+        let len = if seq % 5 < 2 { 100_000 } else { 500 };
+        sent.push(noisy(seq, len).text("session", &format!("s{}", seq % SESSIONS)).build());
+        relay.publish(&sent[seq as usize..]);
+        sent_behind += u64::from(relay.metric("replays", "") >= 2);
+    }
+    let check = |next_event: &mut dyn FnMut() -> String| {
+        let mut next_seq: Vec<u64> = (0..SESSIONS).collect();
+        for _ in 0..sent.len() {
+            let event = next_event();
+            let seq = event.parse::<Value>().unwrap()["seq"].as_u64().expect("an event");
+            let expected = &mut next_seq[(seq % SESSIONS) as usize];
+            assert!(seq == *expected && event == sent[seq as usize], "got {seq} instead of {expected}");
+            *expected += SESSIONS;
+        }
+    };
+    check(&mut || stream.event().unwrap());
+    check(&mut || {
+        let mut messages = std::iter::repeat_with(|| String::from_utf8(socket.receive().1).unwrap());
+        messages.find(|message| !message.starts_with(r#"{"type":"cursor""#)).unwrap()
+    });
+    assert!(3 * socket.wire_bytes < 2 * socket.plain_bytes, "a catch-up is compressed");
+}
+
+#[test]
 fn a_slow_consumer_that_is_cut_gets_whole_events_a_valid_end_and_its_true_position() {
     for is_websocket in [false, true] {
         let relay = relay(|options| {

@@ -1,6 +1,7 @@
 //! Cursor subscriptions on SSE and WebSockets, across disconnects, evictions and restarts.
 
 pub mod client;
+mod commands;
 mod progress;
 
 use std::fs;

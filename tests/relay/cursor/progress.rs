@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::client::{CursorStream, Received};
+use super::commands::check_command_during_catch_up;
 use super::{SnapshotFile, relay};
 use crate::support::*;
 
@@ -127,6 +128,12 @@ fn a_catch_up_delivers_content_that_a_subscription_with_a_lower_ceiling_removed(
     let private = event("private", 0).severity("warning").capture("full").data(r#"{"text":"secret"}"#).build();
     relay.publish(&[&private]);
     while ws.message() != private {}
+}
+
+#[test]
+fn a_command_reaches_a_stalled_agent_and_a_stalled_observer_once() {
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", 8).env("AEP_MAX_BODY", "256KiB"));
+    check_command_during_catch_up(&relay, &relay);
 }
 
 #[test]

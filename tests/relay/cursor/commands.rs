@@ -1,0 +1,50 @@
+//! A command during a catch-up. The cluster's tests run this check too.
+
+use serde_json::Value;
+
+use crate::support::{Relay, Ws, command, event};
+
+/// Stalls an agent and an observer on `relay`, which both follow a cursor, while `source` receives a burst and a
+/// command. Checks that each gets every event and the command once.
+pub(super) fn check_command_during_catch_up(relay: &Relay, source: &Relay) {
+    let mut agent = Ws::narrow(relay, "both", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
+    agent.text(event("s", 0).build());
+    agent.sync();
+    let mut observer = Ws::narrow(relay, "consumer", "dashboard", "{}");
+    agent.subscribe("all", r#""cursor":"now""#);
+    observer.subscribe("all", r#""cursor":"now""#);
+    let (padding, mut sent) = ("x".repeat(20_000), Vec::new());
+    let publish = |sent: &mut Vec<String>| {
+        let seq = sent.len() as u64 + 1;
+        let events = ["s", "t", "u", "v"].map(|session| event(session, seq).text("pad", &padding).build());
+        source.publish(&events);
+        sent.extend(events);
+    };
+    while relay.metric("replays", "") < 2 {
+        assert!(sent.len() < 4000, "the consumers do not fall behind");
+        publish(&mut sent);
+    }
+    (0..10).for_each(|_| publish(&mut sent));
+    let (mut sender, cancel) = (Ws::hello(source, "consumer", "controller"), command("control.cancel", "s").build());
+    sender.text(&cancel);
+    sender.sync();
+    sent.push(cancel.clone());
+    publish(&mut sent);
+
+    let read = |client: &mut Ws| -> Vec<String> {
+        let messages = std::iter::repeat_with(|| client.message());
+        messages.filter(|message| !message.starts_with(r#"{"type":"cursor""#)).take(sent.len()).collect()
+    };
+    assert!(by_session(read(&mut observer)) == by_session(sent.clone()), "the observer's events differ");
+    // The agent gets its command at once, ahead of the events that wait.
+    let mut received = read(&mut agent);
+    received.remove(received.iter().position(|message| *message == cancel).expect("the command arrives"));
+    sent.retain(|message| *message != cancel);
+    assert!(by_session(received) == by_session(sent), "the agent's events differ");
+}
+
+/// Groups events by session, and keeps their order within each.
+fn by_session(mut events: Vec<String>) -> Vec<String> {
+    events.sort_by_cached_key(|event| event.parse::<Value>().unwrap()["session"].to_string());
+    events
+}
