@@ -53,24 +53,36 @@ fn a_last_attempt_goes_to_an_idle_worker_and_is_used_if_that_fails() {
 
 #[test]
 fn a_busy_second_queue_does_not_starve_a_last_attempt() {
-    let server = Server::plain();
-    server.enrol("s", submitted(prefetch(1)));
-    server.enrol("s", with(prefetch(1), "types", "tool.call.requested"));
-    let mut failing = Stream::open(&server, "s");
-    let suspect = task_with(json!({"max_attempts": 2}));
-    server.submit(from_ref(&suspect));
-    expect_attempt(&mut failing, &suspect, 1);
-    let mut busy = Stream::join(&server, "s");
-    let calls = [(); 2].map(|()| event("tool.call.requested", json!({})));
-    server.submit(&calls);
-    busy.skip_to("tool.call.requested");
-    drop(failing);
-    wait_until("the task is taken back", || pending(&server, "next_retry_at")[0].is_null());
-    server.accept("s", &[ack(&calls[0])]);
-    // If the second call came first, the worker would hold it and have no room for the task.
-    expect_attempt(&mut busy, &suspect, 2);
-    server.accept("s", &[ack(&suspect)]);
-    assert_eq!(busy.skip_to("tool.call.requested")["id"], calls[1]["id"]);
+    for limit in [1, 2] {
+        let server = Server::plain();
+        server.enrol("s", submitted(prefetch(limit)));
+        server.enrol("s", with(prefetch(limit), "types", "tool.call.requested"));
+        let mut failing = Stream::open(&server, "s");
+        let suspect = task_with(json!({"max_attempts": 2}));
+        server.submit(from_ref(&suspect));
+        expect_attempt(&mut failing, &suspect, 1);
+        let mut calls: Vec<_> = (0..2 * limit).map(|_| event("tool.call.requested", json!({}))).collect();
+        let mut busy = Stream::join(&server, "s");
+        server.submit(&calls);
+        busy.skip_to("tool.call.requested");
+        drop(failing);
+        wait_until("the task is taken back", || pending(&server, "next_retry_at")[0].is_null());
+        // The worker finishes its calls one at a time. A further call would keep it from ever being idle.
+        let is_held = |call: &Value| {
+            let records = server.get("/aep/api/pending").json()["records"].clone();
+            records
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|one| one["event_id"] == call["id"] && !one["next_retry_at"].is_null())
+        };
+        let held: Vec<_> = calls.extract_if(.., |call| is_held(call)).collect();
+        assert_eq!(held.len(), limit as usize);
+        held.iter().for_each(|call| server.accept("s", &[ack(call)]));
+        expect_attempt(&mut busy, &suspect, 2);
+        server.accept("s", &[ack(&suspect)]);
+        calls.iter().for_each(|call| assert_eq!(busy.skip_to("tool.call.requested")["id"], call["id"]));
+    }
 }
 
 #[test]

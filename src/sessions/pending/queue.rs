@@ -185,7 +185,8 @@ impl Deliveries {
     }
 
     /// Returns a function that gives the time from which a stream may take this shared delivery, or `None` if it has no
-    /// room. `has_responsive` is whether any of the session's workers is not silent.
+    /// room. The time is [`NEVER`] if the stream must first finish its other deliveries. `has_responsive` is whether
+    /// any of the session's workers is not silent.
     pub(crate) fn room_at(&self, key: PendingKey, has_responsive: bool) -> impl Fn(WorkerId) -> Option<Deadline> {
         let Self { queues, health, .. } = self;
         let entry = self.get(key);
@@ -193,12 +194,17 @@ impl Deliveries {
             entry.crashes > 0 && entry.attempts() + u32::from(!entry.is_interrupted) >= entry.policy().max_attempts
         });
         let is_isolated = is_last_trial || entry.is_some_and(|entry| entry.crashes >= CRASHES_BEFORE_ISOLATION);
-        let limit = queues.options(key.subscription).filter(|_| !is_isolated).map_or(1, |options| options.prefetch);
+        let limit = queues.options(key.subscription).map_or(1, |options| options.prefetch);
         move |worker| {
             let limit = limit.min(health.limit(worker, key, has_responsive));
             let load = queues.loads.get(&worker).copied().unwrap_or_default();
-            let has_room = load.held < limit && load.suspects == 0;
-            has_room.then(|| if is_last_trial { health.idle_at(worker) } else { Deadline(0) })
+            if load.held >= limit || load.suspects > 0 {
+                None
+            } else if is_isolated && load.held > 0 {
+                Some(NEVER)
+            } else {
+                Some(if is_last_trial { health.idle_at(worker) } else { Deadline(0) })
+            }
         }
     }
 
@@ -211,7 +217,7 @@ impl Deliveries {
     ) -> Option<(Deadline, PendingKey)> {
         let is_open = |queue: &WorkQueue| !queue.is_stopped && queue.in_flight.len() < queue.options.max_in_flight;
         let open = self.queues.by_subscription.iter().filter(|(_, queue)| is_open(queue));
-        let heads = open.filter_map(|(&subscription, queue)| {
+        let head = |(&subscription, queue): (&u32, &WorkQueue)| {
             let sequence = match queue.ready.first() {
                 Some(sequence) => *sequence,
                 None => self.subscriptions.get(&subscription)?.starting_at(queue.unsent_from).next()?.0,
@@ -222,11 +228,15 @@ impl Deliveries {
             }
             let mut times = workers.clone().filter_map(self.room_at(key, has_responsive));
             let first = times.next()?;
-            Some((if first == Deadline(0) { first } else { times.fold(first, Deadline::min) }, key))
-        });
-        // A delivery that waits for a worker to become idle holds back the later ones of all queues. Otherwise those
-        // could keep the worker busy forever.
-        heads.min_by_key(|(_, key)| *key)
+            let from = if first == Deadline(0) { first } else { times.fold(first, Deadline::min) };
+            // A delivery that was sent already is only skipped, so it needs no idle worker.
+            Some((if from != Deadline(0) && self.is_sent(key) { Deadline(0) } else { from }, key))
+        };
+        // A suspect that waits for an idle worker holds back the later deliveries of all shared queues. Otherwise those
+        // could keep the workers busy forever.
+        let shared = open.clone().filter(|(_, queue)| queue.options.is_shared).filter_map(head);
+        let shared = shared.min_by_key(|(_, key)| *key).filter(|(from, _)| *from != NEVER);
+        open.filter(|(_, queue)| !queue.options.is_shared).filter_map(head).chain(shared).min()
     }
 
     /// Returns whether [`Deliveries::next_queued`] stopped at a delivery that was sent before and is not due again.
