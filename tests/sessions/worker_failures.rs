@@ -174,8 +174,10 @@ fn a_frozen_worker_gets_nothing_more_until_it_shows_life() {
         server.submit(&tasks);
         expect_attempt(&mut frozen, &tasks[0], 1);
         wait_until("the lease runs out", || server.stat("deadLettered") == 1);
-        // Another worker's report on that task says nothing about this one.
-        server.outcome("s", progress(&tasks[0], json!({"worker_id": "healthy"})).to_string());
+        // Another worker's report on that task says nothing about this one, even if that worker has no stream.
+        for other in ["healthy", "disconnected"] {
+            server.outcome("s", progress(&tasks[0], json!({"worker_id": other})).to_string());
+        }
         expect_no_task(&server, &mut frozen);
         assert_eq!(pending(&server, "attempts"), [1, 0]);
         match sign {

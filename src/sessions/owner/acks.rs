@@ -68,7 +68,7 @@ pub(super) fn renew(desk: &mut Desk, at: Moment, of: SessionRef, progress: &Sess
     desk.spent += renewal.examined;
     if let Some(worker) = worker.flatten() {
         session.deliveries.end_silence(worker);
-    } else if !renewal.is_held {
+    } else if worker.is_none() && !renewal.is_held {
         for event_id in causation_id.into_iter().chain(task_id) {
             session.deliveries.note_late_answer(AnswerTarget { event_id, sequence: None, attempt: None }, true);
         }
