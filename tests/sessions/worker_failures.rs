@@ -1,5 +1,6 @@
 //! Workers of a shared queue that exit, reconnect, freeze or lose their leases (contract §5).
 
+use std::collections::BTreeSet;
 use std::slice::from_ref;
 
 use serde_json::{Value, json};
@@ -202,6 +203,30 @@ fn tasks_that_wait_behind_a_frozen_workers_first_use_no_attempt() {
     expect_no_task(&server, &mut frozen);
     let mut healthy = named(&server, "healthy");
     tasks[1..].iter().for_each(|task| _ = expect_attempt(&mut healthy, task, 1));
+}
+
+#[test]
+fn progress_on_a_lost_lease_renews_the_task_that_waits_behind_it() {
+    let server = Server::plain();
+    server.enrol("s", submitted(prefetch(1)));
+    let mut worker = named(&server, "slow");
+    let [lost, waiting] = [10, 600_000].map(|ms| task_with(json!({"ack_timeout_ms": ms, "max_attempts": 1})));
+    server.submit(&[lost.clone(), waiting.clone()]);
+    wait_until("the lease runs out", || server.stat("deadLettered") == 1);
+    let report = || server.outcome("s", progress(&lost, json!({"worker_id": "slow", "attempt": 1})).to_string());
+    report();
+    worker.expect_tasks(&[lost.clone(), waiting]);
+    let retry_at = || {
+        let time = pending(&server, "next_retry_at").remove(0);
+        time.as_str().unwrap()[.."2026-01-01T12:00:00".len()].to_owned()
+    };
+    // The listed time is rounded, so one change of its second proves nothing.
+    let mut seconds = BTreeSet::new();
+    wait_until("the waiting task's timeout moves", || {
+        assert!(report()["lost_leases"].is_array());
+        seconds.insert(retry_at());
+        seconds.len() > 2
+    });
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl Deliveries {
     }
 
     /// Restarts the ack timeouts of the deliveries that a progress event names, and of those that wait behind them on
-    /// the same stream.
+    /// the same stream. If a worker names an attempt that it has lost, all its deliveries wait behind that.
     pub(crate) fn renew(&mut self, report: ProgressReport<'_>, now: Now) -> LeaseRenewal {
         let ProgressReport { causation_id, task_id, .. } = report;
         let mut keys: Vec<_> = causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_of(id)).collect();
@@ -188,6 +188,10 @@ impl Deliveries {
                 }
                 Some(_) => {}
             }
+        }
+        if let Some(worker) = report.worker.flatten().filter(|_| !is_held && report.attempt.is_some()) {
+            examined += self.queues.in_flight();
+            self.held_by(worker).into_iter().for_each(|(_, key)| _ = self.restart_timeout(key, now));
         }
         LeaseRenewal { examined, is_held }
     }
