@@ -146,7 +146,8 @@ def work(task: Event) -> bool:
         done.set()
         return False
     except Exception as failure:  # No task may stop the worker
-        error = {"code": "internal_error", "message": repr(failure), "retryable": True}
+        message = repr(failure)[:1000]  # It may quote a whole document.
+        error = {"code": "internal_error", "message": message, "retryable": True}
         reply = envelope("event.rejected", {**answer, "error": error})
     else:
         reply = envelope("event.acknowledged", answer)

@@ -164,12 +164,14 @@ fn a_worker_that_gets_the_retry_of_its_running_task_keeps_that_lease() {
 }
 
 #[test]
-fn a_result_that_is_too_large_fails_its_task_and_frees_the_worker() {
+fn a_result_or_an_error_that_is_too_large_fails_its_task_and_frees_the_worker() {
     let Some(mut fleet) = Fleet::start(&[("AEP_MAX_BODY", "65536")]) else { return };
     fleet.add_worker();
-    let oversized = with(task_with(json!({"max_attempts": 1})), "payload", json!({"do": "oversized"}));
-    fleet.server.submit(&[oversized, job("short")]);
-    wait_until("both tasks end", || (fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")) == (1, 1));
+    let failing = |name: &str| with(task_with(json!({"max_attempts": 1})), "payload", json!({"do": name}));
+    fleet.server.submit(&[failing("oversized"), failing("undecodable"), job("short")]);
+    wait_until("all tasks end", || (fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")) == (1, 2));
     let letters = fleet.server.get("/aep/api/dlq").json();
-    assert!(letters["records"][0]["last_error"]["message"].as_str().unwrap().contains("too large"), "{letters}");
+    for (index, text) in ["too large", "UnicodeDecodeError"].into_iter().enumerate() {
+        assert!(letters["records"][index]["last_error"]["message"].as_str().unwrap().contains(text), "{letters}");
+    }
 }

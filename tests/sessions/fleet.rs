@@ -28,6 +28,8 @@ def handle(task):
         worker.post(worker.envelope("task.completed", {"of": name}))
     if name == "oversized":
         worker.post(worker.envelope("task.completed", {"text": "x" * 70_000}))
+    if name == "undecodable":
+        (b"\xff" * 70_000).decode()
     while name.startswith(("long", "checked")) and not os.path.exists("finish"):
         if name.startswith("checked"):
             worker.check_lease(task)
