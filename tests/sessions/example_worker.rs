@@ -37,10 +37,8 @@ fn a_long_task_runs_once_and_delays_no_other_although_producers_retry_and_share_
     wait_until("the long task starts", || fleet.runs().len() == 1);
     (0..2).for_each(|_| fleet.add_worker());
     wait_until("the late workers do the rest", || fleet.server.stat("pending") == 1);
-    // Five renewals take longer than the ack timeout and the backoff together, and longer than the idle time.
-    let mut observer = crate::client::Stream::open(&fleet.server, "observer");
-    fleet.server.enrol("observer", json!({"types": "task.progress"}));
-    (0..5).for_each(|_| assert_eq!(observer.skip_to("task.progress")["causation_id"], tasks[0]["id"]));
+    // This also takes longer than the idle time.
+    fleet.await_renewals(&tasks[0]);
     fleet.finish_long_tasks();
     fleet.expect_each_once(&tasks);
 }
@@ -133,8 +131,10 @@ fn a_worker_that_wakes_up_without_its_lease_abandons_the_task() {
     fleet.add_worker();
     fleet.server.submit(&[job("checked")]);
     wait_until("the task starts", || fleet.runs().len() == 1);
-    fleet.signal(0, "STOP");
+    // Without another stream, the frozen worker would get the retry.
     fleet.add_worker();
+    wait_until("the other worker connects", || fleet.streams() == 2);
+    fleet.signal(0, "STOP");
     wait_until("the other worker takes over", || fleet.runs().len() == 2);
     fleet.signal(0, "CONT");
     fleet.server.submit(&[job("short")]);
@@ -154,10 +154,7 @@ fn a_worker_that_gets_the_retry_of_its_running_task_keeps_that_lease() {
     wait_until("the task starts", || fleet.runs().len() == 1);
     fleet.server.accept("worker", &[nack(&task, true)]);
     wait_until("the retry is sent", || fleet.server.metric("session_retries", "") == 1);
-    // Five renewals take longer than the ack timeout.
-    let mut observer = crate::client::Stream::open(&fleet.server, "observer");
-    fleet.server.enrol("observer", json!({"types": "task.progress"}));
-    (0..5).for_each(|_| _ = observer.skip_to("task.progress"));
+    fleet.await_renewals(&task);
     fleet.finish_long_tasks();
     fleet.expect_each_once(&[task]);
     assert_eq!(fleet.server.metric("session_retries", ""), 1);

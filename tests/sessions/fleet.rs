@@ -7,11 +7,11 @@ use std::{fs, io, thread};
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, task_with, with};
+use crate::client::{Server, task, task_with, with};
 use crate::support::{Options, wait_until};
 
 /// Runs the worker with a `handle` that records each run, and can crash, post a result or wait until the
-/// test creates a file.
+/// test creates a file. It also records each progress report.
 const DRIVER: &str = r#"
 import os, sys, time
 sys.dont_write_bytecode = True
@@ -35,12 +35,19 @@ def handle(task):
             worker.check_lease(task)
         time.sleep(0.01)
 
-worker.handle = handle
+def send(*events, send=worker.send):
+    outcome = send(*events)
+    with open("renewals", "a") as renewals:
+        renewals.writelines(event["causation_id"] + "\n" for event in events if event["type"] == "task.progress")
+    return outcome
+
+worker.handle, worker.send = handle, send
 worker.main()
 "#;
 
 pub const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples");
-const LEASE_MS: u64 = 2400;
+/// The ack timeout of tasks that wait for the test. A renewal may be two thirds of this late.
+const LEASE_MS: u64 = 6000;
 
 type Settings = &'static [(&'static str, &'static str)];
 
@@ -122,6 +129,17 @@ impl Fleet {
         runs.lines().map(read).collect()
     }
 
+    /// Waits for five more progress reports on a long task, which outlast its ack timeout and backoff together.
+    #[track_caller]
+    pub fn await_renewals(&self, task: &Value) {
+        let count = || {
+            let renewals = fs::read_to_string(self.server.directory().join("renewals")).unwrap_or_default();
+            renewals.lines().filter(|id| task["id"] == *id).count()
+        };
+        let before = count();
+        (1..=5).for_each(|more| wait_until("the worker reports progress", || count() >= before + more));
+    }
+
     pub fn finish_long_tasks(&self) {
         fs::write(self.server.directory().join("finish"), "").unwrap();
     }
@@ -149,7 +167,8 @@ impl Drop for Fleet {
 }
 
 pub fn job(name: &str) -> Value {
-    with(task_with(json!({"ack_timeout_ms": LEASE_MS})), "payload", json!({"do": name}))
+    let is_long = name.starts_with("long") || name.starts_with("checked");
+    with(if is_long { task_with(json!({"ack_timeout_ms": LEASE_MS})) } else { task() }, "payload", json!({"do": name}))
 }
 
 /// Returns the job `first` and `count` short ones.
