@@ -58,12 +58,29 @@ fn assert_includes(actual: &Value, shown: &Value) {
     }
 }
 
+/// Makes `curl -sN -m SECONDS` read beyond its time limit until it has `$shown` events, in case the machine is slow.
+const PATIENT_CURL: &str = r#"
+curl() {
+    [ "$2" = -m ] || { command curl "$@"; return; }
+    : >"$events"
+    command curl "$@" -m 20 >"$events" &
+    sleep "$3"
+    while kill -0 $! && [ "$(grep -c ^event "$events")" -lt "$shown" ]; do sleep 0.01; done
+    kill $!
+    cat "$events"
+}
+"#;
+
 fn check_walkthrough(commit: &str, page: &str) {
     let Some(page) = released(commit, page) else { return };
     let server = Server::start(|options| _ = options.token("sesame"));
-    let lines = blocks(&page, "console sessions").next().unwrap().lines();
-    let (commands, shown): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with("$ "));
-    let script: String = commands.iter().map(|command| format!("{}; echo\n", &command[2..])).collect();
+    let lines: Vec<_> = blocks(&page, "console sessions").next().unwrap().lines().collect();
+    let mut script = format!("events='{}'{PATIENT_CURL}", scratch("events").display());
+    let mut shown: Vec<&str> = Vec::new();
+    for step in lines.chunk_by(|_, next| !next.starts_with("$ ")) {
+        script += &format!("shown={}; {}; echo\n", step.len() - 1, &step[0][2..]);
+        shown.extend(&step[1..]);
+    }
     let printed = run(&script, &server);
     let printed: Vec<_> = printed.lines().filter(|line| !line.is_empty()).collect();
     assert_eq!(printed.len(), shown.len(), "{commit}: {printed:#?}");

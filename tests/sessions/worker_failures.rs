@@ -26,9 +26,14 @@ fn workers_that_do_one_task_and_exit_turn_no_other_into_a_dead_letter() {
         for task in &tasks {
             let mut stream = Stream::open(&server, "s");
             expect_attempt(&mut stream, task, 1);
-            server.accept("s", &[ack(task)]);
-            // The relay has sent the next task by now, and the worker leaves it unread.
-            exit(&server, stream);
+            // The worker exits without waiting for the ack's commit, because after 3 s it would count as idle.
+            let done = server.stat("acknowledged") + 1;
+            std::thread::scope(|scope| {
+                scope.spawn(|| server.accept("s", &[ack(task)]));
+                wait_until("the relay has the ack", || server.stat("acknowledged") == done);
+                // The relay has sent the next task by now, and the worker leaves it unread.
+                exit(&server, stream);
+            });
         }
         assert_eq!((server.stat("acknowledged"), server.stat("deadLettered")), (10, 0));
     }

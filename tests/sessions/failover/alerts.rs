@@ -67,8 +67,9 @@ fn no_active_relay_fires_while_neither_relay_can_load_the_store() {
     wait_until("each relay fails to load the store twice", || {
         samples.push(sample(&relays));
         std::thread::park_timeout(std::time::Duration::from_millis(30));
-        samples.len() >= SAMPLES_MIN && relays.iter().all(|server| server.stderr().matches("cannot load").count() >= 2)
+        relays.iter().all(|server| server.stderr().matches("cannot load").count() >= 2)
     });
+    samples.resize_with(samples.len().max(SAMPLES_MIN), || sample(&relays));
     expect_firing(&samples, 2);
 
     postgres.admin("plain", "DROP TRIGGER fail ON delivery_session");
