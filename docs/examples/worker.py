@@ -98,7 +98,9 @@ def post(*events: Event) -> None:
         try:
             errors = send(*events)["errors"]
         except NETWORK_ERRORS as error:  # The relay may be restarting.
-            if isinstance(error, HTTPError) and error.code == 413:
+            # Above 64 MiB, the relay closes the connection before its 413 is read.
+            is_huge = len(json.dumps(events)) > 64 << 20
+            if is_huge or (isinstance(error, HTTPError) and error.code == 413):
                 raise Rejected("the events are too large for the relay") from error
             check(error)
             time.sleep(0.25)

@@ -165,10 +165,10 @@ fn a_result_or_an_error_that_is_too_large_fails_its_task_and_frees_the_worker() 
     let Some(mut fleet) = Fleet::start(&[("AEP_MAX_BODY", "65536")]) else { return };
     fleet.add_worker();
     let failing = |name: &str| with(task_with(json!({"max_attempts": 1})), "payload", json!({"do": name}));
-    fleet.server.submit(&[failing("oversized"), failing("undecodable"), job("short")]);
-    wait_until("all tasks end", || (fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")) == (1, 2));
+    fleet.server.submit(&[failing("oversized"), failing("huge"), failing("undecodable"), job("short")]);
+    wait_until("all tasks end", || (fleet.server.stat("acknowledged"), fleet.server.stat("deadLettered")) == (1, 3));
     let letters = fleet.server.get("/aep/api/dlq").json();
-    for (index, text) in ["too large", "UnicodeDecodeError"].into_iter().enumerate() {
+    for (index, text) in ["too large", "too large", "UnicodeDecodeError"].into_iter().enumerate() {
         assert!(letters["records"][index]["last_error"]["message"].as_str().unwrap().contains(text), "{letters}");
     }
 }

@@ -26,8 +26,8 @@ def handle(task):
         os._exit(9)
     if name.startswith("result"):
         worker.post(worker.envelope("task.completed", {"of": name}))
-    if name == "oversized":
-        worker.post(worker.envelope("task.completed", {"text": "x" * 70_000}))
+    if size := {"oversized": 70_000, "huge": 65 << 20}.get(name):
+        worker.post(worker.envelope("task.completed", {"text": "x" * size}))
     if name == "undecodable":
         (b"\xff" * 70_000).decode()
     while name.startswith(("long", "checked")) and not os.path.exists("finish"):
