@@ -2,8 +2,8 @@
 // Runs the npm package oidc-provider over HTTPS on loopback, for team.rs, and prints its issuer URL.
 // Arguments: a certificate, its key, the client's secret and its redirect URI.
 //
-// The login form takes any password. A user's only group is the login name. If the file `expiry` holds a
-// future time, in seconds since 1970, new ID tokens expire then.
+// The login form takes any password. A user's only group is the login name. If the file `lifetime` is not
+// empty, it gives the lifetime of new ID tokens in seconds.
 import { generateKeyPairSync, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
@@ -15,8 +15,7 @@ const [cert, key, secret, redirectUri] = process.argv.slice(2);
 
 /** @returns {number} */
 function idTokenSeconds() {
-  const left = Math.ceil(Number(readFileSync("expiry", "utf8")) - Date.now() / 1000);
-  return left > 0 ? left : SESSION_SECONDS;
+  return Number(readFileSync("lifetime", "utf8")) || SESSION_SECONDS;
 }
 
 const server = https.createServer({ cert: readFileSync(cert), key: readFileSync(key) });

@@ -6,7 +6,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use crate::chromium::Chromium;
 use crate::devtools::Page;
@@ -51,7 +51,7 @@ impl Deployment {
         let Certificate { cert, key } = Certificate::shared();
         fs::copy(cert, directory.join("cert.pem")).unwrap();
         fs::copy(key, directory.join("key.pem")).unwrap();
-        write("expiry", "0");
+        write("lifetime", "");
         write("ann.token", token);
         write("client-secret", CLIENT_SECRET);
         write("cookie-secret", "0123456789abcdef0123456789abcdef");
@@ -75,10 +75,9 @@ impl Deployment {
         Self { relay, directory: directory.to_owned(), _programs: [provider, proxy] }
     }
 
-    /// Makes the ID tokens that are issued within `period` expire at its end. Later ones last an hour.
-    pub fn expire_new_tokens_after(&self, period: Duration) {
-        let end = (SystemTime::now() + period).duration_since(UNIX_EPOCH).unwrap();
-        fs::write(self.directory.join("expiry"), end.as_secs().to_string()).unwrap();
+    /// Sets the lifetime of the ID tokens that are issued from now on. It starts at an hour.
+    pub fn set_token_lifetime(&self, lifetime: Duration) {
+        fs::write(self.directory.join("lifetime"), lifetime.as_secs().to_string()).unwrap();
     }
 
     pub fn restart_relay(&mut self) {

@@ -62,16 +62,19 @@ fn inside_the_network_namespace() {
     turn.allow(&mut teammate);
 
     let turn = Turn::start(&developer, "after-expiry", &mut teammate);
+    // The proxy renews any token that is a second old, so the page gets a fresh one however long it takes to load.
+    deployment.set_token_lifetime(Duration::from_secs(12));
     // The key changes with the token that the proxy adds.
     let page_key = "fetch('healthz').then(({ headers }) => headers.get('aep-page-key'))";
     let old_key = teammate.evaluate(page_key);
-    deployment.expire_new_tokens_after(Duration::from_secs(12));
     wait_until("the proxy gets a short-lived token", || teammate.evaluate(page_key) != old_key);
     // This is the last reload: the page must recover from the expiry and the restart by itself.
     teammate.reload();
     teammate.wait_for(".question pre", "touch hello.txt");
-    wait_until("the relay closes the page's connection", || deployment.relay.stderr().contains("token-expired"));
+    teammate.wait_for("#link", "live");
+    deployment.set_token_lifetime(Duration::from_secs(3600));
     wait_for_reconnect(&mut teammate, "the token has expired");
+    wait_until("the relay logs the expiry", || deployment.relay.stderr().contains("token-expired"));
     turn.allow(&mut teammate);
 
     let turn = Turn::start(&developer, "after-restart", &mut teammate);
