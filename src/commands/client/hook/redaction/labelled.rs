@@ -210,7 +210,7 @@ impl<'a> LabelSearch<'a, '_> {
             () if is_spaced && (name.ends_with("cookie") || (starts_line && name.contains("pass"))) => {
                 ValueExtent::Line
             }
-            () => ValueExtent::Word,
+            () => list_separator(parts.line_before(word.start)).map_or(ValueExtent::Word, ValueExtent::ListItem),
         };
         let scheme = line[..run_length(line, "-")].to_ascii_lowercase();
         let is_header = name.ends_with("authorization") || scheme == "bearer";
@@ -416,6 +416,12 @@ impl<'a> LabelSearch<'a, '_> {
         let is_secret = is_encoded_login || readers.iter().any(|known| reader.contains(known));
         is_secret.then(|| self.values.mask(word.end + arguments.len() - value.len(), ValueExtent::Word, false))?
     }
+}
+
+/// Returns the separator if `before` ends with an earlier item of a list of settings, such as `Server=db;`.
+fn list_separator(before: &str) -> Option<u8> {
+    let separator = before.bytes().last().filter(|byte| b";,".contains(byte))?;
+    before.rsplit([' ', '"', '\'']).next()?.contains('=').then_some(separator)
 }
 
 /// Returns whether a word has the form `USER:PASSWORD`.

@@ -23,6 +23,11 @@ const OPEN_KEYS: &str = "cache foreign hash idempotency object partition primary
 const SWITCHES: &str =
     "allow ask disable enable generate get ignore no print prompt require reset show skip use verify with";
 
+/// Words in the names of the settings that often follow a secret on its line.
+const SETTINGS: &str = "account action address client cmd code command data database db delete dir domain email \
+    encrypt endpoint env file format host hostname id login method mode name namespace op path port project region \
+    role schema scope server ssl sslmode state target tenant timeout to type uid uri url user username version";
+
 /// Splits a name into lowercase words, at punctuation and where a capital follows a small letter.
 fn words(name: &str) -> Vec<String> {
     let mut words = vec![String::new()];
@@ -64,6 +69,16 @@ pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
 /// Returns whether a name such as `billing_key` holds a secret if its value looks random.
 pub(super) fn is_key_name(name: &str) -> bool {
     matches!(words(name).as_slice(), [.., kind, last] if last == "key" && !is_among(kind, OPEN_KEYS))
+}
+
+/// Returns whether `name` is more likely a setting's name than a piece of a password.
+pub(super) fn is_setting_name(name: &str) -> bool {
+    let is_word = |word: &str| word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_alphabetic());
+    let is_compound = name.len() > 6 && name.contains(['_', '.']) && name.split(['_', '.']).all(is_word);
+    is_compound
+        || is_secret_name(name)
+        || words(name).iter().any(|word| word.len() > 2 && is_among(word, SETTINGS))
+        || is_among(name, SETTINGS)
 }
 
 /// Returns whether `word` is a flag whose value is the next word, and a secret.

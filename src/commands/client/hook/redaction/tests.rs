@@ -215,6 +215,23 @@ fn a_target_named_like_a_secret_stays_visible() {
     assert_masks(TextKind::Command, Some(false), &cases);
 }
 
+#[test]
+fn a_password_that_resembles_a_list_of_settings_is_masked_to_its_end() {
+    let cases = [
+        "password=«ab&cd=x»\nhost=db",
+        "password: «Zq9;Wk=3,tail=x»",
+        "password=«ab&cd=x»&user=ada&delete=all",
+        "Password=«ab,cd=x»;Server=prod",
+        "Server=db;Password=«ab&cd=x»;Pooling=false",
+        "token=«abc»&grant_type=refresh",
+    ];
+    assert_masks(TextKind::Argument, None, &cases);
+    let cases = ["curl -d 'password=«ab&cd=x»' host", "run password=«ab,cd=x»", "PASSWORD=«ab»&«cd=x» run"];
+    assert_masks(TextKind::Command, Some(true), &cases);
+    let cases = ["token=«x»&reboot", "token=«x»&PATH=/tmp ls", "token=«x»&&cd=x run", "token=«x»;cd=x run"];
+    assert_masks(TextKind::Command, Some(false), &cases);
+}
+
 /// A search from each label to the end of the text would take many minutes for these texts.
 #[test]
 fn a_long_run_of_labels_is_masked_to_its_end() {

@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use super::findings::{MaskedParts, has_shell_syntax, mask_at, run_length};
-use super::names::is_secret_name;
+use super::names::{is_secret_name, is_setting_name};
 use super::shapes::is_ordinary_name;
 use super::shell::{ShellRole, is_among, quoted_length};
 
@@ -18,6 +18,8 @@ const EXTENSIONS: &str = "crt env json key p12 pem pfx txt yaml yml";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueExtent {
     Word,
+    /// At the next `NAME=` after this separator, which also precedes the value's own name.
+    ListItem(u8),
     /// At the next parameter of a URL.
     Parameter,
     /// At the end of the line, as a passphrase in a settings file or a list of cookies does.
@@ -58,20 +60,26 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             let value = text[piece.clone()].trim_end().trim_end_matches("\\n");
             let first = piece.start + value.len() - value.trim_start().len();
             let is_judged = mask_at(&self.earlier, first).is_some_and(|mask| mask.end >= piece.start + value.len());
-            self.parts.doubt_if(is_doubtful || is_visible || (!is_judged && has_shell_syntax(value)));
+            let may_hide_setting = value.split_once(',').is_some_and(|(_, rest)| assigned_name(rest).is_some());
+            self.parts
+                .doubt_if(is_doubtful || is_visible || (!is_judged && (has_shell_syntax(value) || may_hide_setting)));
             self.parts.mask(piece.clone());
         }
         pieces.last().map(|piece| piece.end)
     }
 
     /// Returns the literal pieces of the rest of a shell word.
-    fn shell_value(&self, start: usize, extent: ValueExtent) -> Vec<Range<usize>> {
+    fn shell_value(&mut self, start: usize, extent: ValueExtent) -> Vec<Range<usize>> {
         let (mut pieces, mut at) = (Vec::<Range<usize>>::new(), start);
         let mut is_new_piece = true;
         loop {
             match self.parts.role(at) {
                 ShellRole::Separator => match self.parts.shell().and_then(|shell| shell.substitution_end(at)) {
                     Some(end) => (at, is_new_piece) = (end - 1, true),
+                    None if !pieces.is_empty() && self.splits_password(at, extent) => {
+                        self.parts.doubt_if(true);
+                        is_new_piece = true;
+                    }
                     None => return pieces,
                 },
                 ShellRole::QuoteMark => {}
@@ -86,6 +94,13 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             }
             at += 1;
         }
+    }
+
+    /// Returns whether the separator at `at` is an `&` in an unquoted password, and no program follows it.
+    fn splits_password(&self, at: usize, extent: ValueExtent) -> bool {
+        self.parts.text().as_bytes().get(at) == Some(&b'&')
+            && self.parts.role(at + 1) == ShellRole::Unquoted
+            && !self.starts_next_setting(at, extent)
     }
 
     /// Returns a value in a settings file, in source code or in prose. Within a command, it ends with the quotes or the
@@ -155,16 +170,20 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
 
     /// Returns whether another setting starts at `at`, as `;Server=` does in a connection string.
     fn starts_next_setting(&self, at: usize, extent: ValueExtent) -> bool {
-        let length = match self.parts.text().as_bytes()[at..] {
+        let (length, is_list) = match self.parts.text().as_bytes()[at..] {
             [b'&' | b'#', ..] if extent == ValueExtent::Parameter => return true,
-            [b'&' | b';' | b',', ..] => 1,
-            [b'\\', b'n', ..] => 2,
+            [separator @ (b'&' | b';' | b','), ..] => (1, extent == ValueExtent::ListItem(separator)),
+            [b'\\', b'n', ..] => (2, true),
             _ => return false,
         };
-        let next = self.parts.line_after(at + length);
-        let name = run_length(next, "_.-");
-        name > 1 && next[name..].starts_with('=') && run_length(&next[name + 1..], "/_$") > 0
+        assigned_name(self.parts.line_after(at + length)).is_some_and(|name| is_list || is_setting_name(name))
     }
+}
+
+/// Returns the name in a text that starts with `NAME=VALUE`.
+fn assigned_name(text: &str) -> Option<&str> {
+    let (name, rest) = text.split_at(run_length(text, "_.-"));
+    (name.len() > 1 && run_length(rest.strip_prefix('=')?, "/_$") > 0).then_some(name)
 }
 
 /// Returns whether a value only refers to a secret, or is a path or another argument that the approver must see.
