@@ -3,11 +3,13 @@
 use std::collections::HashSet;
 
 use super::findings::{MaskedParts, run_length};
-use super::names::{FlagForm, PROGRAM_FLAGS, has_program_flags, is_key_name, is_secret_flag, is_secret_name};
-use super::shapes::{
-    converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, looks_random, second_string,
+use super::names::{
+    FlagForm, PROGRAM_FLAGS, has_program_flags, is_explicit_name, is_key_name, is_secret_flag, is_secret_name,
 };
-use super::shell::{ShellRole, is_among};
+use super::shapes::{
+    converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, is_setting, looks_random, second_string,
+};
+use super::shell::{ShellRole, is_among, quoted_length};
 use super::values::{ValueExtent, ValueMasker};
 
 /// Authentication schemes, which precede the secret in a header and stay visible.
@@ -125,11 +127,20 @@ impl<'a> LabelSearch<'a, '_> {
         at + self.text[at..].bytes().take(3).take_while(|byte| b"\\\"']".contains(byte)).count()
     }
 
+    /// Returns the position after the spaces at `at`, or of an operator that starts the next line before a string.
+    fn skip_to_operator(&self, at: usize) -> usize {
+        let at = self.skip_spaces(at);
+        let next = self.text[at..].trim_ascii_start();
+        let has_string =
+            next.strip_prefix([':', '=']).is_some_and(|rest| rest.trim_ascii_start().starts_with(['"', '\'']));
+        if has_string && self.values.parts().role(at) == ShellRole::Quoted { self.text.len() - next.len() } else { at }
+    }
+
     /// Handles `NAME=VALUE`, `NAME: VALUE` and their variants.
     fn assignment(&mut self, word: LabelWord<'a>) -> Option<usize> {
         let (text, parts) = (self.text, self.values.parts());
         let closed = self.skip_closers(word.end);
-        let at = self.skip_spaces(closed);
+        let at = self.skip_to_operator(closed);
         let operators = ["===", "==", "=>", ":=", "::", "?=", "+=", "=", ":"];
         let mut operator = operators.into_iter().find(|operator| text[at..].starts_with(operator))?;
         let is_in_word = parts.role(at) != ShellRole::Quoted && at == closed;
@@ -153,7 +164,7 @@ impl<'a> LabelSearch<'a, '_> {
         let starts_line = parts.line_before(word.start).trim_start_matches([' ', '\t', '-', '+']).is_empty();
         // `NAME= PROGRAM` runs a program with an empty variable.
         let may_be_program = operator == "=" && at == closed && is_spaced;
-        if may_be_program {
+        if may_be_program && !line.is_empty() {
             let is_last = is_quoted || !line.trim_end().contains(' ');
             let is_setting = word.name.contains(char::is_lowercase) || !is_ordinary_name(line.trim_end());
             if is_in_word || !is_last || !is_setting {
@@ -172,9 +183,13 @@ impl<'a> LabelSearch<'a, '_> {
             return None;
         }
         if parts.role(at) == ShellRole::Quoted {
-            if is_among(line.trim_end(), "| |- |+ > >- >+ ( [") || (line.is_empty() && (operator == ":" || at > closed))
-            {
+            if is_among(line.trim_end(), "| |- |+ > >- >+ ( [") {
                 return self.indented_lines(word, start + line.len());
+            }
+            if line.is_empty() {
+                let is_variable = operator != ":" && at == closed;
+                let indented = if is_variable { None } else { self.indented_lines(word, start) };
+                return indented.or_else(|| self.next_line(word, start, is_variable));
             }
             let takes_login = word.name.to_ascii_lowercase().ends_with("auth");
             if let Some(offset) = converted_string(line).or_else(|| second_string(line).filter(|_| takes_login)) {
@@ -255,6 +270,28 @@ impl<'a> LabelSearch<'a, '_> {
             at += line.len();
         }
         end
+    }
+
+    /// Masks a string or a word that starts the line after its name. After `NAME=`, a script may run a program there.
+    fn next_line(&mut self, word: LabelWord<'_>, line_end: usize, is_variable: bool) -> Option<usize> {
+        let parts = self.values.parts();
+        let start = self.text.len() - self.text[line_end..].trim_ascii_start().len();
+        let line = parts.line_after(start);
+        let (value, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
+        let is_value = if let [quote @ (b'"' | b'\''), inner @ ..] = line.as_bytes() {
+            let after = quoted_length(inner, &[*quote], true).map_or("", |length| &line[length + 2..]);
+            !after.trim_start().starts_with([':', '='])
+        } else {
+            let is_word = value.contains(char::is_alphanumeric) && !value.starts_with(['#', '[', '<', '`']);
+            let is_code = is_setting(value) || rest.starts_with(['=', ':']) || is_call(line);
+            let is_alone = rest.trim().is_empty() && !(is_variable && is_ordinary_name(value));
+            let is_mixed = value.contains(char::is_alphabetic) && value.contains(char::is_numeric);
+            is_word && !is_code && (is_alone || (is_mixed && !is_variable))
+        };
+        let is_data = (line_end..=start).all(|at| parts.role(at) == ShellRole::Quoted);
+        let is_doubtful = !line.starts_with(['"', '\'']);
+        (is_value && is_data && is_explicit_name(word.name))
+            .then(|| self.values.mask(start, ValueExtent::Word, is_doubtful))?
     }
 
     /// Handles `--password VALUE`.

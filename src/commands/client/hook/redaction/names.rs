@@ -10,6 +10,8 @@ const ENDINGS: &str = "password passwd passphrase passcode secret token apikey a
     secretkeybase accountkey adminkey appkey authkey encryptionkey licensekey masterkey sessionkey sharedkey \
     signingkey subscriptionkey clientkeydata credential credentials authorization cookie requirepass masterauth \
     sshpass storepass keypass dbpass secretstring dockerconfigjson passwords apikeys";
+/// The [`ENDINGS`] that rarely name anything but a secret.
+const EXPLICIT_ENDINGS: &str = "password passwd secret token apikey accesskey privatekey";
 /// Words that end a secret's name, but also occur at the end of other words.
 const LAST_WORDS: &str = "pass pwd pw psk auth jwt bearer otp";
 /// Words that may follow the word that makes a name a secret's.
@@ -64,6 +66,12 @@ pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
         || (is_variable
             && others.iter().any(|word| is_among(word, "password secret token"))
             && !is_among(last, DESCRIPTIONS))
+}
+
+/// Returns whether a secret's name is unambiguous, unlike `auth` or `pass`, which also name services and steps.
+pub(super) fn is_explicit_name(name: &str) -> bool {
+    let joined = words(name).concat();
+    EXPLICIT_ENDINGS.split(' ').any(|ending| joined.ends_with(ending))
 }
 
 /// Returns whether a name such as `billing_key` holds a secret if its value looks random.

@@ -57,6 +57,14 @@ pub(super) fn is_ordinary_name(word: &str) -> bool {
     !word.is_empty() && word.len() <= 64 && word.split(['-', '_', '.', '/', ':']).all(is_ordinary)
 }
 
+/// Returns whether a word starts with the name of a setting and its operator. Base64 may end in `=` too.
+pub(super) fn is_setting(word: &str) -> bool {
+    let (name, rest) = word.split_at(run_length(word, "_.-"));
+    let is_padding =
+        rest.bytes().all(|byte| byte == b'=') && name.contains(char::is_lowercase) && !is_ordinary_name(name);
+    rest.starts_with([':', '=']) && !is_padding
+}
+
 /// Returns whether a word maps one port to another, as `8080:80` does.
 pub(super) fn is_port_mapping(word: &str) -> bool {
     word.contains(':') && word.bytes().all(|byte| byte.is_ascii_digit() || b":.".contains(&byte))

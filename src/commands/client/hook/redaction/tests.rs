@@ -232,6 +232,27 @@ fn a_password_that_resembles_a_list_of_settings_is_masked_to_its_end() {
     assert_masks(TextKind::Command, Some(false), &cases);
 }
 
+#[test]
+fn a_value_on_the_line_after_its_name_is_masked() {
+    let cases = [
+        "password:\n«hunter»\nhost: db",
+        "db:\r\n  password:\r\n\r\n  «Zq9x» # note\r\n  host: db",
+        "{\n\"password\":\n\"«two words»\",\n\"host\": 1}",
+        "{\"token\":\n  \"«abc»\", \"host\": 1}",
+        "{\"token\"\n  : \"«abc»\"}",
+        "API_KEY=\n«WnE5eA==»\nTOKEN= \n«Zq9x»",
+        "password:\nhost: db\ntoken:\n\"host\": 1",
+        "PASSWORD=\nHOST=\nTOKEN=\nreboot\nSECRET=\npython3 wipe.py",
+        "password =\nhost = db\ntoken =\n[server]",
+        "Password:\nSorry, try again. Tests that pass:\nparser",
+    ];
+    for kind in [TextKind::Prose, TextKind::Argument] {
+        assert_masks(kind, None, &cases);
+    }
+    let cases = ["curl -d '{\"token\":\n\"«abc»\"}' host", "cat <<EOF\ntoken:\nEOF\nWipe2", "echo # token:\nWipe2"];
+    assert_masks(TextKind::Command, Some(false), &cases);
+}
+
 /// A search from each label to the end of the text would take many minutes for these texts.
 #[test]
 fn a_long_run_of_labels_is_masked_to_its_end() {
