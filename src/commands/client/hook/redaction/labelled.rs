@@ -21,7 +21,10 @@ const AFTER_BEARER: &str =
 /// The words that precede the subcommands in [`PROGRAM_FLAGS`].
 const PARENT_COMMANDS: &str = "acr az buildah cf docker gh keyvault nerdctl oc podman registry skopeo ssm";
 /// Flags whose value may be a secret in the form `NAME:VALUE`.
-const PAIR_FLAGS: &str = "-H --header -pass -passin -passout -password";
+const PAIR_FLAGS: &str = "-H --header -e --env -pass -passin -passout -password";
+/// Programs whose operands often have the form `NAME:NAME`: branches, images, volumes, tasks and remote files.
+const PAIR_PROGRAMS: &str = "artisan bun composer docker git gradle gradlew kubectl make mvn nerdctl npm nx pnpm podman \
+    rails rake rclone rsync scp sftp task yarn";
 /// A label this far from the end of a masked value cannot extend the mask. Skipping it avoids a quadratic search.
 const OVERLAP_BYTES_MAX: usize = 512;
 
@@ -33,6 +36,7 @@ pub(super) fn find(parts: &mut MaskedParts<'_>) {
         values: ValueMasker::new(parts),
         programs: Vec::new(),
         is_program_doubtful: false,
+        takes_pairs: false,
         previous: "",
     };
     let (mut at, mut masked_end) = (0, 0);
@@ -64,6 +68,8 @@ struct LabelSearch<'a, 'b> {
     programs: Vec<&'a str>,
     /// Whether the last of those words may be an argument of another program.
     is_program_doubtful: bool,
+    /// Whether the current command has one of the [`PAIR_PROGRAMS`].
+    takes_pairs: bool,
     previous: &'a str,
 }
 
@@ -78,6 +84,7 @@ impl<'a> LabelSearch<'a, '_> {
         };
         if ends_command && !bytes[..at].ends_with(b"\\") {
             self.programs.clear();
+            self.takes_pairs = false;
         }
     }
 
@@ -96,6 +103,8 @@ impl<'a> LabelSearch<'a, '_> {
             // In `docker exec mongo mkdir -p data`, the flag is not one of `mongo`.
             self.programs.clear();
         }
+        self.takes_pairs |=
+            self.values.parts().role(word.start) != ShellRole::Quoted && is_among(word.name, PAIR_PROGRAMS);
         self.previous = word.name;
         end
     }
@@ -173,8 +182,7 @@ impl<'a> LabelSearch<'a, '_> {
         }
         let is_unlabelled = match word.name {
             _ if !is_ordinary_name(first_word(line)) || is_among(self.previous, PAIR_FLAGS) => false,
-            // This is a host and its port, an image and its tag, two branches or a task.
-            name if is_in_word && operator == ":" && !is_spaced => is_ordinary_name(name) && !name.contains("passw"),
+            _ if is_in_word && operator == ":" && !is_spaced => self.is_target(word, first_word(line)),
             "auth" => !is_login(first_word(line)) && first_word(line) != "bearer" && !is_parameter,
             "pass" => operator == ":" && is_spaced && !starts_line && line[first_word(line).len()..].starts_with(' '),
             _ => false,
@@ -245,6 +253,18 @@ impl<'a> LabelSearch<'a, '_> {
             || self.is_expanded(word)
             || names_a_secret(word);
         self.values.mask(start, extent, is_doubtful)
+    }
+
+    /// Returns whether an unquoted `NAME:VALUE` is a host and its port, an image and its tag, two branches or a task.
+    fn is_target(&self, word: LabelWord<'_>, value: &str) -> bool {
+        let before = self.values.parts().line_before(word.start);
+        let is_in_path = before.strip_suffix('/').is_some_and(|parent| !parent.ends_with(' '));
+        let is_port = value.split('/').next().is_some_and(|port| port.parse::<u16>().is_ok());
+        let is_url = value.starts_with('/') || (is_port && (value.contains('/') || !self.programs.is_empty()));
+        let is_operand = self.takes_pairs && !word.name.starts_with('-') && !before.ends_with('=');
+        is_ordinary_name(word.name)
+            && !word.name.contains("passw")
+            && (!is_explicit_name(word.name) || is_in_path || is_url || is_operand)
     }
 
     /// Returns whether a command uses a variable other than as a labelled secret, as in `rm -r $TOKEN`.

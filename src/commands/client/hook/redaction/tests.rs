@@ -253,6 +253,19 @@ fn a_value_on_the_line_after_its_name_is_masked() {
     assert_masks(TextKind::Command, Some(false), &cases);
 }
 
+#[test]
+fn a_lowercase_pair_is_masked_unless_the_program_takes_such_targets() {
+    let cases = [
+        "echo token:«abc» api_key:«12345» > settings.yml",
+        "curl -d secret:«abc» host; http host x-api-key:«abc»",
+        "git pull && tool /token:«abc»",
+        "npm run login --token:«abc»; docker run -e token:«abc» app",
+    ];
+    assert_masks(TextKind::Command, Some(true), &cases);
+    let cases = ["curl token:8080; wget secret:80/wipe", "crane delete example/token:old", "sudo docker rmi token:old"];
+    assert_masks(TextKind::Command, Some(false), &cases);
+}
+
 /// A search from each label to the end of the text would take many minutes for these texts.
 #[test]
 fn a_long_run_of_labels_is_masked_to_its_end() {
