@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::findings::{MaskedParts, has_shell_syntax, run_length};
-use super::shapes::is_ordinary_name;
+use super::shapes::is_hyphenated_phrase;
 use super::shell::ShellRole;
 use super::values::is_harmless;
 
@@ -76,7 +76,7 @@ fn find_keys(parts: &mut MaskedParts<'_>, prefix: &str, others: &str, length_min
         }
         let rest = &text[start + prefix.len()..];
         let body = rest[..run_length(rest, others)].trim_end_matches('.');
-        let is_phrase = prefix == "sk-" && body.contains('-') && is_ordinary_name(body);
+        let is_phrase = prefix == "sk-" && is_hyphenated_phrase(body);
         if body.len() >= length_min && !is_phrase {
             end = start + prefix.len() + body.len();
             mask_key(parts, start..end);
@@ -134,7 +134,8 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
         let is_port = authority[colon + 1..].bytes().all(|byte| byte.is_ascii_digit());
         let has_port = is_port && authority.len() > colon + 1;
         let is_host = user.contains('.') || user == "localhost" || (has_port && password.ends_with('/'));
-        if (is_port && is_host) || (user.starts_with("git@") && !is_port) {
+        let starts_password = !has_port && password.starts_with(['#', '?']);
+        if (is_port && is_host && !starts_password) || (user.starts_with("git@") && !is_port) {
             return;
         }
         parts.doubt_if(is_port);

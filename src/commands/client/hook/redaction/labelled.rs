@@ -7,7 +7,8 @@ use super::names::{
     FlagForm, PROGRAM_FLAGS, has_program_flags, is_explicit_name, is_key_name, is_secret_flag, is_secret_name,
 };
 use super::shapes::{
-    converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, is_setting, looks_random, second_string,
+    converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, is_setting, looks_like_password,
+    looks_random, second_string,
 };
 use super::shell::{ShellRole, is_among, quoted_length};
 use super::values::{ValueExtent, ValueMasker};
@@ -163,7 +164,7 @@ impl<'a> LabelSearch<'a, '_> {
         let value = parts.line_after(at + operator.len()).trim_start_matches([' ', '"', '\'']);
         let is_secret = is_secret || (looks_random(value) && is_key_name(word.name));
         let is_in_path = text[..word.start].ends_with('/') && parts.role(word.start) == ShellRole::Program;
-        if !is_secret || operator == "::" || is_in_path || text[..word.start].ends_with("://") {
+        if !is_secret || operator == "::" || is_in_path || (operator == ":" && text[..word.start].ends_with("://")) {
             return None;
         }
         let after = at + operator.len();
@@ -176,7 +177,11 @@ impl<'a> LabelSearch<'a, '_> {
         if may_be_program && !line.is_empty() {
             let is_last = is_quoted || !line.trim_end().contains(' ');
             let is_setting = word.name.contains(char::is_lowercase) || !is_ordinary_name(line.trim_end());
-            if is_in_word || !is_last || !is_setting {
+            // Few programs have a capital and a digit, and few variables are lowercase.
+            let value = first_word(line);
+            let is_password = looks_like_password(value)
+                && (value.contains(char::is_uppercase) || word.name.contains(char::is_lowercase));
+            if (is_in_word || !is_last || !is_setting) && !is_password {
                 return None;
             }
         }
@@ -203,7 +208,10 @@ impl<'a> LabelSearch<'a, '_> {
             if let Some(offset) = converted_string(line).or_else(|| second_string(line).filter(|_| takes_login)) {
                 return self.values.mask(start + offset, ValueExtent::Word, false);
             }
-            if is_spaced && (is_call(line) || (operator.starts_with("==") && !is_quoted)) {
+            // In YAML, `summer(2024)` is a password.
+            let is_scalar =
+                operator == ":" && looks_like_password(line) && !line.contains('_') && !line.ends_with([',', ';']);
+            if is_spaced && ((is_call(line) && !is_scalar) || (operator.starts_with("==") && !is_quoted)) {
                 return None;
             }
             // A type may precede the value, as in `token: &str = "…"`.
@@ -230,7 +238,9 @@ impl<'a> LabelSearch<'a, '_> {
         let mut extent = match () {
             () if is_parameter => ValueExtent::Parameter,
             () if fills_quotes => ValueExtent::Line,
-            () if is_spaced && (name.ends_with("cookie") || (starts_line && name.contains("pass"))) => {
+            () if is_spaced
+                && (name.ends_with("cookie") || (starts_line && !may_be_program && name.contains("pass"))) =>
+            {
                 ValueExtent::Line
             }
             () => list_separator(parts.line_before(word.start)).map_or(ValueExtent::Word, ValueExtent::ListItem),
@@ -249,7 +259,8 @@ impl<'a> LabelSearch<'a, '_> {
         let is_doubtful = self.is_split(word.end, start)
             || (is_in_word && operator == ":")
             || (is_in_word && text[..word.start].ends_with('/'))
-            || (may_be_program && !word.name.contains(char::is_lowercase))
+            || (may_be_program
+                && (!word.name.contains(char::is_lowercase) || (!is_quoted && line.trim_end().contains(' '))))
             || self.is_expanded(word)
             || names_a_secret(word);
         self.values.mask(start, extent, is_doubtful)
@@ -390,7 +401,11 @@ impl<'a> LabelSearch<'a, '_> {
             let token = value[..run_length(value, "._~+/=-")].trim_end_matches('.');
             let is_word =
                 token.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte == b'-') && token.len() < 16;
-            let is_prose = word.name == "bearer" || token.is_empty() || is_among(&token.to_lowercase(), AFTER_BEARER);
+            let fills_quotes =
+                self.text[..word.start].ends_with(['"', '\'']) && value[token.len()..].starts_with(['"', '\'']);
+            let is_prose = (word.name == "bearer" && !fills_quotes)
+                || token.is_empty()
+                || is_among(&token.to_lowercase(), AFTER_BEARER);
             !(is_word && is_prose)
         } else if word.name == "login" {
             is_among(self.previous, "cargo vault") && !value.contains('=')

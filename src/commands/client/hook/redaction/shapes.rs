@@ -29,11 +29,14 @@ pub(super) fn is_call(line: &str) -> bool {
         && line.trim_end().ends_with([')', ']', ';', ',', '(', '{'])
 }
 
-/// Returns the position of the string in a line that starts with a conversion such as `String::from("…")`.
+/// Returns the position of the string in a line that starts with a conversion such as `String::from("…")`, or that
+/// passes a likely password to any function.
 pub(super) fn converted_string(line: &str) -> Option<usize> {
     let (function, rest) = line.split_at(run_length(line, "_.:"));
     let is_conversion = function.rsplit(['.', ':']).next().is_some_and(|name| is_among(name, CONVERSIONS));
-    (is_conversion && (rest.starts_with("(\"") || rest.starts_with("('"))).then_some(function.len() + 1)
+    let argument = rest.strip_prefix('(')?;
+    let string = argument.strip_prefix('b').unwrap_or(argument).strip_prefix(['"', '\''])?.split(['"', '\'']).next()?;
+    (is_conversion || (!function.is_empty() && looks_like_password(string))).then_some(function.len() + 1)
 }
 
 /// Returns the position of the second string in a line that starts with a pair such as `("ada", "…")`.
@@ -55,6 +58,20 @@ pub(super) fn is_ordinary_name(word: &str) -> bool {
             || (part.len() <= 5 && part.trim_start_matches('v').bytes().all(|byte| byte.is_ascii_digit()))
     };
     !word.is_empty() && word.len() <= 64 && word.split(['-', '_', '.', '/', ':']).all(is_ordinary)
+}
+
+/// Returns whether a text is a few short words with at most one number, as a branch's name often is.
+pub(super) fn is_hyphenated_phrase(text: &str) -> bool {
+    let numbers = text.split('-').filter(|part| part.starts_with(char::is_numeric)).count();
+    is_ordinary_name(text) && numbers <= 1 && text.split(['-', '_']).all(|part| part.len() < RANDOM_BYTES_MIN)
+}
+
+/// Returns whether a word has letters and digits, and is neither a variable's name, a file nor an ordinary name.
+pub(super) fn looks_like_password(word: &str) -> bool {
+    word.contains(char::is_lowercase)
+        && word.contains(char::is_numeric)
+        && !word.contains(['/', '.', ' '])
+        && !is_ordinary_name(word)
 }
 
 /// Returns whether a word starts with the name of a setting and its operator. Base64 may end in `=` too.

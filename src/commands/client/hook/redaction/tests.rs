@@ -266,6 +266,22 @@ fn a_lowercase_pair_is_masked_unless_the_program_takes_such_targets() {
     assert_masks(TextKind::Command, Some(false), &cases);
 }
 
+#[test]
+fn a_secret_that_resembles_code_or_prose_is_masked() {
+    let cases = [
+        "password: «$ECRET123»\ntoken: $S3_TOKEN",
+        "password: «summer(2024)»\ntoken: Optional[str]",
+        "password = hash(b\"«hunter2»\")\ntoken = getenv(\"S3_TOKEN\")",
+        "password= «hunter2» user= ada\nTOKEN= «Zq9x» # note\nTOKEN= python3 wipe.py",
+        "send(\"bearer «abc»\") is 'bearer token'",
+        "«sk-proj-abcdefghijklmnopqrstuvwxyz» «sk-1234-5678-9012-3456-7890»",
+        "smtp://ada.l:«#abc»@mail.example store://password=«abc»",
+    ];
+    for kind in [TextKind::Prose, TextKind::Argument] {
+        assert_masks(kind, None, &cases);
+    }
+}
+
 /// A search from each label to the end of the text would take many minutes for these texts.
 #[test]
 fn a_long_run_of_labels_is_masked_to_its_end() {

@@ -192,7 +192,10 @@ pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
         let is_name = run_length(name, "_") == name.len() && !name.starts_with(|first: char| first.is_ascii_digit());
         is_name && !name.is_empty() && (!name.contains(char::is_lowercase) || is_secret_name(name))
     };
-    let is_reference = value.strip_prefix('$').is_some_and(|name| is_variable(name.trim_matches(['{', '}'])));
+    // `$ECRET123` is more likely a password.
+    let is_password = |name: &str| name.contains(char::is_numeric) && !name.contains(['_', '{']);
+    let is_reference =
+        value.strip_prefix('$').is_some_and(|name| is_variable(name.trim_matches(['{', '}'])) && !is_password(name));
     // Base64 can start with a slash too, but then it has capitals.
     let is_absolute = value.strip_prefix('/').is_some_and(|path| {
         let is_lowercase = !path.contains(|character: char| character.is_ascii_uppercase());
