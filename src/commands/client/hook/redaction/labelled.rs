@@ -8,7 +8,7 @@ use super::names::{
 };
 use super::shapes::{
     converted_string, first_word, is_call, is_ordinary_name, is_port_mapping, is_setting, looks_like_password,
-    looks_random, second_string,
+    looks_random, second_string, url_path,
 };
 use super::shell::{ShellRole, is_among, quoted_length};
 use super::values::{ValueExtent, ValueMasker};
@@ -124,7 +124,15 @@ impl<'a> LabelSearch<'a, '_> {
     /// Returns the start of the word that follows `at` after spaces, unless it is a flag.
     fn next_word(&self, at: usize) -> Option<usize> {
         let next = self.skip_spaces(at);
-        (next > at && !self.text[next..].starts_with(['-', '='])).then_some(next)
+        let rest = &self.text[next..];
+        // A token in base64url may start with a dash.
+        let is_token = || {
+            let word = &rest[..run_length(rest, "_-")];
+            self.values.parts().role(next) == ShellRole::Quoted
+                && word.contains(char::is_uppercase)
+                && looks_like_password(word)
+        };
+        (next > at && (!rest.starts_with(['-', '=']) || is_token())).then_some(next)
     }
 
     /// Returns whether a shell would split the text between two positions into separate words.
@@ -203,6 +211,9 @@ impl<'a> LabelSearch<'a, '_> {
                 let is_variable = operator != ":" && at == closed;
                 let indented = if is_variable { None } else { self.indented_lines(word, start) };
                 return indented.or_else(|| self.next_line(word, start, is_variable));
+            }
+            if let Some(offset) = url_path(line).filter(|_| is_spaced && is_explicit_name(word.name)) {
+                return self.values.mask(start + offset, ValueExtent::Word, true);
             }
             let takes_login = word.name.to_ascii_lowercase().ends_with("auth");
             if let Some(offset) = converted_string(line).or_else(|| second_string(line).filter(|_| takes_login)) {

@@ -46,6 +46,14 @@ pub(super) fn second_string(line: &str) -> Option<usize> {
     (!first.contains([' ', '(', ')']) && rest.starts_with(['"', '\''])).then_some(line.len() - rest.len())
 }
 
+/// Returns the position after the host's slash in a line that starts with a URL, quoted or not.
+pub(super) fn url_path(line: &str) -> Option<usize> {
+    let url = line.trim_start_matches(['"', '\'']);
+    let host = url[run_length(url, "+")..].strip_prefix("://")?;
+    let path = host[run_length(host, ".:-")..].strip_prefix('/')?;
+    (run_length(path, "_-") > 0).then_some(line.len() - path.len())
+}
+
 /// Returns the text before the first space, quote or shell operator of a line.
 pub(super) fn first_word(line: &str) -> &str {
     line.split([' ', '\t', '"', '\'', ';', '|', '&', ')']).next().unwrap_or(line)

@@ -276,6 +276,9 @@ fn a_secret_that_resembles_code_or_prose_is_masked() {
         "send(\"bearer «abc»\") is 'bearer token'",
         "«sk-proj-abcdefghijklmnopqrstuvwxyz» «sk-1234-5678-9012-3456-7890»",
         "smtp://ada.l:«#abc»@mail.example store://password=«abc»",
+        "Authorization: Bearer «-Zq9x»\nsend Bearer «-Zq9x» or --token --verbose",
+        "user=ada&password=«a#b»&page=2",
+        "secret: https://hooks.example/«Zq9x»\nauth: https://login.example/start",
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);

@@ -171,7 +171,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
     /// Returns whether another setting starts at `at`, as `;Server=` does in a connection string.
     fn starts_next_setting(&self, at: usize, extent: ValueExtent) -> bool {
         let (length, is_list) = match self.parts.text().as_bytes()[at..] {
-            [b'&' | b'#', ..] if extent == ValueExtent::Parameter => return true,
+            [b'&', ..] if extent == ValueExtent::Parameter => return true,
             [separator @ (b'&' | b';' | b','), ..] => (1, extent == ValueExtent::ListItem(separator)),
             [b'\\', b'n', ..] => (2, true),
             _ => return false,
