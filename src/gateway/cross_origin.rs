@@ -32,7 +32,7 @@ pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens
         // The user made the request, unless it is a prefetch, which any page can ask for.
         (Some(b"none"), _) => head.field("sec-purpose").is_some() && opens_session(),
         (Some(_), _) => !is_navigation(head) || opens_session(),
-        (None, Some(origin)) => !is_own_origin(head, origin),
+        (None, Some(origin)) => !is_own_origin(head, origin) && !is_json_from_own_host(head, origin),
         // An image or a link has no `Origin`. A page can suppress `Referer`, but cannot forge it.
         (None, None) => has_browser_agent(head) && opens_session() && !has_own_referrer(head),
     };
@@ -102,6 +102,19 @@ fn is_own_origin(head: &RequestHead<'_>, origin: &[u8]) -> bool {
     let direct = first("host").filter(|_| !forwarded.is_some_and(has_port));
     let mut hosts = forwarded.into_iter().chain(direct);
     hosts.any(|host| host.strip_suffix(default_port).unwrap_or(host).eq_ignore_ascii_case(authority))
+}
+
+/// Returns whether a page sends JSON to its own host, behind a proxy that reports no port.
+///
+/// A page on another port needs a preflight to send JSON, and the relay's response never allows cookies.
+fn is_json_from_own_host(head: &RequestHead<'_>, origin: &[u8]) -> bool {
+    let types: [&[u8]; 2] = [b"application/json", b"application/x-ndjson"];
+    let is_json = head.field("content-type").is_some_and(|sent| {
+        // Browsers use the last of several types.
+        !sent.contains(&b',') && types.iter().any(|json| sent.starts_with(json))
+    });
+    let without_port = origin.iter().rposition(|byte| *byte == b':').and_then(|colon| origin.get(..colon));
+    is_json && head.field("cookie").is_some() && without_port.is_some_and(|origin| is_own_origin(head, origin))
 }
 
 /// Returns whether a website's origin uses HTTPS, and its host and port.

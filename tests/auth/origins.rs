@@ -188,6 +188,22 @@ fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
 }
 
 #[test]
+fn a_page_can_post_json_through_a_plain_http_proxy_that_reports_no_port() {
+    let (server, token) = (start(""), user_token());
+    let cases = [
+        ("http://relay.example:8080", "application/json; charset=utf-8", false),
+        ("http://relay.example:8080", "application/x-ndjson", false),
+        ("http://relay.example:8080", "text/plain; application/json", true),
+        ("http://relay.example:8080", "application/json, text/plain", true),
+        ("http://other.example:8080", "application/json", true),
+    ];
+    for (origin, kind, is_refused) in cases {
+        let headers = [("Origin", origin), ("Content-Type", kind), COOKIE, BROWSER];
+        assert_eq!(status(&server, &token, "POST /events", &headers) == 403, is_refused, "{origin} {kind}");
+    }
+}
+
+#[test]
 fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
     let (server, token) = (start("origins = 'https://relay.example'"), user_token());
     let open = |headers: &[(&str, &str)]| status(&server, &token, "GET /aep/events?session_id=s", headers);
