@@ -277,6 +277,7 @@ fn a_secret_that_resembles_code_or_prose_is_masked() {
         "«sk-proj-abcdefghijklmnopqrstuvwxyz» «sk-1234-5678-9012-3456-7890»",
         "smtp://ada.l:«#abc»@mail.example store://password=«abc»",
         "Authorization: Bearer «-Zq9x»\nsend Bearer «-Zq9x» or --token --verbose",
+        "jwt.secret=«my.secret.key» PRIVATE_KEY=tls/example.com.key TLS_KEY=server.key",
         "user=ada&password=«a#b»&page=2",
         "secret: https://hooks.example/«Zq9x»\nauth: https://login.example/start",
     ];

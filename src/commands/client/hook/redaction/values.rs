@@ -203,6 +203,8 @@ pub(super) fn is_harmless(value: &str, is_detached: bool) -> bool {
     });
     let is_path = is_absolute || ["./", "../", "~/"].iter().any(|start| value.starts_with(start));
     let is_file = is_ordinary_name(value) && value.rsplit_once('.').is_some_and(|(_, end)| is_among(end, EXTENSIONS));
+    // `my.secret.key` is more likely the secret itself.
+    let is_file = is_file && !(value.ends_with(".key") && value.matches('.').count() > 1 && !value.contains('/'));
     let is_url = is_detached && value[run_length(value, "+")..].starts_with("://");
     is_reference || is_path || is_file || is_url || is_among(value, "true false null None { [ ${{ {{ * . .. ~")
 }
