@@ -79,10 +79,8 @@ impl CommandLine {
         // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
         // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
         let named: Vec<_> = rows().filter(|row| arguments.iter().any(|word| row.is_named_by(word))).collect();
-        let mut matches = match_arguments(command_with_settings(&named), arguments.clone()).or_else(|_| {
-            let parser = if arguments.iter().any(|word| word == "-h") { brief(command()) } else { command() };
-            match_arguments(parser, arguments)
-        })?;
+        let mut matches = match_arguments(command_with_settings(&named), arguments.clone())
+            .map_err(|error| with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
         crate::ops::config::client::validate(&matches)?;
         let mut flags: HashMap<_, _> =
@@ -175,6 +173,15 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
         }
     }
     false
+}
+
+/// Repeats a failed parse with all settings defined, so that the help or the error message can mention them.
+fn with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> clap::Error {
+    if error.kind() == ErrorKind::DisplayVersion {
+        return error;
+    }
+    let parser = if arguments.iter().any(|word| word == "-h") { brief(command()) } else { command() };
+    match_arguments(parser, arguments).err().unwrap_or(error)
 }
 
 fn match_arguments(parser: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
