@@ -301,69 +301,6 @@ fn four_cores_keep_their_promise_under_load() {
     under_load(4, 20);
 }
 
-/// Harm prevented: two cores that wait for room in each other's mailboxes.
-#[test]
-fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
-    const PUBLISHERS: u64 = 8;
-    const BATCHES: u64 = 6;
-    let relay = on_cores(4, |options| {
-        options.env("AEP_BUFFER", 10);
-    });
-    let mut flock = Flock::new();
-    flock.add_streams(&relay, 10, &[]);
-    flock.add_websockets(&relay, 10, "{}");
-    let filler = "x".repeat(20_000);
-    let batches: Vec<Vec<Vec<String>>> = (0..PUBLISHERS)
-        .map(|publisher| {
-            let build = |seq| {
-                event(&format!("p{publisher}-{}", seq % 7), seq)
-                    .severity("notice")
-                    .agent(&format!("p{publisher}"))
-                    .data(&format!(r#"{{"t":"{filler}"}}"#))
-                    .build()
-            };
-            (0..BATCHES).map(|batch| (batch * 40..batch * 40 + 40).map(build).collect()).collect()
-        })
-        .collect();
-    // Parsing every delivery would make the one reading thread a slow consumer on a busy machine.
-    let sent: HashMap<_, _> = (batches.iter().flatten().flatten())
-        .map(|text| {
-            let (session, seq) = session_and_seq(text);
-            (id_prefix(text.as_bytes()), (text, session, seq))
-        })
-        .collect();
-    thread::scope(|scope| {
-        for batches in &batches {
-            let relay = &relay;
-            scope.spawn(move || batches.iter().for_each(|batch| relay.publish(batch)));
-        }
-        let mut next: Vec<HashMap<&str, u64>> = vec![HashMap::new(); flock.len()];
-        flock.drive(flock.len() * sent.len(), |member, piece| {
-            assert_ne!(piece, Piece::End, "consumer {member} was disconnected");
-            let mut count = 0;
-            for event in piece.events() {
-                let (text, session, seq) = &sent[id_prefix(event)];
-                assert!(event == text.as_bytes(), "{session}: event {seq} was changed");
-                let last = next[member].insert(session, *seq);
-                assert!(last.is_none_or(|last| last + 7 == *seq), "{session}: event {seq} came after {last:?}");
-                count += 1;
-            }
-            count
-        });
-    });
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
-}
-
-/// Returns enough of the start of a test event to include its unique id.
-fn id_prefix(event: &[u8]) -> &[u8] {
-    &event[..48]
-}
-
-fn session_and_seq(event: &str) -> (String, u64) {
-    let value: Value = serde_json::from_str(event).expect("an event is JSON");
-    (value["session"].as_str().unwrap().to_owned(), value["seq"].as_u64().unwrap())
-}
-
 // ── reads after writes ──
 
 #[test]

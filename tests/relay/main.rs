@@ -44,7 +44,6 @@ mod opening;
 #[cfg(feature = "client")]
 mod operator;
 mod page;
-mod publishers;
 mod readme;
 mod receiving;
 mod reload;

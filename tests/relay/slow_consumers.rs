@@ -172,53 +172,6 @@ fn readers_that_read_are_not_cut_at_the_smallest_queue() {
     }
 }
 
-#[test]
-fn two_batches_of_sixteen_mebibytes_cut_no_reader_that_reads() {
-    let relay = Relay::plain();
-    // One thread serves all readers. On a busy machine, decrypting for 100 would make them slow consumers.
-    let readers = if relay.uses_tls() { 10 } else { 100 };
-    let mut flock = Flock::new();
-    flock.add_streams(&relay, readers / 2, &[]);
-    flock.add_websockets(&relay, readers / 2, "{}");
-    let filler = "x".repeat(4000);
-    let batches = ["a", "b"].map(|session| {
-        let build = |seq| event(session, seq).severity("notice").data(&format!(r#"{{"text":"{filler}"}}"#)).build();
-        let mut bytes = 0;
-        let fits = |event: &String| {
-            bytes += event.len() + 1;
-            bytes <= 16 << 20
-        };
-        (1..).map(build).take_while(fits).collect::<Vec<String>>()
-    });
-    let total = batches.iter().map(Vec::len).sum::<usize>() * readers;
-    thread::scope(|scope| {
-        for batch in &batches {
-            scope.spawn(|| relay.publish(batch));
-        }
-        let mut next = vec![[0; 2]; readers];
-        flock.drive(total, |member, piece| {
-            assert_ne!(piece, Piece::End, "consumer {member} was cut");
-            for event in piece.events() {
-                let next = &mut next[member];
-                let which =
-                    (0..2).find(|&which| batches[which].get(next[which]).is_some_and(|e| e.as_bytes() == event));
-                let unexpected = || {
-                    panic!(
-                        "consumer {member} at {next:?} got {:.200}\n{}",
-                        String::from_utf8_lossy(event),
-                        relay.stderr()
-                    )
-                };
-                let which = which.unwrap_or_else(unexpected);
-                next[which] += 1;
-            }
-            piece.events().count()
-        });
-    });
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
-    assert_eq!(relay.metric("dropped", ""), 0);
-}
-
 // ── accounting ──
 
 /// A reader of either binding that takes a little at a time, and what it has been told.

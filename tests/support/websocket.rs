@@ -233,6 +233,7 @@ impl Ws {
     }
 
     /// The connection alone, for bytes as they are.
+    #[allow(dead_code, reason = "only the backpressure suite uses it")]
     pub fn into_http(self) -> Http {
         self.http
     }

@@ -1,28 +1,29 @@
-//! Publishers beside one another (contract §9): who publishes little does not wait for who publishes much.
+//! A light publisher does not wait while backpressure holds up heavy ones.
 
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use crate::exclusive;
 use crate::support::*;
 
-/// Readers that take so little that the relay waits for them, for a while.
+/// The number of consumers that read so slowly that the relay slows publishers down for them.
 const TRICKLING: usize = 6;
-/// Publishers of [`FLOOD_BYTES`] each: together more than the relay lets through in many seconds while it waits.
+/// The number of publishers of [`FLOOD_BYTES`] each. Under backpressure, the relay needs many seconds for them.
 const FLOODS: usize = 4;
 const FLOOD_BYTES: usize = 15 << 20;
-/// Events of the small publisher over each binding.
+/// The number of events that the light publisher sends over each binding.
 const SMALL: u64 = 50;
 
-/// How the flood comes.
+/// The binding that carries the flood.
 #[derive(Clone, Copy)]
 enum By {
     Post,
     WebSocket,
 }
 
-/// Events of four kilobytes that may be left out for who is slow, [`FLOOD_BYTES`] of them.
+/// Builds [`FLOOD_BYTES`] of 4 kB events, which the relay may drop for a slow consumer.
 fn flood(session: &str) -> Vec<String> {
     let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(4000));
     let mut bytes = 0;
@@ -35,7 +36,7 @@ fn flood(session: &str) -> Vec<String> {
         .collect()
 }
 
-/// The whole flood of one publisher; the answer to it is the first that it gets.
+/// Encodes one publisher's flood. The relay sends that publisher nothing until it has admitted the whole flood.
 fn flood_bytes(by: By, events: &[String]) -> Vec<u8> {
     match by {
         By::Post => {
@@ -49,6 +50,7 @@ fn flood_bytes(by: By, events: &[String]) -> Vec<u8> {
 }
 
 fn small_beside_a_flood(by: By, cores: usize) {
+    let _machine = exclusive();
     let mut relay = Relay::start(|options| {
         options.env("AEP_CORES", cores);
     });
@@ -67,7 +69,7 @@ fn small_beside_a_flood(by: By, cores: usize) {
         for (mut http, bytes) in floods {
             let answered = &answered;
             scope.spawn(move || {
-                // The relay is killed before the flood has come to its end.
+                // The relay is killed before the flood ends.
                 if http.send_if_open(bytes) && http.stream().read(&mut [0]).is_ok_and(|count| count > 0) {
                     answered.fetch_add(1, Ordering::Relaxed);
                 }
@@ -81,7 +83,7 @@ fn small_beside_a_flood(by: By, cores: usize) {
                 thread::park_timeout(Duration::from_millis(20));
             }
         });
-        wait_until("publishers wait for those that trickle", || relay.metric("congested_turns", "") > 200);
+        wait_until("the slow consumers cause backpressure", || relay.metric("congested_turns", "") > 200);
         let seen = (1..=SMALL).all(|index| {
             let posted = event("small", 2 * index - 1).build();
             relay.publish(&[&posted]);
@@ -94,19 +96,19 @@ fn small_beside_a_flood(by: By, cores: usize) {
         let held = answered.load(Ordering::Relaxed);
         over.store(true, Ordering::Relaxed);
         relay.kill();
-        assert!(seen, "{held} floods were over before the small publisher was through");
+        assert!(seen, "{held} floods ended before the light publisher had finished");
     });
 }
 
 #[test]
-fn who_publishes_little_does_not_wait_for_a_flood_of_batches() {
+fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
     for cores in [1, 2, 4] {
         small_beside_a_flood(By::Post, cores);
     }
 }
 
 #[test]
-fn who_publishes_little_does_not_wait_for_a_flood_over_websockets() {
+fn a_light_publisher_does_not_wait_for_a_flood_over_websockets() {
     for cores in [1, 2, 4] {
         small_beside_a_flood(By::WebSocket, cores);
     }

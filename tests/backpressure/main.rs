@@ -1,0 +1,28 @@
+//! Backpressure in the activity relay (protocol §9).
+//!
+//! The relay waits only a fixed time for a consumer that is behind, so the clients of these tests must get their share
+//! of the CPU. The tests therefore have their own binary, and run one at a time.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    clippy::print_stderr,
+    unreachable_pub,
+    missing_docs,
+    missing_debug_implementations,
+    reason = "tests report failures by panicking, and print what they skip"
+)]
+
+mod bursts;
+mod publishers;
+#[allow(dead_code, unused_imports, reason = "this suite uses a part of it")]
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Waits until no other test is running, and keeps the others waiting until the guard is dropped.
+fn exclusive() -> MutexGuard<'static, ()> {
+    static MACHINE: Mutex<()> = Mutex::new(());
+    MACHINE.lock().unwrap_or_else(PoisonError::into_inner)
+}
