@@ -221,19 +221,18 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
 
     /// Writes the kept edits if a retry is due. Ends the failure state if there is also free space.
     fn retry(&mut self) {
-        let now = Instant::now();
-        if self.retry_at.is_none_or(|time| time > now) {
+        if self.retry_at.is_none_or(|time| time > Instant::now()) {
             return;
         }
-        self.retry_at = Some(now + RETRY_TIME);
         let written = self.backend.write(self.kept.iter(), &[]);
         if written.is_ok() {
             self.kept.clear();
             self.report_dead_letters();
         }
         let has_space = written.is_ok() && self.backend.check_space().is_ok() && self.backend.reserve_space().is_ok();
+        // The pause starts now, because a retry on a slow disk can outlast it, and would then delay every commit.
+        self.retry_at = (!has_space).then(|| Instant::now() + RETRY_TIME);
         if has_space {
-            self.retry_at = None;
             self.health.failing.store(false, Ordering::Relaxed);
             info!("{} is writable again; tracked events are accepted", B::NAME);
         }
