@@ -95,14 +95,15 @@ fn a_cancelled_wait_for_the_synchronous_replica_gives_no_202_until_a_replica_has
     wait_until("the replica is synchronous", || watch("SELECT sync_state FROM pg_stat_replication") == "sync");
     let server = active(&url(&[postgres.port, replica], "plain?sslmode=disable"), |_| {});
     server.enrol("s", tracked());
-    server.open("publisher");
+    // A task's 202 follows the commit of all earlier changes, so the next commit is that of the second task.
+    let tasks = [task(), task()];
+    server.submit(&tasks[..1]);
     postgres.control("stop -D standby");
 
-    let tasks = [task()];
     let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query = 'COMMIT'";
     let waiting_transaction = || watch(&format!("SELECT backend_xid {waiting}"));
     thread::scope(|scope| {
-        let post = scope.spawn(|| server.accept("publisher", &tasks));
+        let post = scope.spawn(|| server.accept("publisher", &tasks[1..]));
         wait_until("the commit waits for the replica", || !waiting_transaction().is_empty());
         for stop in ["pg_cancel_backend", "pg_terminate_backend"] {
             let stopped = waiting_transaction();
@@ -112,11 +113,12 @@ fn a_cancelled_wait_for_the_synchronous_replica_gives_no_202_until_a_replica_has
                 ![String::new(), stopped.clone()].contains(&waiting_transaction())
             });
         }
-        assert_eq!(stored(&postgres), ids(&tasks), "only the primary has the task");
+        assert_eq!(stored(&postgres), ids(&tasks), "only the primary has the second task");
         postgres.control("stop -m immediate -D primary");
         postgres.control(&format!("start -D standby -o -p{replica}"));
         postgres.control("promote -D standby");
     });
-    let on_replica = psql(&database(replica), "SELECT convert_from(event_id, 'UTF8') FROM delivery_pending");
-    assert_eq!(on_replica, tasks[0]["id"]);
+    let on_replica =
+        psql(&database(replica), "SELECT convert_from(event_id, 'UTF8') FROM delivery_pending ORDER BY sequence");
+    assert_eq!(on_replica.lines().collect::<Vec<_>>(), ids(&tasks));
 }
