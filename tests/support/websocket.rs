@@ -233,7 +233,7 @@ impl Ws {
     }
 
     /// The connection alone, for bytes as they are.
-    #[allow(dead_code, reason = "only the backpressure suite uses it")]
+    #[allow(dead_code, reason = "the relay suite does not use it")]
     pub fn into_http(self) -> Http {
         self.http
     }
