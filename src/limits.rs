@@ -1,6 +1,6 @@
 //! All configurable limits, with their units, their defaults and what a client sees when it reaches one.
 //!
-//! `ops/config.rs` builds one [`Limits`] value. The engine and the protocols read only that and `limits/extra.rs`.
+//! `ops/config.rs` builds one [`Limits`] value. The engine and the protocols read only that and `limits/core_settings.rs`.
 //! Fixed memory limits are constants in this module. [`Limits::memory_budget`] adds up the memory that all limits
 //! allow.
 //!
@@ -13,8 +13,8 @@
 //! - The limit on one write queue does not exceed the limit on all write queues (`backlog_bytes_max`).
 //! - The replay buffers are large enough (`replay_bytes_min`) to hold any accepted event after evicting older ones.
 
+pub(crate) mod core_settings;
 mod devices;
-pub(crate) mod extra;
 
 use std::fmt;
 use std::time::Duration;

@@ -110,7 +110,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let [passed, admin_sockets] = manager.sockets()?;
     let admin = manager::admin_settings(&config, &admin_sockets)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
-    live.set_extra_limits(config.extra_limits.clone());
+    live.set_core_settings(config.core_settings.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
     let bound = bind(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound = bound.with_proxies(&config.clients.proxies);

@@ -23,7 +23,7 @@ pub(crate) mod verifier;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::ops::metrics::{CoreMetrics, ExtraMetrics};
+use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
 use crate::ops::vitals::Vitals;
 use jwt::TokenFault;
 use policy::{AccessPolicy, ScopedToken};
@@ -46,7 +46,7 @@ pub(crate) struct VerifyJob {
 pub(crate) struct KeyReport {
     pub(crate) vitals: Arc<Vitals>,
     pub(crate) metrics: Arc<CoreMetrics>,
-    pub(crate) extra_metrics: Arc<ExtraMetrics>,
+    pub(crate) feature_metrics: Arc<FeatureMetrics>,
 }
 
 /// The current policy and the usage counters, shared by all threads.
@@ -91,7 +91,7 @@ impl Authority {
             self.version.fetch_add(1, Ordering::Release);
             let keyless = policy.issuers().iter().filter(|issuer| issuer.keys.is_empty()).count();
             self.report(|report| {
-                report.extra_metrics.jwt_issuers_without_keys.set(keyless as u64);
+                report.feature_metrics.jwt_issuers_without_keys.set(keyless as u64);
                 // One provider's outage must not make the relay unavailable to the users of the other providers.
                 report.vitals.set_lacks_keys(keyless > 0 && keyless == policy.issuers().len());
             });

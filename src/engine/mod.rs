@@ -306,7 +306,8 @@ impl<M: Mail> Bound<M> {
         for (core, (core_io, incoming)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
             let CoreIo { poll, listeners, mailbox } = core_io;
             let handover = SocketHandover { to: to.clone(), incoming };
-            let (metrics, extra_metrics) = (metrics.core(usize::from(core.0)), metrics.extra_core(usize::from(core.0)));
+            let (metrics, feature_metrics) =
+                (metrics.core(usize::from(core.0)), metrics.core_features(usize::from(core.0)));
             let process = process.clone();
             let parts = CoreParts {
                 core,
@@ -316,7 +317,7 @@ impl<M: Mail> Bound<M> {
                 mailbox,
                 handover,
                 metrics,
-                extra_metrics,
+                feature_metrics,
                 clock,
                 is_watched,
             };

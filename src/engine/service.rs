@@ -20,9 +20,9 @@ use std::time::{Duration, SystemTime};
 
 use crate::base::slab::slab_key;
 use crate::base::time::{Deadline, Now};
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, Room};
-use crate::ops::metrics::{Endpoint, ExtraMetrics};
+use crate::ops::metrics::{Endpoint, FeatureMetrics};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::Fields;
 use extra::{ExtraLane, ExtraMail};
@@ -132,7 +132,7 @@ pub trait Service {
     }
 
     /// Returns the settings that [`Outbox::extra_limits`] reports. The engine asks at startup and after each reload.
-    fn extra_limits(&self) -> Arc<ExtraLimits> {
+    fn extra_limits(&self) -> Arc<CoreSettings> {
         Arc::default()
     }
 
@@ -568,12 +568,12 @@ pub trait Outbox {
     /// Returns the number of cores.
     fn cores(&self) -> usize;
     /// Returns the current values of the settings that [`Limits`] has no field for.
-    fn extra_limits(&self) -> &ExtraLimits {
-        ExtraLimits::defaults()
+    fn extra_limits(&self) -> &CoreSettings {
+        CoreSettings::defaults()
     }
     /// Returns this core's values of the metrics that `CoreMetrics` has no field for.
-    fn extra_metrics(&self) -> &ExtraMetrics {
-        ExtraMetrics::unreported()
+    fn extra_metrics(&self) -> &FeatureMetrics {
+        FeatureMetrics::unreported()
     }
     /// Returns read access to this core's connections, or `None` in a simulation.
     fn survey(&self) -> Option<&dyn Survey> {

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::GatewayConfig;
 use crate::limits::Limits;
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 
 type LiveValues = (Arc<GatewayConfig>, Arc<Limits>);
 
@@ -12,14 +12,14 @@ type LiveValues = (Arc<GatewayConfig>, Arc<Limits>);
 #[derive(Debug)]
 pub struct LiveSettings {
     values: Mutex<LiveValues>,
-    extra_limits: Mutex<Arc<ExtraLimits>>,
+    core_settings: Mutex<Arc<CoreSettings>>,
 }
 
 impl LiveSettings {
     /// Creates the settings with their values at startup.
     #[must_use]
     pub fn new(config: GatewayConfig, limits: Limits) -> Self {
-        Self { values: Mutex::new((Arc::new(config), Arc::new(limits))), extra_limits: Mutex::default() }
+        Self { values: Mutex::new((Arc::new(config), Arc::new(limits))), core_settings: Mutex::default() }
     }
 
     /// Replaces the settings. The caller must then tell the cores to reload.
@@ -33,13 +33,13 @@ impl LiveSettings {
         lock(&self.values).clone()
     }
 
-    /// Replaces the extra limits. If the cores are running, the caller must then tell them to reload.
-    pub(crate) fn set_extra_limits(&self, limits: ExtraLimits) {
-        *lock(&self.extra_limits) = Arc::new(limits);
+    /// Replaces the core settings. If the cores are running, the caller must then tell them to reload.
+    pub(crate) fn set_core_settings(&self, limits: CoreSettings) {
+        *lock(&self.core_settings) = Arc::new(limits);
     }
 
-    pub(super) fn extra_limits(&self) -> Arc<ExtraLimits> {
-        Arc::clone(&lock(&self.extra_limits))
+    pub(super) fn core_settings(&self) -> Arc<CoreSettings> {
+        Arc::clone(&lock(&self.core_settings))
     }
 }
 

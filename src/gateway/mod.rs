@@ -35,7 +35,7 @@ use crate::engine::service::{
     Verdict, Who, Work,
 };
 use crate::limits::Limits;
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 use crate::ops::auth::Access;
 use crate::ops::hosts::Hosts;
 use crate::ops::metrics::{self, Metrics};
@@ -303,8 +303,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         Some(limits)
     }
 
-    fn extra_limits(&self) -> Arc<ExtraLimits> {
-        self.live.extra_limits()
+    fn extra_limits(&self) -> Arc<CoreSettings> {
+        self.live.core_settings()
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {

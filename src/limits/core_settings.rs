@@ -23,7 +23,7 @@ const COMPRESSED_CONNECTION_BYTES: usize = 128;
 /// The values of the settings that were added after [`Limits`] was released.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct ExtraLimits {
+pub struct CoreSettings {
     /// Whether SSE streams and WebSockets are compressed for clients that offer it.
     pub(crate) compression: bool,
     /// Shared compressors per core. Further groups of consumers get events compressed without history.
@@ -38,7 +38,7 @@ pub struct ExtraLimits {
     pub(crate) session_reconnect_time: Duration,
 }
 
-impl Default for ExtraLimits {
+impl Default for CoreSettings {
     fn default() -> Self {
         Self {
             compression: false,
@@ -51,9 +51,9 @@ impl Default for ExtraLimits {
     }
 }
 
-impl ExtraLimits {
+impl CoreSettings {
     pub(crate) fn defaults() -> &'static Self {
-        static DEFAULTS: LazyLock<ExtraLimits> = LazyLock::new(ExtraLimits::default);
+        static DEFAULTS: LazyLock<CoreSettings> = LazyLock::new(CoreSettings::default);
         &DEFAULTS
     }
 }
@@ -62,21 +62,21 @@ impl ExtraLimits {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AllLimits {
     pub(crate) released: Limits,
-    pub(crate) extra: ExtraLimits,
+    pub(crate) core: CoreSettings,
 }
 
 impl AllLimits {
     /// Adds up the memory that all limits allow.
     pub(crate) fn memory_budget(&self, cores: usize) -> MemoryBudget {
         let mut budget = self.released.memory_budget(cores);
-        if self.extra.compression {
+        if self.core.compression {
             let per_core =
-                CORE_COMPRESSION_BYTES + LONG_FRAMES_BYTES_MAX + COMPRESSOR_BYTES * self.extra.compressors_max;
+                CORE_COMPRESSION_BYTES + LONG_FRAMES_BYTES_MAX + COMPRESSOR_BYTES * self.core.compressors_max;
             let connections = COMPRESSED_CONNECTION_BYTES * self.released.connections_max;
             budget.items.push(("compression", per_core.saturating_mul(cores).saturating_add(connections)));
         }
-        if self.sessions && !self.extra.session_dedup_window.is_zero() {
-            budget.items.push(("deduplication of tracked events", self.extra.session_dedup_bytes_max));
+        if self.sessions && !self.core.session_dedup_window.is_zero() {
+            budget.items.push(("deduplication of tracked events", self.core.session_dedup_bytes_max));
         }
         budget
     }

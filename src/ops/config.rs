@@ -64,7 +64,7 @@ pub(crate) use table::command_line::is_agent_hook;
 pub use table::{command_line::documented_command, example_file};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
-use crate::limits::extra::{AllLimits, ExtraLimits};
+use crate::limits::core_settings::{AllLimits, CoreSettings};
 use crate::limits::{self, DeviceLimits, Limits, MemoryBudget};
 use crate::ops::auth::Token;
 use crate::ops::hosts::Hosts;
@@ -143,7 +143,7 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The resource limits.
     pub limits: Limits,
-    pub(crate) extra_limits: ExtraLimits,
+    pub(crate) core_settings: CoreSettings,
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) failover: FailoverSettings,
     pub(crate) tls: TlsSettings,
@@ -349,7 +349,7 @@ impl Config {
             log: log_filter(&settings)?,
             log_format: settings.parsed("log-format", LogFormat::ACCEPTED, LogFormat::parse)?.unwrap_or_default(),
             limits: Limits { logs_commands: auth.is_some(), ..limits.released },
-            extra_limits: limits.extra,
+            core_settings: limits.core,
             auth,
             clients: table::clients::resolve(&settings)?,
             memory,
@@ -485,7 +485,7 @@ impl Config {
     }
 
     fn all_limits(&self) -> AllLimits {
-        AllLimits { released: self.limits.clone(), extra: self.extra_limits.clone() }
+        AllLimits { released: self.limits.clone(), core: self.core_settings.clone() }
     }
 
     /// Returns the informational messages to log at startup.
@@ -621,7 +621,7 @@ fn bounds(
     // A write queue default of 0 is raised to its minimum, whatever the share.
     let devices = DeviceLimits { on: devices, ..defaults.devices };
     let defaults = Limits { sessions, devices, body_bytes_max, connections_max, write_queue_bytes_max: 0, ..defaults };
-    resolve_limit_rows(settings, AllLimits { released: defaults, extra: ExtraLimits::default() }, cores, scaled)
+    resolve_limit_rows(settings, AllLimits { released: defaults, core: CoreSettings::default() }, cores, scaled)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Defines the Prometheus metrics.
 //!
-//! [`CoreMetrics`] is released and cannot gain fields, so new metrics go in the table in `metrics/extra.rs`. In both
+//! [`CoreMetrics`] is released and cannot gain fields, so new metrics go in the table in `metrics/features.rs`. In both
 //! tables, a row's doc comment is the help text, and the metric's name is `aep_relay_` plus the field's name. A row's
 //! type is [`Counter`], [`Gauge`] or [`Histogram`], or [`Counters`] or [`Gauges`] for one value per member of a label.
 //!
@@ -34,7 +34,7 @@ macro_rules! table {
 }
 
 mod exposition;
-mod extra;
+mod features;
 mod labels;
 mod limit_usage;
 mod process;
@@ -44,9 +44,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use exposition::Format;
-pub(crate) use extra::ExtraMetrics;
-pub(crate) use extra::refusals::TokenRefusal;
-pub(crate) use extra::roles::LeaseRole;
+pub(crate) use features::FeatureMetrics;
+pub(crate) use features::refusals::TokenRefusal;
+pub(crate) use features::roles::LeaseRole;
 pub use labels::{
     AdminAction, AdminLabels, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label,
     LaggingOver, PushOutcome, RejectionCode, ReloadOutcome, RequestLabels, StatusClass,
@@ -246,7 +246,7 @@ pub struct Metrics {
     /// The cores' sets, then the threads'.
     sets: Arc<[Arc<CoreMetrics>]>,
     /// One set for each of `sets`.
-    extra_sets: Arc<[Arc<ExtraMetrics>]>,
+    feature_sets: Arc<[Arc<FeatureMetrics>]>,
     cores: usize,
     threads: Arc<[&'static str]>,
     limit_rows: Arc<[LimitRow]>,
@@ -263,8 +263,8 @@ impl Metrics {
     #[must_use]
     pub fn with_threads(cores: usize, threads: &[&'static str]) -> Self {
         let sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
-        let extra_sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
-        Self { sets, extra_sets, cores, threads: threads.into(), limit_rows: Arc::default() }
+        let feature_sets = (0..cores + threads.len()).map(|_| Arc::default()).collect();
+        Self { sets, feature_sets, cores, threads: threads.into(), limit_rows: Arc::default() }
     }
 
     /// Also reports the usage of `limits`.
@@ -286,15 +286,15 @@ impl Metrics {
         self.sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
     }
 
-    /// Returns the extra metrics of a named thread. The values of an unknown thread are not reported.
-    pub(crate) fn extra_thread(&self, name: &str) -> Arc<ExtraMetrics> {
+    /// Returns the feature metrics of a named thread. The values of an unknown thread are not reported.
+    pub(crate) fn thread_features(&self, name: &str) -> Arc<FeatureMetrics> {
         let place = self.threads.iter().position(|thread| *thread == name);
-        place.and_then(|place| self.extra_sets.get(self.cores + place)).cloned().unwrap_or_default()
+        place.and_then(|place| self.feature_sets.get(self.cores + place)).cloned().unwrap_or_default()
     }
 
-    /// Returns the extra metrics of a core. The values of an unknown core are not reported.
-    pub(crate) fn extra_core(&self, index: usize) -> Arc<ExtraMetrics> {
-        self.extra_sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
+    /// Returns the feature metrics of a core. The values of an unknown core are not reported.
+    pub(crate) fn core_features(&self, index: usize) -> Arc<FeatureMetrics> {
+        self.feature_sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
     }
 
     /// Encodes all metrics for a scrape.
@@ -425,8 +425,8 @@ mod tests {
     #[test]
     fn every_name_and_help_is_fit_for_the_exposition() {
         let mut names = HashSet::new();
-        let extra = extra::EXTRA_ROWS.iter().map(|row| (row.name, row.help));
-        for (name, help) in ROWS.iter().map(|row| (row.name, row.help)).chain(extra) {
+        let features = features::FEATURE_ROWS.iter().map(|row| (row.name, row.help));
+        for (name, help) in ROWS.iter().map(|row| (row.name, row.help)).chain(features) {
             assert!(names.insert(name), "{name} twice");
             assert!(help.starts_with(' ') && help.ends_with('.'), "{name}: {help:?}");
             assert!(!name.ends_with("_total"), "{name}: counters get their suffix by themselves");

@@ -32,8 +32,8 @@ pub(super) fn start(
     metrics: &Metrics,
     thread: &str,
 ) -> Result<(), String> {
-    let (vitals, extra_metrics) = (Arc::clone(vitals), metrics.extra_thread(thread));
-    link.authority.report_to(KeyReport { vitals, metrics: metrics.thread(thread), extra_metrics });
+    let (vitals, feature_metrics) = (Arc::clone(vitals), metrics.thread_features(thread));
+    link.authority.report_to(KeyReport { vitals, metrics: metrics.thread(thread), feature_metrics });
     apply(link, config)
 }
 

@@ -139,8 +139,11 @@ impl Failover {
         shutdown: &ShutdownControl,
     ) -> Result<LeaseThread, Box<dyn Error>> {
         let Self { lease, sessions, devices, stop: (stopper, stop) } = self;
-        let reporter =
-            LeaseReporter::new(&config.failover.store_name, metrics.extra_thread(LEASE), Arc::clone(&shutdown.vitals));
+        let reporter = LeaseReporter::new(
+            &config.failover.store_name,
+            metrics.thread_features(LEASE),
+            Arc::clone(&shutdown.vitals),
+        );
         let address = advertised_address(engine.address(), config.limits.tls);
         let (config, metrics) = (config.clone(), metrics.clone());
         let runner =

@@ -124,7 +124,7 @@ impl ConfigReloader {
 
     /// Sets the metric for the changed files that the relay has refused.
     pub(super) fn set_unusable_files(&self, count: usize) {
-        self.metrics.extra_thread(RELOAD).unusable_files.set(count as u64);
+        self.metrics.thread_features(RELOAD).unusable_files.set(count as u64);
     }
 
     /// Logs, counts and remembers the result of a reload.
@@ -189,7 +189,7 @@ impl ConfigReloader {
         }
         if !changed.is_empty() {
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
-            self.live.set_extra_limits(config.extra_limits.clone());
+            self.live.set_core_settings(config.core_settings.clone());
             self.cores.reload();
             if let (Some(tls), Some(identity)) = (&self.tls, &config.tls.identity) {
                 tls.replace(identity);

@@ -40,7 +40,7 @@ impl SessionCores {
             return Ok(None);
         }
         let (store, recovered) = OpenStore::open(&config.data_dir, SEQUENCES_RESERVED)?;
-        let state = store.state(DedupLimits::of(&config.extra_limits).entries_max)?;
+        let state = store.state(DedupLimits::of(&config.core_settings).entries_max)?;
         let mut cores = empty_cores(config, metrics, &store.handle());
         let at = Moment { now: Now(0), time: SystemTime::now() };
         recover_at(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
@@ -69,7 +69,7 @@ pub(super) fn load(
     metrics: &Metrics,
     now: impl FnOnce() -> Now,
 ) -> Result<Vec<Sessions>, Box<dyn Error>> {
-    let (recovered, state) = store.recover(SEQUENCES_RESERVED, DedupLimits::of(&config.extra_limits).entries_max)?;
+    let (recovered, state) = store.recover(SEQUENCES_RESERVED, DedupLimits::of(&config.core_settings).entries_max)?;
     let mut cores = empty_cores(config, metrics, &store.handle());
     let at = Moment { now: now(), time: SystemTime::now() };
     recover_at(|take| store.each_pending(take), recovered, state, &mut cores, at)?;
@@ -79,7 +79,7 @@ pub(super) fn load(
 fn empty_cores(config: &Config, metrics: &Metrics, store: &StoreHandle) -> Vec<Sessions> {
     let types = if config.any_session_type { TypeRule::Open } else { TypeRule::Standard };
     let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
-    shared.dedup = DedupLimits::of(&config.extra_limits);
+    shared.dedup = DedupLimits::of(&config.core_settings);
     let shared = Arc::new(shared);
     shared.owners.every_core().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
 }

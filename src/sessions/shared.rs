@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::base::log_throttle::LogThrottle;
 use crate::limits::Limits;
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 use crate::ops::metrics::Metrics;
 use crate::protocol::owners::{Owners, SharedCoreMask};
 
@@ -25,7 +25,7 @@ pub(crate) struct DedupLimits {
 }
 
 impl DedupLimits {
-    pub(crate) const fn of(limits: &ExtraLimits) -> Self {
+    pub(crate) const fn of(limits: &CoreSettings) -> Self {
         Self { window: limits.session_dedup_window, entries_max: limits.session_dedup_bytes_max / DEDUP_ENTRY_BYTES }
     }
 }
@@ -70,7 +70,7 @@ impl SessionsShared {
             dormant: Arc::default(),
             subscribing: Arc::default(),
             letters: LetterClaims::default(),
-            dedup: DedupLimits::of(ExtraLimits::defaults()),
+            dedup: DedupLimits::of(CoreSettings::defaults()),
             dead_letter_log: Arc::default(),
             dedup_log: Arc::default(),
             queue_full_log: Arc::default(),

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use super::standalone::StandalonePieces;
-use crate::limits::extra::LONG_FRAMES_BYTES_MAX;
+use crate::limits::core_settings::LONG_FRAMES_BYTES_MAX;
 use crate::wire::deflate::{PIECE_BYTES_MAX, SYNC_TAIL};
 use crate::wire::websocket::frame;
 

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::long::MESSAGE_BYTES_MAX;
 use super::*;
 use crate::engine::service::Lane;
-use crate::limits::extra::LONG_FRAMES_BYTES_MAX;
+use crate::limits::core_settings::LONG_FRAMES_BYTES_MAX;
 use crate::wire::http1::StreamFraming::{Chunked, UntilClose};
 use crate::wire::http1::chunk::chunk_len;
 use crate::wire::websocket::frame::{encode_ping, encode_text, frame_len};

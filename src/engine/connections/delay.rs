@@ -57,7 +57,7 @@ impl Connections {
         room: Room,
         mark: u64,
     ) -> Pushed {
-        let (now, delay) = (resources.clock.now(), resources.extra_limits.write_delay);
+        let (now, delay) = (resources.clock.now(), resources.core_settings.write_delay);
         let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.takes_pushes()) else {
             return self.push(resources, id, run, Some(room), mark);
         };
@@ -99,7 +99,7 @@ impl Connections {
         let HeldWrites { wheel, urgent, due } = &mut self.held;
         urgent.clear();
         let Some(timers) = wheel else { return };
-        let (now, delay) = (resources.clock.now(), resources.extra_limits.write_delay);
+        let (now, delay) = (resources.clock.now(), resources.core_settings.write_delay);
         let releases_all =
             delay.is_zero() || resources.output.blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
         timers.advance(if releases_all { Now(u64::MAX) } else { now }, due);

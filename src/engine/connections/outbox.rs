@@ -21,9 +21,9 @@ use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
     Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 use crate::limits::{PEER_SILENCE_MAX, Room};
-use crate::ops::metrics::ExtraMetrics;
+use crate::ops::metrics::FeatureMetrics;
 use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 
 /// The part of a core that service callbacks receive.
@@ -90,12 +90,12 @@ impl<M: Mail> Outbox for Context<M> {
         self.resources.core
     }
 
-    fn extra_limits(&self) -> &ExtraLimits {
-        &self.resources.extra_limits
+    fn extra_limits(&self) -> &CoreSettings {
+        &self.resources.core_settings
     }
 
-    fn extra_metrics(&self) -> &ExtraMetrics {
-        &self.resources.extra_metrics
+    fn extra_metrics(&self) -> &FeatureMetrics {
+        &self.resources.feature_metrics
     }
 
     fn cores(&self) -> usize {

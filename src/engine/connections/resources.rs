@@ -14,9 +14,9 @@ use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::process::{GlobalConnId, Process};
 use crate::engine::service::{ConnId, CoreId, CutConnection, Terms};
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, TIMER_TICK_MS};
-use crate::ops::metrics::{CoreMetrics, Endpoint, ExtraMetrics, RequestLabels, StatusClass};
+use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
 use crate::wire::http1::response::Field;
 
 #[derive(Debug)]
@@ -27,12 +27,12 @@ pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     /// The current limits. A reload replaces them.
     pub(in crate::engine) limits: Arc<Limits>,
-    pub(in crate::engine) extra_metrics: Arc<ExtraMetrics>,
-    pub(in crate::engine) extra_limits: Arc<ExtraLimits>,
+    pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
+    pub(in crate::engine) core_settings: Arc<CoreSettings>,
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
     pub(in crate::engine) compression: CompressedOutput,
-    /// Whether the write delay in `extra_limits` is above zero. Every delivery checks this.
+    /// Whether the write delay in `core_settings` is above zero. Every delivery checks this.
     pub(in crate::engine) delays_writes: bool,
     pub(in crate::engine) opening: OpeningOrder,
     /// A graceful shutdown has begun, so every response closes its connection.
@@ -86,7 +86,7 @@ impl CoreResources {
 pub(super) fn leave_shared_stream(resources: &mut CoreResources, conn: &mut Connection) {
     if let Some(state) = &mut conn.compression {
         resources.compression.compressors.leave(state);
-        resources.extra_metrics.compressors.set(resources.compression.compressors.in_use() as u64);
+        resources.feature_metrics.compressors.set(resources.compression.compressors.in_use() as u64);
     }
 }
 

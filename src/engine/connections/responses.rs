@@ -117,7 +117,7 @@ impl ConnectionMut<'_> {
         let offer = offer(self.conn);
         let Some((to, terms)) = take_request(self.conn, true) else { return };
         let endpoint = terms.as_ref().map(|terms| terms.endpoint);
-        let may_compress = self.resources.extra_limits.compression
+        let may_compress = self.resources.core_settings.compression
             && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
         let mut own_fields = Cow::Borrowed(&open.fields[..]);
         if may_compress {

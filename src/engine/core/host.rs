@@ -82,8 +82,8 @@ impl<S: Service> ServiceHost<S> {
         if let Some(limits) = self.call(|service, _| service.on_reload()) {
             self.context.resources.limits = limits;
         }
-        self.context.resources.extra_limits = self.service.extra_limits();
-        self.context.resources.delays_writes = !self.context.resources.extra_limits.write_delay.is_zero();
+        self.context.resources.core_settings = self.service.extra_limits();
+        self.context.resources.delays_writes = !self.context.resources.core_settings.write_delay.is_zero();
     }
 
     /// Returns whether to pass `input` to the service. This is always true outside a shutdown.

@@ -43,7 +43,7 @@ use crate::engine::service::extra::AnyMail;
 use crate::engine::service::{CoreId, Outbox, Service, Work};
 use crate::engine::socket::ring::SendRing;
 use crate::engine::token;
-use crate::ops::metrics::{CoreMetrics, ExtraMetrics};
+use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
 
 /// The maximum number of readiness events per poll.
 const EVENTS_MAX: usize = 1024;
@@ -58,7 +58,7 @@ pub(in crate::engine) struct CoreParts<M> {
     pub(in crate::engine) mailbox: Mailbox<AnyMail<M>>,
     pub(in crate::engine) handover: SocketHandover,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
-    pub(in crate::engine) extra_metrics: Arc<ExtraMetrics>,
+    pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
     pub(in crate::engine) clock: Clock,
     /// Whether to record the details of every connection.
     pub(in crate::engine) is_watched: bool,
@@ -82,22 +82,32 @@ pub(in crate::engine) struct Core<S: Service> {
 
 impl<S: Service> Core<S> {
     pub(in crate::engine) fn new(parts: CoreParts<S::Mail>, service: S) -> io::Result<Self> {
-        let CoreParts { core, poll, listeners, process, mailbox, handover, metrics, extra_metrics, clock, is_watched } =
-            parts;
+        let CoreParts {
+            core,
+            poll,
+            listeners,
+            process,
+            mailbox,
+            handover,
+            metrics,
+            feature_metrics,
+            clock,
+            is_watched,
+        } = parts;
         let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_inherited)?;
         process.opening[usize::from(core.0)].listeners.get_or_init(|| acceptor.listeners());
         let (wheel, output) = (TimerWheel::new(), Output::default());
-        let extra_limits = service.extra_limits();
+        let core_settings = service.extra_limits();
         let resources = CoreResources {
             clock,
             core,
             limits: Arc::new(process.limits.clone()),
             process,
             metrics,
-            extra_metrics,
-            compression: CompressedOutput::new(extra_limits.compressors_max),
-            delays_writes: !extra_limits.write_delay.is_zero(),
-            extra_limits,
+            feature_metrics,
+            compression: CompressedOutput::new(core_settings.compressors_max),
+            delays_writes: !core_settings.write_delay.is_zero(),
+            core_settings,
             wheel,
             output,
             opening: OpeningOrder::default(),

@@ -2,7 +2,7 @@
 
 use super::setting::{Settings, Source};
 use super::table::{in_units, rows};
-use crate::limits::extra::AllLimits;
+use crate::limits::core_settings::AllLimits;
 
 /// A setting's effective value.
 #[derive(Debug, Clone, PartialEq, Eq)]

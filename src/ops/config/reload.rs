@@ -11,7 +11,7 @@ use super::listed::ListedSetting;
 use super::setting::{ConfigError, Setting, Source};
 use super::table::{SettingRow, rows};
 use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, Variables};
-use crate::limits::extra::AllLimits;
+use crate::limits::core_settings::AllLimits;
 
 /// Why a reload failed. Displayed as one line per reason.
 #[derive(Debug, Clone, PartialEq, Eq)]

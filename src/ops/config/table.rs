@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::setting::{ConfigError, Settings, variable_of};
 use crate::base::listen_address::UNIX;
-use crate::limits::extra::AllLimits;
+use crate::limits::core_settings::AllLimits;
 use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
@@ -274,7 +274,7 @@ const TABLE: &[SettingRow] = &[
         help: "Compress event streams (gzip) and WebSockets (permessage-deflate) for clients that offer it",
         default: None,
         reloadable: false,
-        kind: SettingKind::Switch { field: |limits| &mut limits.extra.compression },
+        kind: SettingKind::Switch { field: |limits| &mut limits.core.compression },
     },
     SettingRow {
         flag: "compressors",
@@ -282,7 +282,7 @@ const TABLE: &[SettingRow] = &[
         help: "Maximum subscriptions per core that are compressed with history. Consumers with the same subscription count once",
         default: None,
         reloadable: false,
-        kind: SettingKind::Count { field: |limits| &mut limits.extra.compressors_max, max: 4096 },
+        kind: SettingKind::Count { field: |limits| &mut limits.core.compressors_max, max: 4096 },
     },
     SettingRow {
         flag: "write-delay",
@@ -291,7 +291,7 @@ const TABLE: &[SettingRow] = &[
         default: None,
         reloadable: true,
         kind: SettingKind::Seconds {
-            field: |limits| &mut limits.extra.write_delay,
+            field: |limits| &mut limits.core.write_delay,
             range: [Duration::ZERO, Duration::from_secs(5)],
         },
     },

@@ -11,7 +11,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-use super::extra::EXTRA_ROWS;
+use super::features::FEATURE_ROWS;
 use super::process::process_metrics;
 use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
@@ -109,8 +109,8 @@ impl Collector for RelayCollector {
                 }
             }
         }
-        for row in EXTRA_ROWS {
-            encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.extra_sets, metrics.cores)?;
+        for row in FEATURE_ROWS {
+            encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.feature_sets, metrics.cores)?;
         }
         encode_busy(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;

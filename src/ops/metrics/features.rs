@@ -1,15 +1,15 @@
 //! The metrics that were added after [`CoreMetrics`](super::CoreMetrics) was released.
 //!
-//! A core counts through `Outbox::extra_metrics`. Another thread gets its own set from `Metrics::extra_thread`.
+//! A core counts through `Outbox::extra_metrics`. Another thread gets its own set from `Metrics::thread_features`.
 
 use std::sync::LazyLock;
 
 use super::{Counter, Counters, Gauge, Gauges, MetricRow};
 
 table! {
-    /// The extra metrics of one core or thread, written by it alone.
+    /// The feature metrics of one core or thread, written by it alone.
     #[non_exhaustive]
-    pub struct ExtraMetrics, rows EXTRA_ROWS, fields pub(crate),
+    pub struct FeatureMetrics, rows FEATURE_ROWS, fields pub(crate),
 
     /// Bytes queued for connections that use compression, before compression.
     compression_input_bytes: Counter,
@@ -90,10 +90,10 @@ pub(super) mod refusals {
     }
 }
 
-impl ExtraMetrics {
+impl FeatureMetrics {
     /// Returns a set that no exposition includes.
     pub(crate) fn unreported() -> &'static Self {
-        static UNREPORTED: LazyLock<ExtraMetrics> = LazyLock::new(ExtraMetrics::default);
+        static UNREPORTED: LazyLock<FeatureMetrics> = LazyLock::new(FeatureMetrics::default);
         &UNREPORTED
     }
 }

@@ -18,9 +18,9 @@ use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed, Response, Run,
     Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
-use crate::limits::extra::ExtraLimits;
+use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, Room};
-use crate::ops::metrics::ExtraMetrics;
+use crate::ops::metrics::FeatureMetrics;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::websocket::frame::encode_text;
 
@@ -63,8 +63,8 @@ pub(crate) struct SimOutbox<M> {
     blocks: Vec<Block>,
     next_block: u64,
     limits: Limits,
-    pub(crate) extra_limits: ExtraLimits,
-    pub(crate) extra_metrics: ExtraMetrics,
+    pub(crate) core_settings: CoreSettings,
+    pub(crate) feature_metrics: FeatureMetrics,
     /// Outgoing messages in order: whether each uses the ingest lane, its destination, and the message.
     pub(crate) mail: VecDeque<(bool, CoreId, Weighed<M>)>,
     ingest_bytes: IngestBytes,
@@ -95,8 +95,8 @@ impl<M> SimOutbox<M> {
             blocks: (0..LANES).map(|_| Block::default()).collect(),
             next_block: 1,
             limits,
-            extra_limits: ExtraLimits::default(),
-            extra_metrics: ExtraMetrics::default(),
+            core_settings: CoreSettings::default(),
+            feature_metrics: FeatureMetrics::default(),
             mail: VecDeque::new(),
             ingest_bytes,
             undone: Undone::default(),
@@ -192,12 +192,12 @@ impl<M> Outbox for SimOutbox<M> {
         self.core
     }
 
-    fn extra_limits(&self) -> &ExtraLimits {
-        &self.extra_limits
+    fn extra_limits(&self) -> &CoreSettings {
+        &self.core_settings
     }
 
-    fn extra_metrics(&self) -> &ExtraMetrics {
-        &self.extra_metrics
+    fn extra_metrics(&self) -> &FeatureMetrics {
+        &self.feature_metrics
     }
 
     fn cores(&self) -> usize {

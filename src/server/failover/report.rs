@@ -5,13 +5,13 @@ use std::sync::Arc;
 use tracing::{info, warn};
 
 use crate::base::time::whole_ms;
-use crate::ops::metrics::{ExtraMetrics, LeaseRole};
+use crate::ops::metrics::{FeatureMetrics, LeaseRole};
 use crate::ops::vitals::{LeaseStatus, Vitals};
 use crate::store::leased::{LeaseReading, SqlError};
 
 pub(super) struct LeaseReporter {
     status: LeaseStatus,
-    metrics: Arc<ExtraMetrics>,
+    metrics: Arc<FeatureMetrics>,
     vitals: Arc<Vitals>,
     /// The term of another relay that was last logged.
     logged_term: Option<u64>,
@@ -20,7 +20,7 @@ pub(super) struct LeaseReporter {
 }
 
 impl LeaseReporter {
-    pub(super) fn new(store: &str, metrics: Arc<ExtraMetrics>, vitals: Arc<Vitals>) -> Self {
+    pub(super) fn new(store: &str, metrics: Arc<FeatureMetrics>, vitals: Arc<Vitals>) -> Self {
         let status =
             LeaseStatus { store: store.to_owned(), role: "", term: 0, holder: None, remaining_ms: 0, error: None };
         let mut reporter = Self { status, metrics, vitals, logged_term: None, is_loading: false };

@@ -81,10 +81,10 @@ fn encode(conn: &mut Connection, resources: &mut CoreResources) -> usize {
         // The socket will report only the encoded length.
         protocol.on_sent(used.saturating_sub(encoded.len()));
     }
-    resources.extra_metrics.compression_input_bytes.add(used as u64);
-    resources.extra_metrics.compression_output_bytes.add(encoded.len() as u64);
+    resources.feature_metrics.compression_input_bytes.add(used as u64);
+    resources.feature_metrics.compression_output_bytes.add(encoded.len() as u64);
     if work > 0 {
-        resources.extra_metrics.compressors.set(compressors.in_use() as u64);
+        resources.feature_metrics.compressors.set(compressors.in_use() as u64);
     }
     work
 }

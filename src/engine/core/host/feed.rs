@@ -114,7 +114,7 @@ impl<S: Service> ServiceHost<S> {
         self.context_mut().resources.log.note_request(id, head);
         let terms = self.service().terms(Some(head));
         let is_passed_on = self.passes_to_service(LateInput::Request(head));
-        let compresses = self.context().resources.extra_limits.compression;
+        let compresses = self.context().resources.core_settings.compression;
         let mut conn = self.find(id)?;
         let is_guest = !conn.flags.counted;
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
@@ -195,7 +195,7 @@ impl<S: Service> ServiceHost<S> {
         let is_passed_on = self.passes_to_service(LateInput::Message(id));
         let resources = &self.context().resources;
         let (is_memory_scarce, input_bytes) =
-            (resources.extra_limits.compression && !resources.process.has_room(), input.len());
+            (resources.core_settings.compression && !resources.process.has_room(), input.len());
         let Some(mut conn) = self.find(id) else { return (input_bytes, false) };
         let queued = conn.queue.bytes();
         let decoded = conn.queue(|conn, out| match &mut conn.protocol {

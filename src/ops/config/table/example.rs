@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{SettingKind, SettingRow, in_units, rows};
 use crate::base::listen_address::UNIX;
-use crate::limits::extra::AllLimits;
+use crate::limits::core_settings::AllLimits;
 
 const HEAD: &str = "\
 # aep-relay configuration. Uncomment a setting to change it. Each shows its default, or an example

@@ -155,7 +155,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds {
-            field: |limits| &mut limits.extra.session_reconnect_time,
+            field: |limits| &mut limits.core.session_reconnect_time,
             range: DURATION_OR_ZERO_RANGE,
         },
     },
@@ -166,7 +166,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         default: None,
         reloadable: false,
         kind: SettingKind::Seconds {
-            field: |limits| &mut limits.extra.session_dedup_window,
+            field: |limits| &mut limits.core.session_dedup_window,
             range: DURATION_OR_ZERO_RANGE,
         },
     },
@@ -178,7 +178,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
-            field: |limits| &mut limits.extra.session_dedup_bytes_max,
+            field: |limits| &mut limits.core.session_dedup_bytes_max,
             min: |_, cores| cores << 12,
             why: "4096 bytes for each core",
         },
