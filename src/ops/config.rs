@@ -42,7 +42,7 @@ pub use admin::AdminSettings;
 #[cfg(feature = "client")]
 pub use client::{ClientAction, ClientCommand, Publication, Steering, TailFrom, TailWish};
 pub use command::CliCommand;
-pub(crate) use command::extra::{ExtraArguments, ExtraCommand};
+pub(crate) use command::arguments::{ExtraArguments, ExtraCommand};
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;

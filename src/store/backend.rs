@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use super::Recovered;
-use super::extra::{ExtraEdit, RecoveredState, StoreQuery};
+use super::delivery_edit::{ExtraEdit, RecoveredState, StoreQuery};
 use super::rows::{Edit, Found, PendingRow};
 use crate::wire::json::value_at;
 

@@ -13,7 +13,7 @@ use rusqlite::{Connection, OptionalExtension, Result, Row, ToSql, params};
 
 use crate::store::backend::DeadLetterCount;
 use crate::store::decode::{FromRow, RowReader};
-use crate::store::extra::{ExtraEdit, StoreQuery};
+use crate::store::delivery_edit::{ExtraEdit, StoreQuery};
 use crate::store::rows::{DeadLetterRow, Edit, EventRow, Found, PendingRow, Question, SessionRow, SubscriptionRow};
 
 /// The SQLite connection, with the counters and cleanup work that are tracked in memory.

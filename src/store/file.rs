@@ -3,8 +3,8 @@
 use super::Recovered;
 use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
 use super::database::Database;
+use super::delivery_edit::{ExtraEdit, RecoveredState, StoreQuery};
 use super::directory::DataDirectory;
-use super::extra::{ExtraEdit, RecoveredState, StoreQuery};
 use super::rows::{Edit, Found, PendingRow};
 
 #[derive(Debug)]

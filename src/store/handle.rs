@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crossbeam_channel::Sender;
 
 use crate::engine::service::CoreId;
-use crate::store::extra::{ExtraEdit, StoreQuery};
+use crate::store::delivery_edit::{ExtraEdit, StoreQuery};
 use crate::store::rows::{Edit, Question};
 
 /// The limit on the bytes of queued edits. Above it, [`StoreHandle::admits`] returns false.

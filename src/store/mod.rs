@@ -12,9 +12,9 @@ mod backend;
 pub(crate) mod backup;
 mod database;
 mod decode;
+mod delivery_edit;
 mod directory;
 mod error;
-mod extra;
 mod file;
 mod handle;
 pub(crate) mod leased;
@@ -39,8 +39,10 @@ use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
+pub(crate) use delivery_edit::{
+    ExtraEdit, LeaseRow, RecentEventsRow, RecoveredState, ReleaseRow, SessionLetters, StoreQuery,
+};
 pub use error::StoreError;
-pub(crate) use extra::{ExtraEdit, LeaseRow, RecentEventsRow, RecoveredState, ReleaseRow, SessionLetters, StoreQuery};
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
 pub(crate) use rows::ENDED_KEPT_MS;
 pub use rows::{

@@ -16,7 +16,7 @@ use tracing::{error, info, warn};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
-use crate::store::extra::{ExtraEdit, StoreQuery};
+use crate::store::delivery_edit::{ExtraEdit, StoreQuery};
 use crate::store::handle::{StoreHealth, StoreRequest};
 use crate::store::rows::{Edit, StoreAnswer};
 

@@ -1,6 +1,6 @@
 //! Defines and parses the subcommands.
 
-pub(super) mod extra;
+pub(super) mod arguments;
 #[cfg(feature = "client")]
 pub(super) mod hook;
 pub(super) mod jwt;
@@ -92,7 +92,7 @@ pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
     all.push((demo(), SettingScope::Demo));
-    all.extend(extra::commands());
+    all.extend(arguments::commands());
     #[cfg(feature = "client")]
     {
         all.extend(client::commands().map(|command| (command, SettingScope::Client)));

@@ -5,7 +5,7 @@ use rusqlite::{Result, params};
 
 use super::{Database, signed};
 use crate::store::decode::FromRow;
-use crate::store::extra::{ExtraEdit, RecentEventsRow, RecoveredState};
+use crate::store::delivery_edit::{ExtraEdit, RecentEventsRow, RecoveredState};
 use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
 
 impl Database {

@@ -22,8 +22,8 @@ use super::read;
 use crate::base::lease_term::LeaseTerm;
 use crate::store::Recovered;
 use crate::store::backend::{BackendResult, DeadLetterCount, StoreBackend};
+use crate::store::delivery_edit::{ExtraEdit, RecoveredState, StoreQuery};
 use crate::store::error::{SqlError, SqlResult};
-use crate::store::extra::{ExtraEdit, RecoveredState, StoreQuery};
 use crate::store::rows::{Edit, Found, PendingRow};
 
 /// The timeout of a statement is the lease time, but at least this.

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use super::changes::ChangeKind;
 use super::connection::{RowStatement, STATEMENT_ROWS_MAX, SqlCell, StoreConnection, cells};
 use super::letters::LetterTally;
+use crate::store::delivery_edit::ExtraEdit;
 use crate::store::error::SqlResult;
-use crate::store::extra::ExtraEdit;
 use crate::store::rows::{Edit, PendingRow};
 
 /// A round and a kind. Groups are applied in this order.

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, unbounded};
 
 use super::backend::StoreBackend;
-use super::extra::RecoveredState;
+use super::delivery_edit::RecoveredState;
 use super::handle::{StoreHandle, StoreRequest};
 use super::rows::{PendingRow, StoreAnswer};
 use super::worker::StoreWorker;

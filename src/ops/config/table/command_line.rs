@@ -7,11 +7,11 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{SettingRow, rows};
-use crate::ops::config::command::extra::ExtraArguments;
+use crate::ops::config::command::arguments::ExtraArguments;
 use crate::ops::config::command::scope::SettingScope;
 use crate::ops::config::command::{CliCommand, commands};
 #[cfg(feature = "client")]
-use crate::ops::config::command::{extra::ExtraCommand, target};
+use crate::ops::config::command::{arguments::ExtraCommand, target};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
 use crate::ops::config::setting::{ConfigError, Settings};
