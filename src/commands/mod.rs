@@ -25,7 +25,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
-use crate::ops::config::{CliCommand, Config, ExtraCommand, Stop};
+use crate::ops::config::{CliCommand, Config, Stop, Subcommand};
 
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
 #[must_use]
@@ -33,7 +33,7 @@ pub fn dispatch(config: &Config) -> Option<ExitCode> {
     let Some(command) = &config.arguments.command else {
         return config.command.as_ref().map(|command| run(command, config, &mut io::stdout()));
     };
-    Some(exit_status(run_extra(command, config)))
+    Some(exit_status(run_subcommand(command, config)))
 }
 
 /// Reports help, the version or an invalid setting, and returns the exit status.
@@ -49,12 +49,12 @@ pub fn report(stop: Stop) -> ExitCode {
     status
 }
 
-fn run_extra(command: &ExtraCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
+fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     match *command {
         #[cfg(feature = "client")]
-        ExtraCommand::Hook(ref command) => client::hook::run(command, config),
-        ExtraCommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
-        ExtraCommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
+        Subcommand::Hook(ref command) => client::hook::run(command, config),
+        Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
+        Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
     }
 }
 

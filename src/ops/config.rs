@@ -42,7 +42,7 @@ pub use admin::AdminSettings;
 #[cfg(feature = "client")]
 pub use client::{ClientAction, ClientCommand, Publication, Steering, TailFrom, TailWish};
 pub use command::CliCommand;
-pub(crate) use command::arguments::{ExtraArguments, ExtraCommand};
+pub(crate) use command::arguments::{CommandArguments, Subcommand};
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
 pub use command::jwt::JwtCommand;
@@ -100,7 +100,7 @@ pub struct Config {
     /// The subcommand to run instead of the server.
     pub command: Option<CliCommand>,
     /// The subcommands and arguments that [`CliCommand`] cannot hold.
-    pub(crate) arguments: ExtraArguments,
+    pub(crate) arguments: CommandArguments,
     /// The address to listen on.
     pub host: Host,
     /// The port to listen on; 0 picks a free one.
@@ -323,7 +323,7 @@ impl Config {
         Ok(Self {
             listed: listed::list(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
             command: resolve_command(args, &settings)?,
-            arguments: args.extra(&settings)?,
+            arguments: args.command_arguments(&settings)?,
             host,
             port,
             socket,

@@ -3,7 +3,9 @@
 use std::error::Error;
 
 use super::Recovered;
-use super::delivery_edit::{ExtraEdit, RecoveredState, StoreQuery};
+use super::delivery_edit::DeliveryEdit;
+use super::query::StoreQuery;
+use super::recovered::RecoveredState;
 use super::rows::{Edit, Found, PendingRow};
 use crate::wire::json::value_at;
 
@@ -18,9 +20,13 @@ pub(super) trait StoreBackend {
     /// earlier change that a takeover would lose. SQLite commits acks alone, because they free space on a full disk.
     const RETRIES_WITH_EACH_COMMIT: bool = false;
 
-    /// Applies `edits` and then `extra` in one transaction. After an error nothing was applied, unless the backend
-    /// [has closed](Self::has_closed).
-    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()>;
+    /// Applies `edits` and then `delivery_edits` in one transaction. After an error nothing was applied, unless the
+    /// backend [has closed](Self::has_closed).
+    fn write<'a>(
+        &mut self,
+        edits: impl Iterator<Item = &'a Edit>,
+        delivery_edits: &'a [DeliveryEdit],
+    ) -> BackendResult<()>;
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<Found>;
 

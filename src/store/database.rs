@@ -13,7 +13,8 @@ use rusqlite::{Connection, OptionalExtension, Result, Row, ToSql, params};
 
 use crate::store::backend::DeadLetterCount;
 use crate::store::decode::{FromRow, RowReader};
-use crate::store::delivery_edit::{ExtraEdit, StoreQuery};
+use crate::store::delivery_edit::DeliveryEdit;
+use crate::store::query::StoreQuery;
 use crate::store::rows::{DeadLetterRow, Edit, EventRow, Found, PendingRow, Question, SessionRow, SubscriptionRow};
 
 /// The SQLite connection, with the counters and cleanup work that are tracked in memory.
@@ -117,20 +118,24 @@ impl Database {
         self.edit_with(edits, &[])
     }
 
-    /// Applies `edits` and then `extra` in one transaction.
-    pub(super) fn edit_with<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &[ExtraEdit]) -> Result<()> {
+    /// Applies `edits` and then `delivery_edits` in one transaction.
+    pub(super) fn edit_with<'a>(
+        &mut self,
+        edits: impl Iterator<Item = &'a Edit>,
+        delivery_edits: &[DeliveryEdit],
+    ) -> Result<()> {
         let before = self.dead_letters;
-        let result = self.try_edit(edits, extra);
+        let result = self.try_edit(edits, delivery_edits);
         if result.is_err() {
             self.dead_letters = before;
         }
         result
     }
 
-    fn try_edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &[ExtraEdit]) -> Result<()> {
+    fn try_edit<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, delivery_edits: &[DeliveryEdit]) -> Result<()> {
         self.run("BEGIN IMMEDIATE", &[])?;
         let applied = edits.into_iter().try_for_each(|edit| self.apply(edit));
-        let applied = applied.and_then(|()| extra.iter().try_for_each(|edit| self.apply_extra(edit)));
+        let applied = applied.and_then(|()| delivery_edits.iter().try_for_each(|edit| self.apply_delivery_edit(edit)));
         // A subscription's cursor must outlive its last pending row.
         let settled = std::mem::take(&mut self.settled).into_iter();
         let mut cursors =

@@ -3,8 +3,10 @@
 use super::Recovered;
 use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
 use super::database::Database;
-use super::delivery_edit::{ExtraEdit, RecoveredState, StoreQuery};
+use super::delivery_edit::DeliveryEdit;
 use super::directory::DataDirectory;
+use super::query::StoreQuery;
+use super::recovered::RecoveredState;
 use super::rows::{Edit, Found, PendingRow};
 
 #[derive(Debug)]
@@ -34,9 +36,13 @@ impl FileBackend {
 impl StoreBackend for FileBackend {
     const NAME: &str = "delivery.db";
 
-    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()> {
+    fn write<'a>(
+        &mut self,
+        edits: impl Iterator<Item = &'a Edit>,
+        delivery_edits: &'a [DeliveryEdit],
+    ) -> BackendResult<()> {
         self.directory.check()?;
-        Ok(self.database.edit_with(edits, extra)?)
+        Ok(self.database.edit_with(edits, delivery_edits)?)
     }
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<Found> {

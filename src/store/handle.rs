@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crossbeam_channel::Sender;
 
 use crate::engine::service::CoreId;
-use crate::store::delivery_edit::{ExtraEdit, StoreQuery};
+use crate::store::delivery_edit::DeliveryEdit;
+use crate::store::query::StoreQuery;
 use crate::store::rows::{Edit, Question};
 
 /// The limit on the bytes of queued edits. Above it, [`StoreHandle::admits`] returns false.
@@ -16,7 +17,14 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) enum StoreRequest {
     /// Edits to commit. `bytes` is their share of the queue limit.
-    Commit { core: CoreId, ticket: u64, posted: Vec<Edit>, kept: Vec<Edit>, extra: Vec<ExtraEdit>, bytes: usize },
+    Commit {
+        core: CoreId,
+        ticket: u64,
+        posted: Vec<Edit>,
+        kept: Vec<Edit>,
+        delivery_edits: Vec<DeliveryEdit>,
+        bytes: usize,
+    },
     /// A query, whose response repeats `token`.
     Query { core: CoreId, token: u64, query: StoreQuery },
 }
@@ -59,18 +67,19 @@ impl StoreHandle {
         self.commit_with(core, ticket, posted, kept, Vec::new());
     }
 
-    /// Queues edits like [`Self::commit`], with `extra` in the same transaction.
+    /// Queues edits like [`Self::commit`], with `delivery_edits` in the same transaction.
     pub(crate) fn commit_with(
         &self,
         core: CoreId,
         ticket: u64,
         posted: Vec<Edit>,
         kept: Vec<Edit>,
-        extra: Vec<ExtraEdit>,
+        delivery_edits: Vec<DeliveryEdit>,
     ) {
-        let bytes = posted.iter().chain(&kept).map(Edit::weight).chain(extra.iter().map(ExtraEdit::weight)).sum();
+        let bytes =
+            posted.iter().chain(&kept).map(Edit::weight).chain(delivery_edits.iter().map(DeliveryEdit::weight)).sum();
         self.health.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.send(StoreRequest::Commit { core, ticket, posted, kept, extra, bytes });
+        self.send(StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes });
     }
 
     /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreAnswer::Answered).

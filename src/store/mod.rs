@@ -20,6 +20,9 @@ mod handle;
 pub(crate) mod leased;
 mod postgres;
 pub mod push;
+mod query;
+mod recent_events;
+mod recovered;
 mod rows;
 mod schema;
 mod worker;
@@ -39,11 +42,12 @@ use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
-pub(crate) use delivery_edit::{
-    ExtraEdit, LeaseRow, RecentEventsRow, RecoveredState, ReleaseRow, SessionLetters, StoreQuery,
-};
+pub(crate) use delivery_edit::{DeliveryEdit, LeaseRow, ReleaseRow};
 pub use error::StoreError;
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
+pub(crate) use query::{SessionLetters, StoreQuery};
+pub(crate) use recent_events::RecentEventsRow;
+pub(crate) use recovered::RecoveredState;
 pub(crate) use rows::ENDED_KEPT_MS;
 pub use rows::{
     DeadLetterRow, Edit, EndedSessionRow, EventRow, Found, PendingRow, PolicyRow, Question, RejectionRow, SessionRow,

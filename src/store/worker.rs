@@ -16,8 +16,9 @@ use tracing::{error, info, warn};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
-use crate::store::delivery_edit::{ExtraEdit, StoreQuery};
+use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::handle::{StoreHealth, StoreRequest};
+use crate::store::query::StoreQuery;
 use crate::store::rows::{Edit, StoreAnswer};
 
 #[cfg(test)]
@@ -54,7 +55,7 @@ pub(super) struct StoreWorker<B, A> {
 struct CommitGroup {
     posted: Vec<Edit>,
     kept: Vec<Edit>,
-    extra: Vec<ExtraEdit>,
+    delivery_edits: Vec<DeliveryEdit>,
     /// The newest ticket of each core.
     tickets: BTreeMap<CoreId, u64>,
     bytes: usize,
@@ -136,8 +137,8 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
     fn take(&mut self, request: StoreRequest) {
         match request {
             StoreRequest::Query { core, token, query } => self.queries.push_back((core, token, query)),
-            StoreRequest::Commit { core, ticket, posted, kept, extra, bytes } => {
-                self.group.extra.extend(extra);
+            StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes } => {
+                self.group.delivery_edits.extend(delivery_edits);
                 self.group.posted.extend(posted);
                 self.group.kept.extend(kept);
                 self.group.tickets.insert(core, ticket);
@@ -147,7 +148,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
     }
 
     fn commit(&mut self) {
-        let CommitGroup { posted, mut kept, extra, tickets, bytes } = std::mem::take(&mut self.group);
+        let CommitGroup { posted, mut kept, delivery_edits, tickets, bytes } = std::mem::take(&mut self.group);
         if tickets.is_empty() {
             return;
         }
@@ -156,11 +157,11 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
             self.keep(&mut kept);
         }
         let began = Instant::now();
-        let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &extra);
+        let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &delivery_edits);
         match &result {
             Ok(()) => {
                 self.metrics.store_commit_seconds.observe(began.elapsed());
-                self.metrics.store_changes.add((posted.len() + kept.len() + extra.len()) as u64);
+                self.metrics.store_changes.add((posted.len() + kept.len() + delivery_edits.len()) as u64);
                 self.needs_cleanup = true;
                 self.kept.drain(..earlier);
             }

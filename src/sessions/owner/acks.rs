@@ -1,7 +1,7 @@
 //! Handles acks, nacks and progress events, and rolls them back if their commit fails (protocol §5).
 
 use crate::protocol::moment::{Moment, milliseconds};
-use crate::store::{Edit, ExtraEdit, RejectionRow};
+use crate::store::{DeliveryEdit, Edit, RejectionRow};
 
 use super::control;
 use super::desk::Desk;
@@ -36,7 +36,12 @@ pub(super) fn acknowledge(desk: &mut Desk, at: Moment, of: SessionRef, target: A
     if settled.is_empty() && (desk.ledger.has_dead_letters() || desk.metrics.session_dead_letters.value() > 0) {
         let (name, tenant, event_id) = (session.name.clone(), session.tenant.clone(), event.to_owned());
         if let Some(sequence) = target.sequence {
-            desk.ledger.write_extra(ExtraEdit::AcknowledgeDeadLetter { session: name, tenant, event_id, sequence });
+            desk.ledger.write_delivery_edit(DeliveryEdit::AcknowledgeDeadLetter {
+                session: name,
+                tenant,
+                event_id,
+                sequence,
+            });
         } else {
             let (session, tenant) = (name.to_string(), tenant.as_deref().map(str::to_owned));
             let edit = Edit::AcknowledgeDeadLetters { session, tenant, event_id };

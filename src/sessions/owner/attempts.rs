@@ -7,7 +7,7 @@ pub(super) mod workers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::store::{Edit, ExtraEdit, LeaseRow};
+use crate::store::{DeliveryEdit, Edit, LeaseRow};
 
 use super::book::message::{BESIDE_THE_LOG, write_attempt};
 use super::book::session::{OpenSession, start_lease};
@@ -144,7 +144,7 @@ pub(super) fn send(desk: &mut Desk, at: Moment, of: SessionRef, key: PendingKey,
     if let Some((stream, worker)) = picked {
         session.deliveries.assign(key, worker, at.now);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|viewer| viewer.name.clone()) {
-            desk.ledger.write_extra(ExtraEdit::SaveLease(LeaseRow {
+            desk.ledger.write_delivery_edit(DeliveryEdit::SaveLease(LeaseRow {
                 session: session.incarnation,
                 sequence,
                 subscription: number,

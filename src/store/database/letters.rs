@@ -7,7 +7,7 @@ use rusqlite::{Result, Row, params};
 use super::Database;
 use crate::store::backend::is_acknowledged;
 use crate::store::decode::RowReader;
-use crate::store::delivery_edit::SessionLetters;
+use crate::store::query::SessionLetters;
 use crate::store::rows::{DeadLetterRow, Found};
 
 impl Database {

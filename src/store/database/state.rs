@@ -5,7 +5,9 @@ use rusqlite::{Result, params};
 
 use super::{Database, signed};
 use crate::store::decode::FromRow;
-use crate::store::delivery_edit::{ExtraEdit, RecentEventsRow, RecoveredState};
+use crate::store::delivery_edit::DeliveryEdit;
+use crate::store::recent_events::RecentEventsRow;
+use crate::store::recovered::RecoveredState;
 use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
 
 impl Database {
@@ -42,9 +44,9 @@ impl Database {
         Ok(rows)
     }
 
-    pub(super) fn apply_extra(&mut self, edit: &ExtraEdit) -> Result<()> {
+    pub(super) fn apply_delivery_edit(&mut self, edit: &DeliveryEdit) -> Result<()> {
         match edit {
-            ExtraEdit::SaveLease(row) => self.execute(
+            DeliveryEdit::SaveLease(row) => self.execute(
                 "UPDATE pending SET leased_attempt = ?4, worker = ?5, task_hash = ?6, lease_ms = ?7
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
                 params![
@@ -57,15 +59,15 @@ impl Database {
                     signed(row.timeout_ms)
                 ],
             ),
-            ExtraEdit::ReleaseLease(row) => self.execute(
+            DeliveryEdit::ReleaseLease(row) => self.execute(
                 "UPDATE pending SET leased_attempt = NULL, worker = NULL, worker_failures = ?4
                  WHERE session = ?1 AND sequence = ?2 AND subscription = ?3",
                 params![signed(row.session), signed(row.sequence), row.subscription, row.worker_failures],
             ),
-            ExtraEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
+            DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
                 self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, Some(*sequence))
             }
-            ExtraEdit::SaveRecentEvents(row) => {
+            DeliveryEdit::SaveRecentEvents(row) => {
                 let insert = "INSERT INTO recent_events (accepted_at_ms, fingerprints) VALUES (?1, ?2)";
                 self.execute(insert, params![signed(row.accepted_at_ms()), row.records()])?;
                 // Each new row deletes a few of the oldest, which keeps up with any rate and needs no index.

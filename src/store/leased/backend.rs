@@ -22,8 +22,10 @@ use super::read;
 use crate::base::lease_term::LeaseTerm;
 use crate::store::Recovered;
 use crate::store::backend::{BackendResult, DeadLetterCount, StoreBackend};
-use crate::store::delivery_edit::{ExtraEdit, RecoveredState, StoreQuery};
+use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::{SqlError, SqlResult};
+use crate::store::query::StoreQuery;
+use crate::store::recovered::RecoveredState;
 use crate::store::rows::{Edit, Found, PendingRow};
 
 /// The timeout of a statement is the lease time, but at least this.
@@ -193,8 +195,12 @@ impl StoreBackend for PostgresBackend {
     const NAME: &str = "the session database";
     const RETRIES_WITH_EACH_COMMIT: bool = true;
 
-    fn write<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> BackendResult<()> {
-        let batch = EditBatch::of(edits, extra);
+    fn write<'a>(
+        &mut self,
+        edits: impl Iterator<Item = &'a Edit>,
+        delivery_edits: &'a [DeliveryEdit],
+    ) -> BackendResult<()> {
+        let batch = EditBatch::of(edits, delivery_edits);
         match batch.pipelined() {
             Some(statements) => self.transaction(&statements, |_| Ok(()))?,
             None => {

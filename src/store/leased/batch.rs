@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::changes::ChangeKind;
 use super::connection::{RowStatement, STATEMENT_ROWS_MAX, SqlCell, StoreConnection, cells};
 use super::letters::LetterTally;
-use crate::store::delivery_edit::ExtraEdit;
+use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::SqlResult;
 use crate::store::rows::{Edit, PendingRow};
 
@@ -51,7 +51,7 @@ pub(super) struct EditBatch<'a> {
 }
 
 impl<'a> EditBatch<'a> {
-    pub(super) fn of(edits: impl Iterator<Item = &'a Edit>, extra: &'a [ExtraEdit]) -> Self {
+    pub(super) fn of(edits: impl Iterator<Item = &'a Edit>, delivery_edits: &'a [DeliveryEdit]) -> Self {
         let (mut batch, mut settled) = (Self::default(), BTreeMap::new());
         for edit in edits {
             if let Edit::Settle { session, sequence, subscription } = *edit {
@@ -60,7 +60,7 @@ impl<'a> EditBatch<'a> {
             }
             batch.add(edit);
         }
-        extra.iter().for_each(|edit| batch.add_extra(edit));
+        delivery_edits.iter().for_each(|edit| batch.add_delivery_edit(edit));
         // A subscription's cursor must outlive its last pending row.
         settled
             .into_iter()
@@ -199,9 +199,9 @@ impl<'a> EditBatch<'a> {
         }
     }
 
-    fn add_extra(&mut self, edit: &'a ExtraEdit) {
+    fn add_delivery_edit(&mut self, edit: &'a DeliveryEdit) {
         match edit {
-            ExtraEdit::SaveLease(row) => self.push(
+            DeliveryEdit::SaveLease(row) => self.push(
                 ChangeKind::SaveLease,
                 EditScope::Event(row.session, row.sequence),
                 cells![
@@ -214,7 +214,7 @@ impl<'a> EditBatch<'a> {
                     row.timeout_ms
                 ],
             ),
-            ExtraEdit::ReleaseLease(row) => self.push(
+            DeliveryEdit::ReleaseLease(row) => self.push(
                 ChangeKind::ReleaseLease,
                 EditScope::Event(row.session, row.sequence),
                 cells![
@@ -226,10 +226,10 @@ impl<'a> EditBatch<'a> {
                     u32::from(row.worker_failures)
                 ],
             ),
-            ExtraEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
+            DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, sequence } => {
                 self.acknowledge(session, tenant.as_deref(), event_id, Some(*sequence));
             }
-            ExtraEdit::SaveRecentEvents(row) => {
+            DeliveryEdit::SaveRecentEvents(row) => {
                 self.push(
                     ChangeKind::SaveRecentEvents,
                     EditScope::RecentEvents,

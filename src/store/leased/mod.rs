@@ -29,8 +29,8 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, unbounded};
 
 use super::backend::StoreBackend;
-use super::delivery_edit::RecoveredState;
 use super::handle::{StoreHandle, StoreRequest};
+use super::recovered::RecoveredState;
 use super::rows::{PendingRow, StoreAnswer};
 use super::worker::StoreWorker;
 use super::{DEAD_LETTERS_MAX, Recovered};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::connection::{StoreConnection, StoreLocation, cells};
 use super::{copy, lease, letters, read};
 use crate::store::OpenStore;
-use crate::store::delivery_edit::StoreQuery;
 use crate::store::error::{SqlError, SqlResult};
+use crate::store::query::StoreQuery;
 use crate::store::rows::Found;
 
 /// The timeout of connecting, and of each statement.

@@ -3,8 +3,10 @@
 use super::connection::{SqlCell, StoreConnection, cells};
 use crate::store::Recovered;
 use crate::store::decode::{FromRow, RowReader};
-use crate::store::delivery_edit::{RecentEventsRow, RecoveredState, SessionLetters, StoreQuery};
 use crate::store::error::SqlResult;
+use crate::store::query::{SessionLetters, StoreQuery};
+use crate::store::recent_events::RecentEventsRow;
+use crate::store::recovered::RecoveredState;
 use crate::store::rows::{Found, PendingRow, Question};
 
 /// The most rows that one page examines.

@@ -215,7 +215,7 @@ fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
     for time in 0..100 {
         let mut row = RecentEventsRow::new(time, 10);
         row.push(7, [time, u64::MAX]);
-        database.write(iter::empty(), &[ExtraEdit::SaveRecentEvents(row)]).unwrap();
+        database.write(iter::empty(), &[DeliveryEdit::SaveRecentEvents(row)]).unwrap();
     }
     let mut loaded = |most| {
         let rows = database.state(most).unwrap().recent;
@@ -260,9 +260,9 @@ fn names_and_ids_are_stored_byte_for_byte(place: &impl TestStore) {
 const SESSIONS: [u64; 2] = [1, u64::MAX];
 
 /// Returns a commit whose edits often change the same few rows, in any order.
-fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<ExtraEdit>) {
+fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
     let mut below = |bound: u64| random.random_range(0..bound);
-    let (mut edits, mut extra) = (Vec::new(), Vec::new());
+    let (mut edits, mut delivery_edits) = (Vec::new(), Vec::new());
     for _ in 0..below(40) {
         let (id, sequence, number) = (SESSIONS[below(2) as usize], 1 + below(4), 1 + below(2) as u32);
         let (value, attempt, tenant) = (below(1000), below(3) as u32, [None, Some("t")][below(2) as usize]);
@@ -331,8 +331,8 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<ExtraEdit>) {
                 event_id,
             }),
             kind => {
-                extra.push(match kind {
-                    26 | 27 => ExtraEdit::SaveLease(LeaseRow {
+                delivery_edits.push(match kind {
+                    26 | 27 => DeliveryEdit::SaveLease(LeaseRow {
                         session: id,
                         sequence,
                         subscription: number,
@@ -341,13 +341,13 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<ExtraEdit>) {
                         task_hash: u32::MAX,
                         timeout_ms: value,
                     }),
-                    28 => ExtraEdit::ReleaseLease(ReleaseRow {
+                    28 => DeliveryEdit::ReleaseLease(ReleaseRow {
                         session: id,
                         sequence,
                         subscription: number,
                         worker_failures: attempt as u8,
                     }),
-                    _ => ExtraEdit::AcknowledgeDeadLetter {
+                    _ => DeliveryEdit::AcknowledgeDeadLetter {
                         session: "s".into(),
                         tenant: tenant.map(Arc::from),
                         event_id,
@@ -358,7 +358,7 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<ExtraEdit>) {
             }
         });
     }
-    (edits, extra)
+    (edits, delivery_edits)
 }
 
 /// Describes everything in a store, one sorted line per row.
@@ -399,15 +399,15 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
     let (mut sqlite, mut postgres) = (TestStore::open(&file, 99), database.open(99));
     let mut random = seeded(1);
     for commit in 0..150 {
-        let (mut edits, mut extra) = random_commit(&mut random);
+        let (mut edits, mut delivery_edits) = random_commit(&mut random);
         if commit % 2 == 0 {
             // Commits without dead letters take another path.
             edits.retain(|edit| !format!("{edit:?}").contains("DeadLetter"));
-            extra.retain(|edit| !matches!(edit, ExtraEdit::AcknowledgeDeadLetter { .. }));
+            delivery_edits.retain(|edit| !matches!(edit, DeliveryEdit::AcknowledgeDeadLetter { .. }));
         }
-        sqlite.write(edits.iter(), &extra).unwrap();
-        postgres.write(edits.iter(), &extra).unwrap();
-        assert_eq!(contents(&mut postgres), contents(&mut sqlite), "commit {commit}: {edits:?} {extra:?}");
+        sqlite.write(edits.iter(), &delivery_edits).unwrap();
+        postgres.write(edits.iter(), &delivery_edits).unwrap();
+        assert_eq!(contents(&mut postgres), contents(&mut sqlite), "commit {commit}: {edits:?} {delivery_edits:?}");
         assert_eq!(postgres.dead_letters(), sqlite.dead_letters());
     }
 }
@@ -418,11 +418,11 @@ fn a_copy_has_every_row_and_needs_an_empty_store() {
         let (file, Some(database)) = (Scratch::new(), ScratchStore::new()) else { return };
         let (mut sqlite, mut random) = (TestStore::open(&file, 99), seeded(seed));
         for time in 0..8 {
-            let (edits, mut extra) = random_commit(&mut random);
+            let (edits, mut delivery_edits) = random_commit(&mut random);
             let mut recent = RecentEventsRow::new(time, 1000);
             recent.push(1, [time, u64::MAX]);
-            extra.push(ExtraEdit::SaveRecentEvents(recent));
-            sqlite.write(edits.iter(), &extra).unwrap();
+            delivery_edits.push(DeliveryEdit::SaveRecentEvents(recent));
+            sqlite.write(edits.iter(), &delivery_edits).unwrap();
         }
         sqlite.recover(0).unwrap();
         let expected = contents(&mut sqlite);

@@ -12,10 +12,11 @@ use super::{CommitGroup, StoreWorker};
 use crate::engine::service::CoreId;
 use crate::store::backend::{DeadLetterCount, StoreBackend};
 use crate::store::database::Database;
-use crate::store::delivery_edit::{ExtraEdit, RecoveredState};
+use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::directory::DataDirectory;
 use crate::store::file::FileBackend;
 use crate::store::handle::{StoreHandle, StoreRequest};
+use crate::store::recovered::RecoveredState;
 use crate::store::rows::{Edit, PendingRow, StoreAnswer};
 use crate::store::{DEAD_LETTERS_MAX, Recovered, StoreError, schema};
 
@@ -78,10 +79,10 @@ impl SteppedStore {
     /// Processes up to `requests` queued requests, and returns the responses.
     pub(crate) fn step(&mut self, requests: usize) -> Vec<(CoreId, StoreAnswer)> {
         for request in self.worker.queue.clone().try_iter().take(requests) {
-            if let StoreRequest::Commit { posted, kept, extra, .. } = &request {
+            if let StoreRequest::Commit { posted, kept, delivery_edits, .. } = &request {
                 self.edits.extend(posted.iter().chain(kept).cloned());
-                for edit in extra {
-                    if let ExtraEdit::AcknowledgeDeadLetter { session, tenant, event_id, .. } = edit {
+                for edit in delivery_edits {
+                    if let DeliveryEdit::AcknowledgeDeadLetter { session, tenant, event_id, .. } = edit {
                         let (session, tenant) = (session.to_string(), tenant.as_deref().map(str::to_owned));
                         self.edits.push(Edit::AcknowledgeDeadLetters { session, tenant, event_id: event_id.clone() });
                     }

@@ -25,7 +25,7 @@ use super::link::RelayLink;
 use super::show::{OutputFormat, format_duration};
 use super::{interrupt, notice};
 use crate::commands::http::percent_encode;
-use crate::ops::config::{ExtraArguments, TailFrom, TailWish};
+use crate::ops::config::{CommandArguments, TailFrom, TailWish};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
 use follower::{FeedEnd, Follower};
@@ -43,7 +43,7 @@ type FeedResult = Result<FeedEnd, Box<dyn Error>>;
 pub(super) fn run(
     link: &RelayLink,
     args: &TailWish,
-    extra: &ExtraArguments,
+    arguments: &CommandArguments,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
@@ -55,13 +55,13 @@ pub(super) fn run(
             .iter()
             .for_each(|(session, epoch, seq)| sessions.advance(session, EventPosition { epoch: *epoch, seq: *seq }));
     }
-    let from_all = args.from == TailFrom::All || (extra.no_follow && args.from == TailFrom::Latest);
+    let from_all = args.from == TailFrom::All || (arguments.no_follow && args.from == TailFrom::Latest);
     let mut tail = TailRun {
         subscription,
         is_raw: args.raw,
-        follows: !extra.no_follow,
-        last: extra.last,
-        wants_everything: from_all || args.positions.is_some() || extra.last.is_some(),
+        follows: !arguments.no_follow,
+        last: arguments.last,
+        wants_everything: from_all || args.positions.is_some() || arguments.last.is_some(),
         skips_history: args.positions.is_some() && !from_all && !sessions.is_restored(),
         follower: Follower::new(out, format, args.raw, args.count, sessions),
         lost: None,

@@ -1,4 +1,4 @@
-//! The place for new subcommands and for new arguments of existing ones.
+//! The subcommands and arguments that are not part of the public API. New ones go here.
 //!
 //! [`super::CliCommand`] and the types of its arguments are released, so they cannot gain variants or fields. The types
 //! here are private to the crate. `Config::arguments` carries them to `commands/`.
@@ -18,7 +18,7 @@ use crate::ops::relay_url::RelayUrl;
 /// A subcommand that is not a `CliCommand`.
 #[derive(Debug, Clone)]
 #[allow(clippy::large_enum_variant, reason = "a process has only one command")]
-pub(crate) enum ExtraCommand {
+pub(crate) enum Subcommand {
     #[cfg(feature = "client")]
     Hook(HookCommand),
     CopySessions,
@@ -27,8 +27,8 @@ pub(crate) enum ExtraCommand {
 
 /// The parts of the command line that the released types cannot hold.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ExtraArguments {
-    pub(crate) command: Option<ExtraCommand>,
+pub(crate) struct CommandArguments {
+    pub(crate) command: Option<Subcommand>,
     /// `dlq list --session`.
     pub(crate) listed_session: Option<String>,
     /// `dlq --url`.
@@ -47,7 +47,7 @@ pub(crate) struct ExtraArguments {
     pub(crate) token_file: Option<PathBuf>,
 }
 
-/// Defines the subcommands of [`ExtraCommand`], each with the settings that it reads.
+/// Defines each [`Subcommand`], with the settings that it reads.
 pub(super) fn commands() -> Vec<(Command, SettingScope)> {
     vec![
         #[cfg(feature = "client")]
@@ -75,12 +75,12 @@ fn migrate() -> Command {
     )
 }
 
-impl ExtraArguments {
+impl CommandArguments {
     pub(in crate::ops::config) fn read(matches: &ArgMatches) -> Self {
         let none = Self::default();
         match matches.subcommand() {
             #[cfg(feature = "client")]
-            Some(("hook", given)) => Self { command: HookCommand::read(given).map(ExtraCommand::Hook), ..none },
+            Some(("hook", given)) => Self { command: HookCommand::read(given).map(Subcommand::Hook), ..none },
             #[cfg(feature = "client")]
             Some(("tail", given)) => {
                 Self { last: given.get_one("last").copied(), no_follow: given.get_flag("no-follow"), ..none }
@@ -92,8 +92,8 @@ impl ExtraArguments {
                 let relay_url = given.subcommand().and_then(|(_, verb)| verb.get_one("url").cloned());
                 Self { listed_session: list.and_then(|list| list.get_one("session").cloned()), relay_url, ..none }
             }
-            Some(("copy-sessions", _)) => Self { command: Some(ExtraCommand::CopySessions), ..none },
-            Some(("migrate", _)) => Self { command: Some(ExtraCommand::Migrate), ..none },
+            Some(("copy-sessions", _)) => Self { command: Some(Subcommand::CopySessions), ..none },
+            Some(("migrate", _)) => Self { command: Some(Subcommand::Migrate), ..none },
             _ => none,
         }
     }
@@ -106,7 +106,7 @@ impl ExtraArguments {
         let is_used = |source| source == Source::Flag || settings.variable("AEP_TOKEN").is_none();
         let token_file = settings.given("token-file").filter(|file| is_used(file.source));
         this.token_file = token_file.map(|file| settings.path_of(&file)).transpose()?;
-        if let Some(ExtraCommand::Hook(command)) = &mut this.command {
+        if let Some(Subcommand::Hook(command)) = &mut this.command {
             command.tls_ca = settings.path("tls-ca")?;
         }
         Ok(this)

@@ -7,11 +7,11 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{SettingRow, rows};
-use crate::ops::config::command::arguments::ExtraArguments;
+use crate::ops::config::command::arguments::CommandArguments;
 use crate::ops::config::command::scope::SettingScope;
 use crate::ops::config::command::{CliCommand, commands};
 #[cfg(feature = "client")]
-use crate::ops::config::command::{arguments::ExtraCommand, target};
+use crate::ops::config::command::{arguments::Subcommand, target};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
 use crate::ops::config::setting::{ConfigError, Settings};
@@ -61,7 +61,7 @@ status is 1 if the drain times out, the snapshot cannot be written or a second s
 pub struct CommandLine {
     flags: HashMap<&'static str, String>,
     command: Option<CliCommand>,
-    extra: ExtraArguments,
+    command_arguments: CommandArguments,
     /// The settings that the subcommand reads.
     pub(in crate::ops::config) scope: SettingScope,
     /// Where the subcommand's URL came from, unless it is the default.
@@ -95,8 +95,8 @@ impl CommandLine {
         }
         #[cfg(feature = "client")]
         let url_source = matches.subcommand().and_then(|(_, matches)| url_source(matches));
-        let extra = ExtraArguments::read(&matches);
-        let command = CliCommand::read(matches).filter(|_| extra.command.is_none());
+        let command_arguments = CommandArguments::read(&matches);
+        let command = CliCommand::read(matches).filter(|_| command_arguments.command.is_none());
         let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
         if let Some(CliCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
@@ -107,7 +107,7 @@ impl CommandLine {
         Ok(Self {
             flags,
             command,
-            extra,
+            command_arguments,
             scope,
             #[cfg(feature = "client")]
             url_source,
@@ -124,16 +124,19 @@ impl CommandLine {
 
     /// Returns the arguments that the released types cannot hold, completed with values from `settings`.
     #[cfg_attr(not(feature = "client"), allow(unused_variables, reason = "only client commands read settings here"))]
-    pub(in crate::ops::config) fn extra(&self, settings: &Settings<'_>) -> Result<ExtraArguments, ConfigError> {
+    pub(in crate::ops::config) fn command_arguments(
+        &self,
+        settings: &Settings<'_>,
+    ) -> Result<CommandArguments, ConfigError> {
         #[cfg(feature = "client")]
         if self.scope == SettingScope::Client {
-            let mut extra = self.extra.with_client_settings(settings)?;
-            if let Some(ExtraCommand::Hook(hook)) = &mut extra.command {
+            let mut command_arguments = self.command_arguments.with_client_settings(settings)?;
+            if let Some(Subcommand::Hook(hook)) = &mut command_arguments.command {
                 target::resolve_url(&mut hook.url, self.scope, self.url_source, &settings.without_environment())?;
             }
-            return Ok(extra);
+            return Ok(command_arguments);
         }
-        Ok(self.extra.clone())
+        Ok(self.command_arguments.clone())
     }
 
     pub(in crate::ops::config) fn flag(&self, flag: &str) -> Option<&str> {

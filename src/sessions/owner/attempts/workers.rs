@@ -12,7 +12,7 @@ use crate::sessions::owner::desk::Desk;
 use crate::sessions::pending::PendingKey;
 use crate::sessions::pending::queue::WorkerId;
 use crate::sessions::pending::workers::{Departure, WorkerTimer};
-use crate::store::{Edit, ExtraEdit, RejectionRow, ReleaseRow};
+use crate::store::{DeliveryEdit, Edit, RejectionRow, ReleaseRow};
 
 /// Attaches a stream. A named worker keeps its leases, and its previous stream is ended.
 pub(crate) fn attach(desk: &mut Desk, at: Moment, of: SessionRef, stream: StreamAddress, name: Option<Arc<str>>) {
@@ -128,7 +128,7 @@ fn release(desk: &mut Desk, at: Moment, of: SessionRef, worker: WorkerId, why: D
         let Some(pending) = session.deliveries.get(key) else { continue };
         let (session, PendingKey { sequence, subscription }) = (session.incarnation, key);
         let row = ReleaseRow { session, sequence, subscription, worker_failures: pending.worker_failures() };
-        desk.ledger.write_extra(ExtraEdit::ReleaseLease(row));
+        desk.ledger.write_delivery_edit(DeliveryEdit::ReleaseLease(row));
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack().filter(|_| desk.ledger.admits()) {
             let (attempt, at_ms, error) = (pending.attempts(), milliseconds(at.time), nack.error.to_string());

@@ -18,7 +18,7 @@ use tracing::warn;
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, milliseconds};
-use crate::store::{DeadLetterRow, Edit, ExtraEdit, Question, RecentEventsRow, StoreHandle};
+use crate::store::{DeadLetterRow, DeliveryEdit, Edit, Question, RecentEventsRow, StoreHandle};
 
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
@@ -86,7 +86,7 @@ pub struct Ledger {
     ticket: u64,
     posted: Vec<Edit>,
     kept: Vec<Edit>,
-    extra: Vec<ExtraEdit>,
+    delivery_edits: Vec<DeliveryEdit>,
     recent: DedupWindow,
     /// The fingerprints that were added to `recent` since the last commit.
     remembered: Option<RecentEventsRow>,
@@ -113,7 +113,7 @@ impl Ledger {
             ticket: 0,
             posted: Vec::new(),
             kept: Vec::new(),
-            extra: Vec::new(),
+            delivery_edits: Vec::new(),
             recent: DedupWindow::default(),
             remembered: None,
             unstored: VecDeque::new(),
@@ -144,8 +144,8 @@ impl Ledger {
     }
 
     /// Adds a change to the next commit. It is dropped if the commit fails.
-    pub(crate) fn write_extra(&mut self, edit: ExtraEdit) {
-        self.extra.push(edit);
+    pub(crate) fn write_delivery_edit(&mut self, edit: DeliveryEdit) {
+        self.delivery_edits.push(edit);
     }
 
     pub(crate) const fn recent(&mut self) -> &mut DedupWindow {
@@ -299,14 +299,14 @@ impl Ledger {
     /// Sends the collected changes to the store under a new ticket, if there are changes or new entries.
     pub fn commit(&mut self) {
         let is_awaited = self.entries.back().is_some_and(|(ticket, _)| *ticket > self.ticket);
-        self.extra.extend(self.remembered.take().map(ExtraEdit::SaveRecentEvents));
-        if self.posted.is_empty() && self.kept.is_empty() && self.extra.is_empty() && !is_awaited {
+        self.delivery_edits.extend(self.remembered.take().map(DeliveryEdit::SaveRecentEvents));
+        if self.posted.is_empty() && self.kept.is_empty() && self.delivery_edits.is_empty() && !is_awaited {
             return;
         }
         self.ticket += 1;
         self.settled_again.clear();
         let (posted, kept) = (std::mem::take(&mut self.posted), std::mem::take(&mut self.kept));
-        self.store.commit_with(self.core, self.ticket, posted, kept, std::mem::take(&mut self.extra));
+        self.store.commit_with(self.core, self.ticket, posted, kept, std::mem::take(&mut self.delivery_edits));
     }
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
@@ -337,6 +337,6 @@ impl Ledger {
             && self.waiters.is_empty()
             && self.posted.is_empty()
             && self.kept.is_empty()
-            && self.extra.is_empty()
+            && self.delivery_edits.is_empty()
     }
 }
