@@ -90,7 +90,7 @@ impl Blocks {
 
     pub(super) fn release(&mut self, slice: BlockSlice) {
         if let Some(block) = self.blocks.get_mut(slice.block as usize) {
-            debug_assert!(block.slices > 0, "each slice is released once");
+            debug_assert!(block.slices > 0, "a slice was released twice");
             block.slices = block.slices.saturating_sub(1);
             if block.slices == 0 {
                 self.touch(slice.block);
@@ -114,7 +114,7 @@ impl Blocks {
     pub(super) fn bytes(&self, slice: &BlockSlice) -> &[u8] {
         let range = slice.start as usize..slice.start as usize + slice.len as usize;
         let bytes = self.blocks.get(slice.block as usize).and_then(|block| block.bytes.get(range));
-        debug_assert!(bytes.is_some(), "a held slice lies in its block");
+        debug_assert!(bytes.is_some(), "a held slice is outside its block");
         bytes.unwrap_or_default()
     }
 
@@ -181,8 +181,8 @@ impl Blocks {
             let start = block.bytes.len();
             write(&mut block.bytes);
             let end = block.bytes.len();
-            debug_assert!(end - start <= bytes_max, "a run is no longer than was said");
-            debug_assert!(u32::try_from(end).is_ok(), "a run has less than 4 GiB");
+            debug_assert!(end - start <= bytes_max, "a run is longer than its declared maximum");
+            debug_assert!(u32::try_from(end).is_ok(), "a run must be shorter than 4 GiB");
             run = Run { start: start as u32, len: (end - start) as u32, ..run };
         }
         run
@@ -219,7 +219,10 @@ impl Blocks {
             return index;
         }
         let index = self.blocks.len();
-        assert!(index < 1 << INDEX_BITS, "the bound of delivery memory keeps blocks far below 2^{INDEX_BITS}");
+        assert!(
+            index < 1 << INDEX_BITS,
+            "the delivery memory limit must keep the number of blocks below 2^{INDEX_BITS}"
+        );
         self.blocks.push(block);
         index as u32
     }
@@ -276,7 +279,7 @@ mod tests {
         blocks.end_turn();
         let again = blocks.write(Lane(0), b"three");
         assert_eq!(again.start, 0);
-        assert_ne!(again.block, run.block, "a run of an earlier turn misses");
+        assert_ne!(again.block, run.block, "a run from an earlier iteration must not match the reused block");
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES);
     }
 
@@ -291,7 +294,7 @@ mod tests {
         assert_eq!(blocks.bytes(&slice), &[1; BLOCK_BYTES]);
         blocks.release(slice);
         blocks.end_turn();
-        assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES, "the sealed block went, the open one stays");
+        assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES, "only the sealed block should be freed");
     }
 
     #[test]

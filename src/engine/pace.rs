@@ -135,21 +135,21 @@ mod tests {
         assert!(!set(1, Admits::Little, false));
         assert_eq!(pace.admits(&limits, now), Admits::Little);
         assert!(!set(0, Admits::Nothing, false));
-        assert_eq!(pace.admits(&limits, now), Admits::Nothing, "of any core");
+        assert_eq!(pace.admits(&limits, now), Admits::Nothing, "the strictest core should decide");
         assert!(set(0, Admits::Everything, true) && set(1, Admits::Everything, false));
         assert_eq!(pace.admits(&limits, now), Admits::Everything);
         pace.count_admitted(limits.stage_bytes(), now);
-        assert_eq!(pace.admits(&limits, now), Admits::Little, "what may be admitted meanwhile is used up");
+        assert_eq!(pace.admits(&limits, now), Admits::Little, "the allowance should be used up");
         pace.count_admitted(overdraft + 1, now);
         assert_eq!(pace.admits(&limits, now), Admits::Nothing);
         let eases_at = pace.eases_at(&limits).unwrap();
-        assert_eq!(pace.admits(&limits, Now(eases_at.0)), Admits::Little, "time alone brings it");
+        assert_eq!(pace.admits(&limits, Now(eases_at.0)), Admits::Little, "the allowance should recover with time");
         let eases_at = pace.eases_at(&limits).unwrap();
         assert_eq!(pace.admits(&limits, Now(eases_at.0 - 1)), Admits::Little);
         assert_eq!(pace.admits(&limits, Now(eases_at.0)), Admits::Everything);
         assert_eq!(pace.eases_at(&limits), None);
         pace.count_admitted(limits.stage_bytes(), Now(eases_at.0));
-        assert!(set(0, Admits::Everything, false), "who waits is to be woken");
-        assert_eq!(pace.admits(&limits, now), Admits::Everything, "nobody asks for time any more");
+        assert!(set(0, Admits::Everything, false), "waiting publishers should be woken");
+        assert_eq!(pace.admits(&limits, now), Admits::Everything, "the rate limit should end when no core needs it");
     }
 }

@@ -135,7 +135,7 @@ impl RefUnwindSafe for Process {}
 
 impl Process {
     pub(super) fn new(limits: Limits, inboxes: Arc<[Inbox]>, is_port_inherited: bool) -> Self {
-        assert!((1..=CORES_MAX).contains(&inboxes.len()), "a process has 1 to {CORES_MAX} cores");
+        assert!((1..=CORES_MAX).contains(&inboxes.len()), "a process must have 1 to {CORES_MAX} cores");
         Self {
             paces: std::array::from_fn(|_| GroupPace::new(&limits)),
             limits,
@@ -369,13 +369,13 @@ mod tests {
         }
         assert_eq!(process.assign_core(CoreId(1)), Some(CoreId(0)));
         assert_eq!(process.assign_core(CoreId(1)), Some(CoreId(2)));
-        assert_eq!(process.assign_core(CoreId(1)), Some(CoreId(1)), "the smallest has one by now");
+        assert_eq!(process.assign_core(CoreId(1)), Some(CoreId(1)), "the least loaded core now has a connection");
     }
 
     #[test]
     fn process_is_busy_until_every_core_reports_idle() {
         let process = process(2, |_| {});
-        assert!(process.report_busy(CoreId(0), false), "the other has not been asked yet");
+        assert!(process.report_busy(CoreId(0), false), "the other core has not reported yet");
         assert!(process.report_busy(CoreId(1), true) && process.report_busy(CoreId(0), false));
         assert!(!process.report_busy(CoreId(1), false) && !process.report_busy(CoreId(0), false));
     }
@@ -437,11 +437,14 @@ mod tests {
             assert_eq!(may(slot, false, 10_000 * u64::from(slot + 1)), ReceiveGrant::Borrowed);
             process.count_borrower(false, true);
         }
-        assert!(!process.must_give_back(conn(0, 0)), "nobody needs it");
+        assert!(!process.must_give_back(conn(0, 0)), "no other connection needs the memory");
         // The next connection gets priority, but must wait for a borrower to give way.
         assert_eq!(may(7, false, 50_000), ReceiveGrant::Nothing);
         assert!(process.has_priority(conn(0, 7)) && !process.must_give_back(conn(0, 7)));
-        assert!(process.must_give_back(conn(0, 0)) && !process.must_give_back(conn(0, 1)), "of one, not of all");
+        assert!(
+            process.must_give_back(conn(0, 0)) && !process.must_give_back(conn(0, 1)),
+            "only one borrower should give way"
+        );
         process.count_borrower(true, false);
         assert_eq!(may(7, false, 50_001), ReceiveGrant::Borrowed);
         process.count_borrower(false, true);
@@ -463,11 +466,11 @@ mod tests {
         }
         // Too little data does not keep the priority.
         process.extend_priority(conn(0, 1), FAVOUR_BYTES_PER_SECOND_MIN / 20, Now(3_700));
-        assert!(may(0, 1, 3_900), "as long as nobody takes it");
+        assert!(may(0, 1, 3_900), "priority lasts until another connection takes it");
         assert!(may(1, 1, 3_900));
         assert!(!may(0, 1, 3_900));
         process.extend_priority(conn(0, 1), 1 << 30, Now(3_900));
-        assert!(may(0, 1, 4_900), "nobody extends another's");
+        assert!(may(0, 1, 4_900), "a connection must not extend another connection's priority");
     }
 
     #[test]
@@ -477,7 +480,7 @@ mod tests {
             |core, slot, now| process.may_receive(LARGE, false, conn(core, slot), Now(now)) == ReceiveGrant::Borrowed;
         assert!(may(0, 1, 10));
         process.release_priority(conn(0, 1), Now(20));
-        assert!(!may(0, 1, 20) && !may(0, 2, 21), "not even to the same connection");
+        assert!(!may(0, 1, 20) && !may(0, 2, 21), "released priority must not be granted again at once");
         assert!(may(1, 7, 21));
         process.release_priority(conn(1, 7), Now(21));
         assert!(may(0, 2, 21));

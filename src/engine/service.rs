@@ -224,7 +224,7 @@ impl Group {
     /// Returns the group's number, for use as an array index.
     #[must_use]
     pub fn index(self) -> usize {
-        debug_assert!(usize::from(self.0) < GROUPS, "a group that exists");
+        debug_assert!(usize::from(self.0) < GROUPS, "the backpressure group does not exist");
         usize::from(self.0) % GROUPS
     }
 }

@@ -10,7 +10,7 @@ use crate::engine::service::ConnId;
 pub(super) const LISTENER: Token = Token(usize::MAX);
 pub(super) const WAKER: Token = Token(usize::MAX - 1);
 
-const _: () = assert!(usize::BITS == 64, "a token holds slot and generation");
+const _: () = assert!(usize::BITS == 64, "a token needs 64 bits for its slot and generation");
 
 pub(super) fn of(conn: ConnId) -> Token {
     Token(((conn.slot as usize) << 32) | conn.generation as usize)

@@ -113,7 +113,7 @@ impl WriteQueue {
     /// Queues an HTTP head and any content in the same run. Bytes that are already queued count as part of the head.
     pub(super) fn push_head(&mut self, blocks: &mut Blocks, run: Run) {
         let queued = self.push(blocks, run, 0);
-        debug_assert!(queued, "a head is written in the turn that queues it");
+        debug_assert!(queued, "an HTTP head must be queued in the iteration that wrote it");
         self.head_left = u32::try_from(self.bytes - self.encrypted()).unwrap_or(u32::MAX);
     }
 
@@ -158,7 +158,7 @@ impl WriteQueue {
 
     /// Removes `taken` bytes from the front.
     pub(super) fn advance(&mut self, blocks: &mut Blocks, taken: usize) {
-        debug_assert!(taken <= self.bytes, "a socket takes no more than it was given");
+        debug_assert!(taken <= self.bytes, "the socket accepted more bytes than were queued");
         self.bytes = self.bytes.saturating_sub(taken);
         let had_head = self.head_left > 0;
         self.head_left = self.head_left.saturating_sub(u32::try_from(taken).unwrap_or(u32::MAX));
@@ -420,7 +420,7 @@ mod tests {
             push(&mut queue, &mut blocks, 0, b"behind", 3);
             let place = |queue: &WriteQueue, blocks: &Blocks| {
                 let part = queue.parts(blocks).find(|part| part.len() >= large.len()).map(<[u8]>::as_ptr);
-                part.expect("it lies in one part")
+                part.expect("the large message should be in one part")
             };
             let (before, all) = (place(&queue, &blocks), content(&queue, &blocks));
             let age = blocks.age_to_free(0);

@@ -40,7 +40,10 @@ impl<W> Barrier<W> {
     pub fn acknowledged(&mut self, receiver: usize) {
         if let Some(count) = self.acknowledged.get_mut(receiver) {
             *count += 1;
-            debug_assert!(self.sent.get(receiver).is_some_and(|handed| *count <= *handed), "handed over before");
+            debug_assert!(
+                self.sent.get(receiver).is_some_and(|handed| *count <= *handed),
+                "more items were acknowledged than were sent"
+            );
         }
     }
 
@@ -91,12 +94,12 @@ mod tests {
         barrier.wait('b');
         barrier.hand_over(1);
         barrier.wait('c');
-        assert_eq!(barrier.take(), None, "the first taker has acknowledged nothing");
+        assert_eq!(barrier.take(), None, "the first receiver has acknowledged nothing");
         barrier.acknowledged(0);
         assert_eq!((barrier.take(), barrier.take(), barrier.take()), (Some('a'), Some('b'), None));
-        assert!(!barrier.is_idle(), "something is under way");
+        assert!(!barrier.is_idle(), "an item is still in flight");
         barrier.acknowledged(1);
-        assert!(!barrier.is_idle(), "somebody waits, though not for long");
+        assert!(!barrier.is_idle(), "a waiter has not been taken yet");
         assert_eq!(barrier.take(), Some('c'));
         assert!(barrier.is_idle());
     }
@@ -123,7 +126,7 @@ mod tests {
                 barrier.wait(more);
             }
         }
-        assert!(!barrier.merge_into_last(|_| false), "who takes nothing in does not wait any longer");
+        assert!(!barrier.merge_into_last(|_| false), "a refused merge should return false");
         assert_eq!(barrier.waiting.len(), 2);
         barrier.hand_over(1);
         barrier.acknowledged(0);

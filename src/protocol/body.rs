@@ -166,7 +166,7 @@ mod tests {
             assert_eq!((counted, lines.is_counted(), lines.count(9, &mut 1000)), (3, true, None));
         }
         let mut lines = BodyLines::new(BodyKind::Lines, b"a\nb\nc\nd\n".to_vec());
-        assert_eq!(lines.count(2, &mut 1000), Some(3), "one beyond is enough to know");
+        assert_eq!(lines.count(2, &mut 1000), Some(3), "counting should stop one line above the limit");
     }
 
     #[test]

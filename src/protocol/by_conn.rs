@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(values.in_slot(2), Some((conn(2, 1), &'a')));
 
         values.insert(conn(2, 2), 'c');
-        assert_eq!((values.remove(conn(2, 1)), values.len), (None, 2), "the slot is another's now");
+        assert_eq!((values.remove(conn(2, 1)), values.len), (None, 2), "the slot belongs to another connection now");
         *values.get_mut(conn(2, 2)).unwrap() = 'd';
         assert_eq!((values.remove(conn(2, 2)), values.remove(conn(2, 2))), (Some('d'), None));
         assert_eq!((values.remove(conn(0, 0)), values.is_empty()), (Some('b'), true));

@@ -172,7 +172,7 @@ mod tests {
         let mut gatherings = Gatherings::default();
         (1..=3).for_each(|slot| gatherings.push(conn(slot), sum(1)));
         let answered = |gatherings: &mut Gatherings<Sum>| {
-            assert!(!gatherings.has_work() && gatherings.begin(1).is_none(), "one at a time");
+            assert!(!gatherings.has_work() && gatherings.begin(1).is_none(), "only one query may run at a time");
             match gatherings.take(1, 1) {
                 Some(GatherStep::Answer(conn, _)) => conn,
                 other => panic!("{other:?}"),
@@ -180,7 +180,7 @@ mod tests {
         };
         assert_eq!(gatherings.begin(1), Some(1));
         gatherings.forget(conn(2));
-        assert_eq!(answered(&mut gatherings), conn(1), "who is gone while it is under way is answered all the same");
+        assert_eq!(answered(&mut gatherings), conn(1), "a query in flight should finish after its client disconnects");
         assert!(gatherings.has_work() && !gatherings.is_empty());
         assert_eq!(gatherings.begin(1), Some(1));
         gatherings.forget(conn(3));

@@ -188,9 +188,17 @@ mod tests {
             inflow.record_processed(mail.weight());
             Some(mail.weight() >= PACE.large_bytes)
         };
-        assert_eq!((taken(&mut inflow), taken(&mut inflow)), (Some(false), None), "it is not the second of a turn");
+        assert_eq!(
+            (taken(&mut inflow), taken(&mut inflow)),
+            (Some(false), None),
+            "a large message must be the first of its iteration"
+        );
         inflow.begin_turn();
-        assert_eq!((taken(&mut inflow), taken(&mut inflow)), (Some(true), None), "nothing comes behind it");
+        assert_eq!(
+            (taken(&mut inflow), taken(&mut inflow)),
+            (Some(true), None),
+            "a large message must be the last of its iteration"
+        );
         assert!(inflow.had_large());
         inflow.begin_turn();
         assert_eq!((taken(&mut inflow), inflow.had_large()), (Some(false), false));
@@ -219,7 +227,7 @@ mod tests {
         let (from, mail) = taken(&mut inflow).unwrap();
         assert_eq!((mail.0, inflow.bytes), (1, 2));
         inflow.pause(from, mail);
-        assert!(taken(&mut inflow).is_none(), "the turn is over");
+        assert!(taken(&mut inflow).is_none(), "the iteration's budget is used up");
         inflow.begin_turn();
         assert_eq!(taken(&mut inflow).map(|(_, mail)| mail.0), Some(1));
         assert_eq!(taken(&mut inflow).map(|(_, mail)| mail.0), Some(2));

@@ -50,7 +50,8 @@
 //!   is not paused. `engine/traps::a_resume_before_the_park_cancels_it`.
 //! - Answer each request exactly once, either through the return value of `on_request` or later with
 //!   [`Outbox::respond`], [`Outbox::open_event_stream`] or [`Outbox::upgrade`]. An unanswered request keeps its
-//!   connection open until shutdown. "a request is answered once", "a quiescent service has answered every request",
+//!   connection open until shutdown. "a request must be answered exactly once",
+//!   "a quiescent service has an unanswered request",
 //!   `engine/traps::an_answer_that_never_comes_is_found_when_the_service_is_quiescent`.
 //! - When a request's headers arrive, the engine gets its CORS headers and metric label from [`Service::terms`]. The
 //!   engine adds the CORS headers to every response and counts every response, so protocols must do neither.
@@ -169,7 +170,7 @@
 //!
 //! - The *ingest* queue carries client input to the core that owns the session or account. Before sending client input
 //!   to another core, check [`Post::ingest_room`] in the same iteration, and stop reading from the client if that
-//!   core's queue is full. "client input is sent only after a check for capacity".
+//!   core's queue is full. "client input was sent without a check for capacity".
 //! - The *fan-out* queue carries events from the core that owns a session to the cores that serve its consumers.
 //!   Sending events to another core never blocks, so two cores cannot deadlock.
 //! - To keep the queues between cores bounded, accept a published event only if both [`Outbox::admits`] and
@@ -248,7 +249,7 @@
 //!   have stopped sending client input, each idle core announces that it will send no more events. After announcing
 //!   that it has stopped sending, a core may send only replies, with the `_reserved` methods of `Post`. A protocol that
 //!   expects a reply from another core must return false from `is_quiescent` until the reply arrives, or the reply may
-//!   be lost. "only replies follow the end of a lane".
+//!   be lost. "only replies may be sent after the end of a lane".
 //! - When all cores have stopped sending messages, the engine calls [`Service::on_goodbye`] repeatedly, so that the
 //!   protocol can send its closing messages. The engine closes the remaining connections once `on_goodbye` returns
 //!   [`Work::Idle`]. `engine/drain::everybody_is_told`.
@@ -455,11 +456,11 @@ pub trait Protocol {
 
     /// Handles a request body ([`Service::on_body`]). Required if the protocol returns [`Verdict::ReadBody`].
     fn on_body(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _tag: u32, _body: Vec<u8>) {
-        debug_assert!(false, "who asks for a body takes it");
+        debug_assert!(false, "a protocol that accepts a body must implement on_body");
     }
     /// Handles a WebSocket message ([`Service::on_message`]). Required if the protocol accepts WebSockets.
     fn on_message(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId, _message: Message<'_>) -> Flow {
-        debug_assert!(false, "who upgrades to a WebSocket takes its messages");
+        debug_assert!(false, "a protocol that accepts WebSockets must implement on_message");
         Flow::Continue
     }
     /// Handles a write queue that has emptied ([`Service::on_drained`]).

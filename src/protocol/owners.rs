@@ -29,7 +29,7 @@ impl Owners {
 
     #[must_use]
     pub fn with_keys(cores: usize, keys: (u64, u64)) -> Self {
-        debug_assert!((1..=CORES_MAX).contains(&cores), "a process has 1 to {CORES_MAX} cores");
+        debug_assert!((1..=CORES_MAX).contains(&cores), "a process must have 1 to {CORES_MAX} cores");
         Self { cores, keys }
     }
 

@@ -81,7 +81,7 @@ impl<C> Paging<C> {
     /// and the replay moves to the next core.
     pub fn on_page(&mut self, next: Option<C>) -> bool {
         let Some((_, cursor)) = self.cores.front_mut() else { return false };
-        debug_assert!(cursor.is_none(), "a page was asked for");
+        debug_assert!(cursor.is_none(), "a page arrived that was not requested");
         self.awaits_drain = next.is_some();
         *cursor = next;
         if !self.awaits_drain {
@@ -109,8 +109,8 @@ mod tests {
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'a'));
         assert!(paging.on_page(Some('b')) && paging.drained());
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'b'));
-        assert!(!paging.on_page(None), "it is live");
-        assert_eq!(paging.go_on(), PageStep::Ask(TWO, 'x'), "there was nothing to wait for");
+        assert!(!paging.on_page(None), "a core should be live after its last page");
+        assert_eq!(paging.go_on(), PageStep::Ask(TWO, 'x'), "the next core should be asked at once");
         assert!(!paging.on_page(None));
         assert_eq!((paging.go_on(), paging.go_on()), (PageStep::Over, PageStep::Over));
     }
@@ -118,12 +118,16 @@ mod tests {
     #[test]
     fn next_page_waits_for_the_previous_page_and_an_empty_queue() {
         let mut paging = Paging::new([(ONE, 'a')]);
-        assert!(!paging.drained(), "nothing was waited for");
+        assert!(!paging.drained(), "the replay was not waiting for an empty queue");
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'a'));
-        assert_eq!(paging.go_on(), PageStep::Wait, "it is outstanding");
-        assert!(!paging.drained(), "the socket had nothing of it yet");
+        assert_eq!(paging.go_on(), PageStep::Wait, "a page is still outstanding");
+        assert!(!paging.drained(), "the page has not been queued yet");
         assert!(paging.on_page(Some('b')));
-        assert_eq!((paging.go_on(), paging.go_on()), (PageStep::Wait, PageStep::Wait), "the socket has it");
+        assert_eq!(
+            (paging.go_on(), paging.go_on()),
+            (PageStep::Wait, PageStep::Wait),
+            "the page is still in the write queue"
+        );
         assert!(paging.drained() && !paging.drained());
         assert_eq!(paging.go_on(), PageStep::Ask(ONE, 'b'));
     }
@@ -146,7 +150,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
-    #[should_panic(expected = "a page was asked for")]
+    #[should_panic(expected = "a page arrived that was not requested")]
     fn unrequested_page_panics() {
         Paging::new([(ONE, 'a')]).on_page(None);
     }

@@ -114,14 +114,14 @@ impl<K: Copy> RunGroup<K> {
 
     /// Adds a member and returns its index, which only [`RunGroup::leave`] can change.
     pub fn join(&mut self, conn: ConnId, key: K) -> u32 {
-        debug_assert!(self.is_settled(), "who joins while pieces are pending gets what is not for it");
+        debug_assert!(self.is_settled(), "a member joined while frames were pending, and would receive them");
         self.members.push(GroupMember { conn, key });
         u32::try_from(self.members.len() - 1).unwrap_or(u32::MAX)
     }
 
     /// Removes the member at index `place`. Returns the key of the member that moves to that index, if any.
     pub fn leave(&mut self, place: u32) -> Option<K> {
-        debug_assert!(self.is_settled(), "who leaves while pieces are pending misses them");
+        debug_assert!(self.is_settled(), "a member left while frames were pending, and would miss them");
         let was_last_reported = self.reported as usize == self.members.len();
         self.reported = if was_last_reported { self.reported - 1 } else { self.reported.min(place) };
         self.members.swap_remove(place as usize);
@@ -185,7 +185,7 @@ impl<K: Copy> RunGroup<K> {
 
     /// Takes back [`Settled::pieces`] to reuse its allocation.
     pub fn recycle(&mut self, mut pieces: Vec<RunPiece>) {
-        debug_assert!(self.is_settled(), "the pieces of a turn are given back before the next come");
+        debug_assert!(self.is_settled(), "pending frames must be released before new ones are added");
         pieces.clear();
         pieces.shrink_to(RETAINED_PIECES);
         self.pieces = pieces;

@@ -28,10 +28,13 @@ const _: () = {
     let mut next_lane = 0;
     let mut row = 0;
     while row < TABLE.len() {
-        assert!(TABLE[row].group.0 as usize == row && row < GROUPS, "a group for each");
-        assert!(TABLE[row].first_lane as usize == next_lane, "lanes follow each other");
+        assert!(
+            TABLE[row].group.0 as usize == row && row < GROUPS,
+            "each protocol needs its own group, in table order"
+        );
+        assert!(TABLE[row].first_lane as usize == next_lane, "the protocols' lanes must be consecutive");
         next_lane += TABLE[row].lanes as usize;
-        assert!(next_lane <= LANES, "there are lanes for all");
+        assert!(next_lane <= LANES, "the protocols need more lanes than a core has");
         row += 1;
     }
 };
@@ -46,7 +49,7 @@ impl Share {
     /// Returns the lane with index `number`, which must be below [`Share::lanes`].
     #[must_use]
     pub fn lane(self, number: usize) -> Lane {
-        debug_assert!(number < self.lanes(), "a lane of its own");
+        debug_assert!(number < self.lanes(), "the protocol does not have this lane");
         Lane(self.first_lane + u8::try_from(number).unwrap_or(0).min(self.lanes - 1))
     }
 }
@@ -62,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a lane of its own")]
+    #[should_panic(expected = "the protocol does not have this lane")]
     fn lane_outside_the_share_panics() {
         let _ = Share { group: Group(1), first_lane: 12, lanes: 2 }.lane(2);
     }

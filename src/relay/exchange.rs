@@ -97,7 +97,9 @@ impl Relay {
     fn dispatch(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
         match mail {
             RelayMail::Owner(input) => self.owner.push(from, input),
-            RelayMail::Fanout(_) => debug_assert!(false, "taken in slice by slice"),
+            RelayMail::Fanout(_) => {
+                debug_assert!(false, "fan-out messages must be processed in slices, not dispatched")
+            }
             RelayMail::Admitted { receipt, owed } => match self.ingest.admitted(from, receipt, owed) {
                 // A POST that requires no eviction does not wait for the evictions of others.
                 Some(OwedEvictions { owed: 0, answer: Some(answer) }) => self.send_reply(out.outbox(), answer),

@@ -560,9 +560,9 @@ impl Relay {
     }
 
     fn check_empty(&self) {
-        assert!(self.is_quiescent(), "something waits for an answer");
-        assert!(self.shared.remembers_nothing(), "subscriptions or claims are counted that nobody has");
-        assert!(self.parties.all().is_empty() && self.parked.is_empty(), "connections left");
+        assert!(self.is_quiescent(), "a request is still waiting for a response");
+        assert!(self.shared.remembers_nothing(), "subscriptions or claims are still counted after all clients left");
+        assert!(self.parties.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
         self.owner.check_empty();
         self.reader.check_empty();
     }

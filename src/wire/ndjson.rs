@@ -65,12 +65,12 @@ mod tests {
         for slices in 1.. {
             let (before, mut left) = (count.at, budget);
             let counted = count.walk(body, enough, &mut left);
-            assert!(count.at - before <= budget * BYTES_PER_COST, "a slice looks at what it may");
+            assert!(count.at - before <= budget * BYTES_PER_COST, "a slice scanned more than its budget");
             if let Some(lines) = counted {
                 return (lines, slices);
             }
         }
-        unreachable!("every slice goes on")
+        unreachable!("the loop ends only by returning")
     }
 
     #[test]
@@ -86,10 +86,10 @@ mod tests {
             (b"a\r\n\r\n                                 b                               \n\nc\n", 3),
         ] {
             for budget in 1..40 {
-                assert_eq!(count(body, 10, budget).0, lines, "{} by {budget}", body.escape_ascii());
+                assert_eq!(count(body, 10, budget).0, lines, "{} with a budget of {budget}", body.escape_ascii());
             }
         }
-        assert_eq!(count(b"a\nb\nc\nd", 2, 1000).0, 2, "enough is enough");
+        assert_eq!(count(b"a\nb\nc\nd", 2, 1000).0, 2, "counting should stop at the requested number");
     }
 
     #[test]

@@ -81,7 +81,10 @@ pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write
     out.extend_from_slice(b"\ndata: ");
     let start = out.len();
     write(out);
-    debug_assert!(out.get(start..).is_some_and(|data| memchr2(b'\r', b'\n', data).is_none()), "one line");
+    debug_assert!(
+        out.get(start..).is_some_and(|data| memchr2(b'\r', b'\n', data).is_none()),
+        "SSE data must not contain a line break"
+    );
     out.extend_from_slice(b"\n\n");
 }
 

@@ -169,9 +169,9 @@ fn a_drain_waits_for_mail_that_was_not_taken() {
 
 #[test]
 fn mail_that_breaks_the_rules_of_its_lane_is_found() {
-    dies_of("pacing::mail_without_asking", "client input is sent only after a check for capacity");
-    dies_of("pacing::ingest_mail_behind_its_end", "only replies follow the end of a lane");
-    dies_of("pacing::fanout_mail_behind_its_end", "only replies follow the end of a lane");
+    dies_of("pacing::mail_without_asking", "client input was sent without a check for capacity");
+    dies_of("pacing::ingest_mail_behind_its_end", "only replies may be sent after the end of a lane");
+    dies_of("pacing::fanout_mail_behind_its_end", "only replies may be sent after the end of a lane");
 }
 
 #[test]

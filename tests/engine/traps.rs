@@ -68,7 +68,7 @@ fn an_overflow_is_followed_by_a_turn_without_sleeping() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 fn an_answer_that_never_comes_is_found_when_the_service_is_quiescent() {
-    dies_of("traps::a_request_is_forgotten", "a quiescent service has answered every request");
+    dies_of("traps::a_request_is_forgotten", "a quiescent service has an unanswered request");
 }
 
 #[test]

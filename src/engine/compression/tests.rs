@@ -343,7 +343,7 @@ fn an_event_is_compressed_once_and_a_joiner_gets_in_step_at_one_reset() {
         assert!(work < 600 + PIECE_WORK_BYTES);
         core.join(0);
         let rounds: Vec<Vec<usize>> = (0..200).map(|_| deliver(&mut core, 1).0).collect();
-        assert_eq!(rounds.iter().filter(|lens| lens[0] > 250).count(), 1, "one reset");
+        assert_eq!(rounds.iter().filter(|lens| lens[0] > 250).count(), 1, "expected exactly one reset");
         assert!(rounds[0][20] > WITH_HISTORY && rounds[0][20] < 500, "the joiner is compressed without history");
         assert!(rounds[100..].iter().all(|lens| lens[20] == lens[0]), "the joiner is in step");
         core.finish();

@@ -142,7 +142,7 @@ mod tests {
     fn close_phase_only_advances_and_keeps_the_first_reason() {
         let linger = Linger::new(Duration::from_secs(1));
         let mut close_state = CloseState::new();
-        assert!(!close_state.on_written(), "nothing written is the last");
+        assert!(!close_state.on_written(), "a write must not finish a connection that is not closing");
         assert!(close_state.set_reason(Ending::Timeout) && close_state.is_open());
         assert!(close_state.finish(linger) && !close_state.finish(Linger::strict(Duration::ZERO)));
         assert!(close_state.on_written() && !close_state.on_written());

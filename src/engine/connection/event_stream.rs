@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(out, b": ping\n\n");
         let (mut sse, mut out) = (stream(StreamFraming::UntilClose, 0), Vec::new());
         sse.on_client_end(Now(101_000), false, &mut out);
-        assert!(out.is_empty(), "what is queued does the same");
+        assert!(out.is_empty(), "no ping is needed while output is queued");
     }
 
     #[test]

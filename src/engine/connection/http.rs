@@ -446,7 +446,7 @@ mod tests {
                 let bytes = std::mem::take(&mut kept);
                 let (used, step) = http.next(&bytes, &limits);
                 let mut answer = |http: &mut Http, what: String| {
-                    let (to, _) = http.answer(false).expect("a request awaits its answer");
+                    let (to, _) = http.answer(false).expect("a request should be waiting for its response");
                     let keep_alive = to.keep_alive;
                     log.push(format!("{what} {keep_alive}"));
                     keep_alive

@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(timers.arm(), Some(Deadline(20)));
         timers.set_deadline(Deadline(50));
         timers.set_alarm(Deadline(30));
-        assert_eq!(timers.arm(), None, "it comes back at 20 anyway");
+        assert_eq!(timers.arm(), None, "the timer that is set for 20 fires first");
         assert!(!timers.on_entry(Now(19)) && timers.on_entry(Now(20)) && !timers.on_entry(Now(20)));
         assert_eq!(timers.take_due(Now(20)), Due { deadline: false, alarm: false });
         assert_eq!(timers.arm(), Some(Deadline(30)));

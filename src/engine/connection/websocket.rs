@@ -382,7 +382,7 @@ mod tests {
         check(&input.concat(), &["too large", "Peer"], b"\x8a\x01p\x88\x00");
         let input = [frame(0x81, &[b'x'; 50]), frame(0x81, &[b'x'; 100]), frame(0x88, b"")];
         let (log, _) = drive(&mut websocket(), &input.concat(), 7);
-        assert_eq!(log.len(), 3, "the second one has the bound of all: {log:?}");
+        assert_eq!(log.len(), 3, "the second message should have the general size limit: {log:?}");
     }
 
     #[test]
@@ -398,7 +398,7 @@ mod tests {
         };
         let large = |first: u8| [&[first, 0xfe, 0x30, 0, 0, 0, 0, 0][..], &[b'x'; 0x3000]].concat();
         assert_eq!(at(&frame(0x81, b"whole"), 5), None);
-        assert_eq!(at(b"\x01", 10), Some(40), "a head begun");
+        assert_eq!(at(b"\x01", 10), Some(40), "a partial frame header should start the timeout");
         assert_eq!(at(&large(0x01)[1..], 35), Some(46));
         assert_eq!(at(&frame(0x89, &[b'p'; 125]).repeat(200), 40), Some(46), "pings");
         assert_eq!(at(&large(0x00), 44), Some(55));
@@ -443,7 +443,7 @@ mod tests {
         }
         assert!(out.len() <= PONG_BYTES_MAX as usize + 102);
         ws.on_sent(out.len());
-        assert!(!ws.takes_input(), "500 bytes were queued in front of them");
+        assert!(!ws.takes_input(), "500 bytes were queued before the pongs");
         ws.on_sent(500);
         assert!(ws.takes_input());
     }

@@ -72,7 +72,7 @@ impl ConnectionMut<'_> {
         protocol.on_close_queued();
         self.resources.log.note_close(self.id, close.reason);
         let code = CloseCode::from_wire(close.code);
-        debug_assert!(code.is_some(), "a close code that may travel");
+        debug_assert!(code.is_some(), "the close code is not allowed in a close frame");
         self.queue(|_, out| encode_close(out, code, close.reason));
         self.conn.flags.parked = false;
         self.conn.membership.leave(OnList::Starved);

@@ -181,7 +181,7 @@ impl ConnectionMut<'_> {
         if let Some(run) = run {
             self.enqueue(|queue, blocks| {
                 let queued = queue.push(blocks, run, 0);
-                debug_assert!(queued, "bytes are written in the turn that queues them");
+                debug_assert!(queued, "bytes must be queued in the iteration that wrote them");
             });
         }
         result

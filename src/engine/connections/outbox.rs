@@ -64,12 +64,12 @@ fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: ExtraLane, mail: An
     match lane {
         ExtraLane::Ingest => {
             let asked = context.asked.get()[mail.group().index()] & bit(to) != 0;
-            debug_assert!(asked, "client input is sent only after a check for capacity");
-            debug_assert!(!context.mailbox.has_ended_ingest(), "only replies follow the end of a lane");
+            debug_assert!(asked, "client input was sent without a check for capacity");
+            debug_assert!(!context.mailbox.has_ended_ingest(), "only replies may be sent after the end of a lane");
             context.mailbox.send_ingest(to, mail);
         }
         ExtraLane::Fanout => {
-            debug_assert!(!context.mailbox.has_ended_fanout(), "only replies follow the end of a lane");
+            debug_assert!(!context.mailbox.has_ended_fanout(), "only replies may be sent after the end of a lane");
             context.mailbox.send_fanout(to, mail);
         }
         ExtraLane::IngestReserved => context.mailbox.send_ingest(to, mail),

@@ -176,7 +176,7 @@ fn offer(conn: &Connection) -> CompressionOffer {
 fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
     let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
     let request = protocol.answer(close);
-    debug_assert!(request.is_some(), "a request is answered once");
+    debug_assert!(request.is_some(), "a request must be answered exactly once");
     request
 }
 

@@ -311,7 +311,7 @@ fn apply<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId)
         (DrainAction::CloseIdle, _) | (DrainAction::RefuseUnfinished, WaitingFor::Answer) => {}
         (DrainAction::CloseAll, WaitingFor::Answer) => {
             // No response can come any more, so the connection would block the shutdown.
-            debug_assert!(false, "a quiescent service has answered every request");
+            debug_assert!(false, "a quiescent service has an unanswered request");
             host.refuse(id, HttpFault::Draining);
         }
         (_, WaitingFor::Head | WaitingFor::Body) => host.refuse(id, HttpFault::Draining),

@@ -418,7 +418,7 @@ mod tests {
         let (_polls, mut cores) = pair::<Note>();
         cores[0].send_ingest(ONE, Note(1));
         cores[0].send_ingest(ONE, Note(2));
-        assert_eq!(cores[1].next_ingest(), None, "a bag leaves with the turn");
+        assert_eq!(cores[1].next_ingest(), None, "a batch must not arrive before it is dispatched");
         cores[0].dispatch();
         cores[0].send_ingest(ONE, Note(3));
         cores[0].end_ingest();
@@ -437,7 +437,7 @@ mod tests {
         cores[0].dispatch();
         assert_eq!(cores[0].ingest_bytes(ONE, Group(0)), 100);
         cores[1].next_ingest();
-        assert_eq!(cores[0].ingest_bytes(ONE, Group(0)), 100, "its service is hearing of it");
+        assert_eq!(cores[0].ingest_bytes(ONE, Group(0)), 100, "a message counts while the service handles it");
         cores[1].tell_undone(Group(0), Undone { ingest: 90, fanout: 7 });
         assert_eq!(cores[1].next_ingest(), None);
         assert_eq!((cores[0].ingest_bytes(ONE, Group(0)), cores[0].max_fanout_bytes(Group(0))), (90, 7));
@@ -459,7 +459,7 @@ mod tests {
             cores[0].send_fanout(ONE, Note(5));
             cores[0].dispatch();
         }
-        assert_eq!(cores[1].next_fanout(&mut batches), None, "which is for the next turn");
+        assert_eq!(cores[1].next_fanout(&mut batches), None, "later messages should wait for the next iteration");
         assert!(cores[1].has_mail() && cores[1].fanout_batches() == 4);
     }
 
@@ -485,7 +485,7 @@ mod tests {
         polls[1].poll(&mut events, zero).unwrap();
         assert!(events.is_empty(), "core 1 is awake");
         cores[1].inbox().before_sleep();
-        assert!(cores[1].has_mail(), "which is why a core looks again before it sleeps");
+        assert!(cores[1].has_mail(), "the check before sleeping should find the message");
         cores[0].send_fanout(ONE, Note(1));
         cores[0].dispatch();
         polls[1].poll(&mut events, zero).unwrap();

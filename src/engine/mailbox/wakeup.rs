@@ -108,8 +108,8 @@ mod tests {
         let total = AtomicUsize::new(0);
         let recount = |before, now| recount(&total, before, now, |bytes| Admits::of(bytes, 100));
         assert!(!recount(0, 120) && !recount(20, 10) && !recount(10, 10));
-        assert!(recount(20, 0), "it was 110");
-        assert!(!recount(40, 0), "little was admitted before");
+        assert!(recount(20, 0), "the total fell from 110 to below the limit");
+        assert!(!recount(40, 0), "the admission level did not change");
         assert!(recount(10, 0));
         assert!(!recount(40, 0) && total.into_inner() == 0);
     }

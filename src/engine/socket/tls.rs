@@ -128,7 +128,7 @@ impl TlsSession {
     /// Encrypts `plaintext` into `out`, which must be [`OVERHEAD_BYTES_MAX`] longer, and returns the ciphertext's
     /// length. Ciphertext that the socket does not accept must be passed to [`Self::keep`].
     pub(in crate::engine) fn encrypt(&mut self, plaintext: &[u8], out: &mut [u8]) -> io::Result<usize> {
-        debug_assert!(self.unsent.is_empty(), "records are written in order");
+        debug_assert!(self.unsent.is_empty(), "TLS records must be written in order");
         self.writer()?.encrypt(plaintext, out).map_err(invalid)
     }
 

@@ -175,7 +175,7 @@ fn adjacent_frames_are_queued_with_one_push_per_member() {
             assert_eq!(out.take(slot), pushes([(&turn.concat(), mark)]), "{slot}");
         }
         group.recycle(settled.pieces);
-        assert!(group.is_settled(), "what was pushed is not pushed again");
+        assert!(group.is_settled(), "frames must not be pushed twice");
     }
 }
 
@@ -220,12 +220,16 @@ fn full_members_are_reported_and_others_get_every_frame() {
         behind.map(|(slot, key, first)| FullMember { member: GroupMember { conn: conn(slot), key }, first })
     );
     assert_eq!(settled.queued, 7);
-    assert_eq!(out.take(7), pushes([("aaa", 3)]), "nothing behind what has no room, though it had");
+    assert_eq!(out.take(7), pushes([("aaa", 3)]), "no frame may follow one that did not fit");
     assert_eq!(out.take(9), pushes([]));
     for slot in [6, 8] {
         assert_eq!(out.take(slot), pushes([("aaabbbc", 7)]), "{slot}");
     }
-    assert_eq!(group.members().iter().map(|member| member.key).collect::<String>(), "abcd", "they are members still");
+    assert_eq!(
+        group.members().iter().map(|member| member.key).collect::<String>(),
+        "abcd",
+        "full members should stay in the group"
+    );
 }
 
 #[test]
@@ -238,8 +242,8 @@ fn frame_uses_the_queue_reserve_only_if_allowed() {
         group.add(run, room);
     }
     let settled = group.settle(&mut out);
-    assert_eq!(out.take(7), pushes([("aaa", 3), ("bbb", 6)]), "the second goes into the reserve");
-    assert_eq!(out.take(8), pushes([]), "the first does not");
+    assert_eq!(out.take(7), pushes([("aaa", 3), ("bbb", 6)]), "the second frame may use the reserve");
+    assert_eq!(out.take(8), pushes([]), "the first frame must not use the reserve");
     assert_eq!(settled.behind, [FullMember { member: GroupMember { conn: conn(8), key: 'b' }, first: 0 }]);
     assert_eq!(settled.queued, 2);
 }
@@ -253,7 +257,7 @@ fn full_member_is_reported_with_its_progress_across_separate_runs() {
     }
     let settled = group.settle(&mut out);
     assert_eq!((settled.behind[0].first, settled.queued), (4, 4));
-    assert_eq!(out.take(7), pushes([("aaaa", 4), ("bb", 6), ("bb", 8)]), "none twice");
+    assert_eq!(out.take(7), pushes([("aaaa", 4), ("bb", 6), ("bb", 8)]), "no frame may be pushed twice");
 }
 
 #[test]
@@ -277,7 +281,7 @@ fn member_gets_only_frames_added_between_joining_and_leaving() {
     let run = out.write(0, "one");
     group.add(run, Room::Unreserved);
     group.settle(&mut out);
-    assert_eq!(group.leave(0), Some('c'), "who was last has its place");
+    assert_eq!(group.leave(0), Some('c'), "the last member should move to the free position");
     assert_eq!(group.join(conn(9), 'd'), 2);
     let run = out.write(0, "two");
     group.add(run, Room::Unreserved);
@@ -286,12 +290,12 @@ fn member_gets_only_frames_added_between_joining_and_leaving() {
     assert_eq!(out.take(7), pushes([("one", 3), ("two", 6)]));
     assert_eq!(out.take(8), pushes([("one", 3), ("two", 6)]));
     assert_eq!(out.take(9), pushes([("two", 6)]));
-    assert_eq!(group.leave(2), None, "nobody was behind it");
+    assert_eq!(group.leave(2), None, "no member moves when the last one leaves");
 }
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
-#[should_panic(expected = "who joins while pieces are pending")]
+#[should_panic(expected = "a member joined while frames were pending")]
 fn joining_with_pending_frames_panics() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     let run = out.write(0, "x");
@@ -301,7 +305,7 @@ fn joining_with_pending_frames_panics() {
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
-#[should_panic(expected = "who leaves while pieces are pending")]
+#[should_panic(expected = "a member left while frames were pending")]
 fn leaving_with_pending_frames_panics() {
     let (mut out, mut group) = (Queues::default(), group(&[7]));
     let run = out.write(0, "x");

@@ -19,7 +19,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 /// Runs each seed twice, and checks that both runs return the same trace hash.
 fn run_seeds(seeds: u64, run: fn(u64) -> u64) {
-    each_seed(seeds, |seed| assert_eq!(run(seed), run(seed), "one seed is one run"));
+    each_seed(seeds, |seed| assert_eq!(run(seed), run(seed), "the same seed should give the same run"));
 }
 
 /// Runs the seeds below `seeds`, or only `AEP_SIMULATION_SEED` if it is set.

@@ -145,7 +145,7 @@ impl<M> SimOutbox<M> {
     fn answered(&mut self, conn: ConnId) -> Option<&mut Socket> {
         let socket = self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing())?;
         let owed = socket.kind == Kind::Http && matches!(socket.exchange, Exchange::Answer);
-        assert!(owed, "a request is answered once");
+        assert!(owed, "a request must be answered exactly once");
         socket.exchange = Exchange::Idle;
         Some(socket)
     }
@@ -153,7 +153,7 @@ impl<M> SimOutbox<M> {
     fn admit(&mut self, conn: ConnId, bytes: usize, room: Option<Room>) -> Result<&mut Socket, Pushed> {
         let queue_bytes_max = self.limits.write_queue_bytes_max;
         let is_request = self.sockets.get(&conn).is_some_and(|socket| socket.kind == Kind::Http);
-        assert!(!is_request, "nothing is pushed before its stream or WebSocket is open");
+        assert!(!is_request, "output was pushed before the stream or WebSocket was open");
         let Some(socket) = self.open(conn) else { return Err(Pushed::Gone) };
         let max = room.map_or(usize::MAX, |room| room.of(socket.queue_bytes_max.unwrap_or(queue_bytes_max)));
         if !socket.unbounded && socket.queued > 0 && socket.queued.saturating_add(bytes) > max {
@@ -271,7 +271,10 @@ impl<M> Outbox for SimOutbox<M> {
     fn push_run(&mut self, conn: ConnId, run: Run, room: Room, mark: u64) -> Pushed {
         let block = &self.blocks[usize::try_from(run.block & 0xff).unwrap()];
         let start = run.start as usize;
-        assert!(block.number == run.block >> 8 && start >= block.turn, "a run is used in the turn that wrote it");
+        assert!(
+            block.number == run.block >> 8 && start >= block.turn,
+            "a run must be used in the iteration that wrote it"
+        );
         let bytes = block.bytes[start..start + run.len as usize].to_vec();
         match self.admit(conn, bytes.len(), Some(room)) {
             Ok(socket) => {
@@ -348,11 +351,11 @@ impl<M: Mail> SimOutbox<M> {
             ExtraLane::Ingest => {
                 assert!(
                     self.checked_cores.borrow().contains(&to),
-                    "client input is sent only after a check for capacity"
+                    "client input was sent without a check for capacity"
                 );
-                assert!(!self.ended[INGEST], "only replies follow the end of a lane");
+                assert!(!self.ended[INGEST], "only replies may be sent after the end of a lane");
             }
-            ExtraLane::Fanout => assert!(!self.ended[FANOUT], "only replies follow the end of a lane"),
+            ExtraLane::Fanout => assert!(!self.ended[FANOUT], "only replies may be sent after the end of a lane"),
             ExtraLane::IngestReserved | ExtraLane::FanoutReserved => {}
         }
         let (mail, is_ingest) = (Weighed::new(mail), matches!(lane, ExtraLane::Ingest | ExtraLane::IngestReserved));

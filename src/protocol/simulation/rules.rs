@@ -30,7 +30,7 @@ pub(super) struct LifecycleChecker(BTreeMap<ConnId, ConnectionStage>);
 impl LifecycleChecker {
     fn transition(&mut self, conn: ConnId, from: &[ConnectionStage], to: ConnectionStage) {
         let life = self.0.entry(conn).or_insert(ConnectionStage::Idle);
-        assert!(from.contains(life), "{conn:?} was {life:?} and is to be {to:?}");
+        assert!(from.contains(life), "{conn:?} cannot change from {life:?} to {to:?}");
         *life = to;
     }
 
@@ -114,7 +114,7 @@ impl OrderChecker {
     pub(super) fn take<T>(&mut self, from: CoreId, mail: Numbered<T>) -> T {
         let received = self.received.entry((mail.lane, from)).or_default();
         *received += 1;
-        assert_eq!(mail.number, *received, "mail of lane {} from {from:?}", mail.lane);
+        assert_eq!(mail.number, *received, "a message in lane {} from {from:?} is out of order", mail.lane);
         mail.payload
     }
 }

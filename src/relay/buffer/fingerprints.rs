@@ -63,7 +63,7 @@ impl Fingerprints {
 
     pub(super) fn remove(&mut self, fingerprint: u128, id: u32) {
         let Some(mut hole) = self.probe(tag(fingerprint)).find(|&at| self.buckets[at].id == id) else {
-            debug_assert!(false, "an entry without fingerprint");
+            debug_assert!(false, "the entry's fingerprint is not in the table");
             return;
         };
         let mut next = self.step(hole);

@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(marks.exhausted(at(1, 4)), None);
         assert_eq!(marks.exhausted(at(1, 5)), None);
         assert_eq!(marks.exhausted(at(0, 4)), Some(at(1, 10)));
-        assert_eq!(marks.exhausted(at(1, 7)), None, "a gap nobody ever filled is no loss of ours");
+        assert_eq!(marks.exhausted(at(1, 7)), None, "sequence numbers that were never published are not a loss");
     }
 
     #[test]

@@ -151,7 +151,7 @@ impl RecordLog {
 
     /// Frees the tail segment of an empty log.
     pub(super) fn free_tail(&mut self, pool: &mut SegmentPool) {
-        debug_assert_eq!(self.live, 0, "only an empty log may let go of its tail");
+        debug_assert_eq!(self.live, 0, "only an empty log may free its tail segment");
         if let Some(tail) = self.tail.take() {
             self.free_segment(pool, tail);
         }
@@ -159,7 +159,7 @@ impl RecordLog {
 
     /// Frees all shared segments. Spread records must already have been freed.
     pub(super) fn clear(&mut self, pool: &mut SegmentPool) {
-        debug_assert_eq!(self.spread, 0, "a spread record was not forgotten");
+        debug_assert_eq!(self.spread, 0, "a spread record was not freed");
         self.segments.drain(..).flatten().for_each(|segment| pool.put(segment.segment));
         *self = Self::default();
     }
@@ -294,7 +294,7 @@ impl RecordLog {
             relocate(pool, &segment.segment, used, entries, index);
             used += need as u32;
         }
-        debug_assert_eq!(used, segment.live, "the records of a segment and its count of live bytes differ");
+        debug_assert_eq!(used, segment.live, "a segment's count of live bytes does not match its records");
         segment.used = used;
     }
 
@@ -405,7 +405,7 @@ mod tests {
                 held += class.bytes();
                 left = left.saturating_sub(class.bytes());
             }
-            assert!(held < len * 4 / 3 + 1024, "{len} bytes hold {held}");
+            assert!(held < len * 4 / 3 + 1024, "{len} bytes use {held} bytes of memory");
         }
     }
 }

@@ -222,7 +222,11 @@ fn answer_values_keep_numbers_and_booleans() {
     ] {
         assert_eq!(data("attention.answered", before), after, "{before}");
     }
-    assert_eq!(fields("control.attention.respond"), fields("attention.answered"), "a command keeps as little");
+    assert_eq!(
+        fields("control.attention.respond"),
+        fields("attention.answered"),
+        "the command should keep the same fields as the event"
+    );
 }
 
 #[test]

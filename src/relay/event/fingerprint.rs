@@ -49,8 +49,16 @@ mod tests {
         let one = Fingerprinter::new();
         let print = one.fingerprint("source", "id");
         assert_eq!(one.clone().fingerprint("source", "id"), print);
-        assert_ne!(one.fingerprint("sourcei", "d"), print, "the border between source and id counts");
+        assert_ne!(
+            one.fingerprint("sourcei", "d"),
+            print,
+            "the boundary between source and id must affect the fingerprint"
+        );
         assert_ne!(one.fingerprint("source", "ie"), print);
-        assert_ne!(Fingerprinter::new().fingerprint("source", "id"), print, "another process, another key");
+        assert_ne!(
+            Fingerprinter::new().fingerprint("source", "id"),
+            print,
+            "each fingerprinter should have a different key"
+        );
     }
 }

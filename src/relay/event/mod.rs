@@ -44,7 +44,7 @@ impl Span {
         let store = if self.unescaped { text } else { raw };
         let start = self.start as usize;
         let found = store.get(start..start + self.len as usize);
-        debug_assert!(found.is_some(), "{self:?} lies outside its store");
+        debug_assert!(found.is_some(), "{self:?} is outside the event's text");
         found.unwrap_or_default()
     }
 }
@@ -132,7 +132,7 @@ impl<'a> Event<'a> {
 
     fn required(&self, attribute: Attribute) -> &'a str {
         let value = self.attribute(attribute);
-        debug_assert!(value.is_some(), "a valid event bears {attribute:?}");
+        debug_assert!(value.is_some(), "a validated event must have {attribute:?}");
         value.unwrap_or_default()
     }
 

@@ -124,7 +124,7 @@ fn each_rule_accepts_valid_values_and_names_invalid_attributes() {
         }
     }
     for name in ["", "Zone", "acme_ext", "a.b", "é", "abcdefghij0123456789x", "Seq", "a\\ud800"] {
-        assert_eq!(attribute_at_fault(&event_with(name, "1")), name, "a name that is no extension's");
+        assert_eq!(attribute_at_fault(&event_with(name, "1")), name, "the name is not a valid extension name");
     }
 }
 
@@ -210,14 +210,22 @@ fn delivered_bytes_are_the_received_ones() {
     let text = event_with("data", "{ \"a\" : [ 1 , \"x y\" ] }");
     let around = format!(" \t{text}\r\n ");
     let mut parser = parser();
-    assert_eq!(parser.parse(around.as_bytes()).unwrap().raw(), text.as_bytes(), "white space around is not part of it");
+    assert_eq!(
+        parser.parse(around.as_bytes()).unwrap().raw(),
+        text.as_bytes(),
+        "surrounding white space should be removed"
+    );
     // Whitespace between tokens is removed only if the event contains a line break.
     for line_break in ["\n", "\r", "\r\n"] {
         let broken = text.replace("[ 1", &format!("[{line_break} 1"));
         let event = parser.parse(broken.as_bytes()).unwrap();
         let raw = std::str::from_utf8(event.raw()).unwrap();
         assert!(raw.ends_with(r#""data":{"a":[1,"x y"]}}"#), "{raw}");
-        assert_eq!((event.session(), event.seq()), (Some("s1"), Some(7)), "spans follow the bytes");
+        assert_eq!(
+            (event.session(), event.seq()),
+            (Some("s1"), Some(7)),
+            "attribute positions should match the rewritten bytes"
+        );
     }
     // Unicode line separators and escaped newlines are not line breaks.
     let odd = event_with("data", "{\"a\":\"\u{2028}\u{85}data: x\\n\"}");
@@ -366,7 +374,7 @@ fn fingerprints_follow_source_and_id_alone() {
     let mut print = |text: String| parser.parse(text.as_bytes()).unwrap().fingerprint();
     let one = print(event_with("seq", "1"));
     assert_eq!(print(event_with("seq", "2")), one);
-    assert_eq!(print(event_with("id", r#""\u0069\u0031""#)), one, "the unescaped id counts");
+    assert_eq!(print(event_with("id", r#""\u0069\u0031""#)), one, "the fingerprint should use the unescaped id");
     assert_ne!(print(event_with("id", r#""i2""#)), one);
     assert_ne!(print(event_with("source", r#""other""#)), one);
 }

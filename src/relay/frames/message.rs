@@ -45,7 +45,7 @@ impl<'a> ClientFrame<'a> {
 /// Returns the length of queued bytes as `u32`. Queue limits are far below 4 GiB.
 #[must_use]
 pub fn length(bytes: &[u8]) -> u32 {
-    debug_assert!(u32::try_from(bytes.len()).is_ok(), "what is queued is far below 4 GiB");
+    debug_assert!(u32::try_from(bytes.len()).is_ok(), "a queued message must be shorter than 4 GiB");
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 

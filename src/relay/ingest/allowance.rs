@@ -123,12 +123,18 @@ mod tests {
             assert!(!allowances.try_admit(Admits::Nothing, conn(1), 1, NOW));
         }
         assert!(allowances.buckets.is_empty());
-        assert!(!allowances.try_admit(Admits::Little, conn(1), BYTES + 1, NOW), "more than there ever is");
+        assert!(
+            !allowances.try_admit(Admits::Little, conn(1), BYTES + 1, NOW),
+            "the request exceeds the full allowance"
+        );
         assert!(allowances.try_admit(Admits::Little, conn(1), BYTES, NOW));
         assert!(!allowances.try_admit(Admits::Little, conn(1), 1, NOW));
-        assert!(allowances.try_admit(Admits::Little, conn(2), 1, NOW), "everybody has one of their own");
-        assert!(allowances.try_admit(Admits::Little, conn(1), 1, Now(NOW.0 + 1)), "time gives it back");
-        assert_eq!(allowances.next_at(), Some(Deadline(NOW.0 + 1)), "which is known before");
+        assert!(allowances.try_admit(Admits::Little, conn(2), 1, NOW), "each connection should have its own allowance");
+        assert!(
+            allowances.try_admit(Admits::Little, conn(1), 1, Now(NOW.0 + 1)),
+            "the allowance should recover with time"
+        );
+        assert_eq!(allowances.next_at(), Some(Deadline(NOW.0 + 1)), "the time of recovery should be known in advance");
     }
 
     #[test]

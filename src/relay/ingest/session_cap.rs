@@ -99,7 +99,7 @@ impl SessionCap {
 
     /// Records whether the requested eviction took place.
     pub fn evicted(&mut self, shared: &Shared, done: bool) {
-        debug_assert!(self.claimed, "only what was asked for is answered");
+        debug_assert!(self.claimed, "an eviction was reported that was not requested");
         self.claimed = false;
         if !done {
             shared.release_eviction();
@@ -143,7 +143,7 @@ mod tests {
         cap.push(owing(1, 2));
         cap.push(owing(0, 3));
         assert_eq!(cap.step(&shared), Some(CapStep::Evict(CoreId(1), 5)));
-        assert_eq!(cap.step(&shared), None, "one at a time");
+        assert_eq!(cap.step(&shared), None, "only one eviction may run at a time");
         assert!(!cap.has_work());
         shared.publish_oldest(CoreId(1), Some(9));
         cap.evicted(&shared, true);
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn a_victim_that_was_written_again_is_replaced() {
         let (shared, mut cap) = asked_to_evict();
-        assert_eq!(shared.sessions(), 1, "what is claimed counts as gone");
+        assert_eq!(shared.sessions(), 1, "a session that is being evicted should not be counted");
         shared.publish_oldest(CoreId(0), Some(2));
         cap.evicted(&shared, false);
         assert_eq!(shared.sessions(), 2);

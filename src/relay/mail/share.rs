@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn only_the_largest_connections_are_limited() {
         assert_eq!(sizes(&[]).share(100), 100);
-        assert_eq!(sizes(&[40, 60]).share(100), 100, "all fits");
+        assert_eq!(sizes(&[40, 60]).share(100), 100, "everything should fit");
         assert_eq!(sizes(&[10, 10, 1000]).share(100), 80);
         assert_eq!(sizes(&[10, 500, 1000]).share(100), 45);
         assert_eq!(sizes(&[1000; 7]).share(100), 14);

@@ -144,6 +144,6 @@ impl OwnerCommands {
 
     #[cfg(test)]
     pub(super) fn check_empty(&self) {
-        assert!(self.is_idle() && self.claims.is_empty(), "claims left");
+        assert!(self.is_idle() && self.claims.is_empty(), "claims remain after all clients left");
     }
 }

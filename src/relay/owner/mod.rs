@@ -522,14 +522,14 @@ impl Owner {
     pub(in crate::relay) fn check_invariants(&self) {
         let waiting: usize = self.inputs.iter().map(|(_, input)| input.weight()).sum();
         assert_eq!(self.waiting_bytes, waiting);
-        assert!(!self.is_blocked || self.current.is_some(), "only a batch is held");
+        assert!(!self.is_blocked || self.current.is_some(), "the owner is blocked without a current batch");
     }
 
     #[cfg(test)]
     pub(in crate::relay) fn check_empty(&self) {
         assert!(self.is_idle() && !self.is_blocked);
         self.commands.check_empty();
-        assert!(self.interest.is_empty(), "interests left");
+        assert!(self.interest.is_empty(), "interests remain after all clients left");
     }
 }
 

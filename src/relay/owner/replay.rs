@@ -107,7 +107,7 @@ impl ReplayPageReader<'_> {
                 (walk.map(|walk| ReplayPhase::CatchingUp { after, until, walk }), until)
             }
             ReplayPhase::Resume(_) | ReplayPhase::History(_) => {
-                debug_assert!(false, "these phases have readers of their own");
+                debug_assert!(false, "resume and history pages are read elsewhere");
                 (None, u64::MAX)
             }
         };
@@ -319,7 +319,7 @@ impl<'a> ReplayPageWriter<'a> {
 
 /// Converts an offset in a page. A page exceeds its limit by little more than one event, so it stays far below 4 GiB.
 fn offset(at: usize) -> u32 {
-    debug_assert!(u32::try_from(at).is_ok(), "a page is far below 4 GiB");
+    debug_assert!(u32::try_from(at).is_ok(), "a page must be shorter than 4 GiB");
     u32::try_from(at).unwrap_or(u32::MAX)
 }
 

@@ -64,7 +64,10 @@ fn replays_that_match_nothing_share_the_scan_budget() {
         let pages = pages(&mut owner, &mut parser);
         let scanned: usize = pages.iter().map(|page| page.scanned).sum();
         // The last page may add a full page budget and one more event.
-        assert!(scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 500, "{scanned} bytes in one go");
+        assert!(
+            scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 500,
+            "{scanned} bytes were scanned in one step"
+        );
         for page in pages {
             assert!(page.items.iter().all(|item| matches!(item, PageItem::Session { .. })));
             served[page.sub.slot as usize] += page.scanned;
@@ -74,7 +77,7 @@ fn replays_that_match_nothing_share_the_scan_budget() {
             }
         }
         let (least, most) = (served.iter().min().unwrap(), served.iter().max().unwrap());
-        assert!(most - least <= 2 * BUDGETS.page_scan_bytes, "each in turn: {served:?}");
+        assert!(most - least <= 2 * BUDGETS.page_scan_bytes, "replays should be served in turn: {served:?}");
     }
     assert_eq!(open, 0);
     assert!(served.iter().all(|bytes| *bytes > EVENTS * 100), "{served:?}");

@@ -121,7 +121,7 @@ mod tests {
         for name in ["a", "b", "c"] {
             assert!(claimed.begin(name).is_some());
         }
-        assert!(claimed.begin("a").is_none(), "a standing claim is not renewed");
+        assert!(claimed.begin("a").is_none(), "an existing claim must not be renewed");
         assert_eq!(claimed.lapse(2, usize::MAX).as_deref(), Some("a"));
         assert_eq!(claimed.lapse(2, usize::MAX), None);
         assert!(claimed.end("b"));
@@ -144,7 +144,7 @@ mod tests {
         for _ in 0..2 {
             claimed.lapse(100, 0);
         }
-        assert_eq!((claimed.lapse(100, 0), names(&claimed)), (None, vec!["c"]), "the newest stands");
+        assert_eq!((claimed.lapse(100, 0), names(&claimed)), (None, vec!["c"]), "the newest claim should remain");
     }
 
     #[test]

@@ -326,7 +326,7 @@ mod tests {
         let mut one = ByConn::default();
         one.insert(conn(999), party("late", 1));
         let (_, steps) = part(&one, Ask::Sizes(List::Roster), usize::MAX);
-        assert!(steps >= 1000 / BUDGET, "slots that nobody is in cost a look, too");
+        assert!(steps >= 1000 / BUDGET, "empty slots should count against the budget");
     }
 
     #[test]

@@ -216,7 +216,7 @@ mod tests {
         for part in parts {
             list.take(Part::Entries { entries: (*part).into(), truncated: false });
         }
-        assert_eq!(list.next_query(), None, "this is all");
+        assert_eq!(list.next_query(), None, "the list should be complete");
         (String::from_utf8(list.entries).unwrap(), list.truncated)
     }
 

@@ -303,13 +303,17 @@ impl Classes {
 
     #[cfg(test)]
     pub(in crate::relay) fn check_empty(&self) {
-        assert_eq!((self.slab.iter().count(), self.by_key.len(), self.interests.len()), (0, 0, 0), "classes left");
-        assert!(self.index.is_empty(), "filters left");
+        assert_eq!(
+            (self.slab.iter().count(), self.by_key.len(), self.interests.len()),
+            (0, 0, 0),
+            "classes remain after all clients left"
+        );
+        assert!(self.index.is_empty(), "filters remain after all clients left");
     }
 
     #[cfg(test)]
     pub(in crate::relay) fn check_flushed(&self) {
-        assert!(self.unflushed.is_empty(), "pieces left behind a turn");
+        assert!(self.unflushed.is_empty(), "frames are still pending after the iteration");
     }
 }
 

@@ -546,7 +546,7 @@ impl Consumers {
                 ClassMembership::Member { at, .. } => {
                     assert_eq!(class.members()[at as usize].key, sub);
                     let can_be = self.subscriptions.can_be_member(subscription);
-                    assert!(consumer.has_ended() || can_be, "a member that is to be looked at singly");
+                    assert!(consumer.has_ended() || can_be, "a class member needs per-event delivery");
                 }
             }
         }

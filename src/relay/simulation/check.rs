@@ -34,7 +34,7 @@ impl World {
             self.check_announcements(index, client, &arrivals);
         }
         let sessions: u64 = self.machine.cores.iter().map(|core| core.protocol.metrics.sessions.value()).sum();
-        assert_eq!(sessions, self.shared().sessions() as u64, "sessions counted are sessions held");
+        assert_eq!(sessions, self.shared().sessions() as u64, "the session count does not match the stored sessions");
         let written: HashSet<usize> = arrivals.counts.keys().filter_map(|event| self.sent[*event].session).collect();
         let max = self.shared().limits.sessions_max;
         let allowed = written.len().min(max) as u64;
@@ -59,7 +59,12 @@ impl World {
             let sender_knows =
                 !self.sent[event].command || self.clients.iter().all(|client| client.alive || !client.socket);
             if sender_knows {
-                assert_eq!(came, self.times_accepted(event), "e{event} reached the witness: {}", self.sent[event].raw);
+                assert_eq!(
+                    came,
+                    self.times_accepted(event),
+                    "the witness should receive e{event} each time it was accepted: {}",
+                    self.sent[event].raw
+                );
             }
         }
         arrivals
@@ -85,7 +90,10 @@ impl World {
             for (event, sends) in arrivals.counts.iter().filter(|(event, _)| self.sent[**event].command) {
                 let session = self.sent[*event].session.unwrap();
                 if self.sessions[session].emitter == Some(index) {
-                    assert!(copies.get(event).copied().unwrap_or(0) >= *sends, "the target {index} misses e{event}");
+                    assert!(
+                        copies.get(event).copied().unwrap_or(0) >= *sends,
+                        "the target {index} did not receive e{event}"
+                    );
                 }
             }
         }
@@ -107,7 +115,7 @@ impl World {
             {
                 let place = arrivals.places[&event];
                 if let Some((before, other)) = last.insert(session, (place, event)) {
-                    assert!(before < place, "client {index} got e{event} of s{session} behind e{other}");
+                    assert!(before < place, "client {index} got e{event} of s{session} after e{other}");
                 }
             }
         }
@@ -121,7 +129,11 @@ impl World {
                 .subs
                 .iter()
                 .any(|sub| sub.answered.is_some_and(|(_, answered)| answered < place) && sub.want.matches(sent));
-            assert!(wanted || sent.command, "client {index} got e{event} without asking: {}", sent.raw);
+            assert!(
+                wanted || sent.command,
+                "client {index} got e{event} without a matching subscription: {}",
+                sent.raw
+            );
         }
     }
 
@@ -145,12 +157,15 @@ impl World {
                         matches!(item, Item::Event(other) if self.sent[*other].session == Some(session)
                             && self.sent[*other].seq == Some(*at))
                     });
-                    assert!(known, "client {index}: closing of {sub} names s{session}:{at}, which did not come");
+                    assert!(known, "client {index}: closing of {sub} names s{session}:{at}, which was not received");
                 }
             }
         }
         for (sub, session, at) in delivered {
-            assert!(last.contains_key(session), "client {index}: closing of {sub} names s{session}:{at}; nothing came");
+            assert!(
+                last.contains_key(session),
+                "client {index}: closing of {sub} names s{session}:{at}, but no event was received"
+            );
         }
         let never_ended = client.subs.iter().all(|sub| !sub.ended);
         if never_ended && last.len() <= self.shared().limits.sessions_max {
@@ -158,7 +173,7 @@ impl World {
                 let named = delivered.iter().any(|(_, named, at)| *named == session && *at == seq);
                 assert!(
                     named,
-                    "client {index}: closing does not name s{session}:{seq}, the last that came: {delivered:?}"
+                    "client {index}: closing does not name s{session}:{seq}, the last received: {delivered:?}"
                 );
             }
         }
@@ -180,12 +195,15 @@ impl World {
                 let promised = sub.want.matches(sent) && self.is_promised(sub, client, answered, event, held);
                 if promised && !got.contains(&event) {
                     let shed = sent.droppable && sub.live;
-                    assert!(shed, "client {index} misses e{event} of {sub:?}: {}", sent.raw);
+                    assert!(shed, "client {index} did not receive e{event} of {sub:?}: {}", sent.raw);
                     missing.insert(event);
                 }
             }
         }
-        assert!(missing.len() <= announced, "client {index} misses {missing:?}, announced {announced}");
+        assert!(
+            missing.len() <= announced,
+            "client {index} did not receive {missing:?}, but {announced} drops were reported"
+        );
         // A replay may repeat events that an ended subscription delivered.
         if complete && announced > 0 && client.subs.iter().all(|sub| !sub.ended) {
             let wanted = |event: &usize| client.subs.iter().any(|sub| sub.want.matches(&self.sent[*event]));
@@ -243,7 +261,7 @@ impl World {
         let [sub] = client.subs.as_slice() else { return };
         let Start::Positions(asked) = &sub.start else {
             let told = client.log.iter().any(|item| matches!(item, Item::Exhausted { .. }));
-            assert!(!told, "client {index} was told of a gap without having asked for a position");
+            assert!(!told, "client {index} got a gap notice without resuming from a position");
             return;
         };
         for (place, item) in client.log.iter().enumerate() {
@@ -251,7 +269,7 @@ impl World {
                 let asked = asked.iter().filter(|(named, _)| named == session).map(|(_, seq)| *seq).min();
                 assert!(
                     self.is_gap(client, arrivals, *session, asked, place),
-                    "client {index} was told of a gap in s{session}, and misses nothing: {sub:?}"
+                    "client {index} got a gap notice for s{session}, but missed nothing: {sub:?}"
                 );
             }
         }
@@ -267,9 +285,15 @@ impl World {
             let begun = client.log.iter().position(|item| {
                 matches!(item, Item::Event(event) if self.sent[*event].session == Some(session) && self.sent[*event].seq.is_some())
             });
-            assert!(told.len() <= usize::from(gap), "client {index} was told of a gap in s{session}: {told:?} {sub:?}");
+            assert!(
+                told.len() <= usize::from(gap),
+                "client {index} got too many gap notices for s{session}: {told:?} {sub:?}"
+            );
             if let (Some(begun), true) = (begun, gap) {
-                assert!(told.first().is_some_and(|told| *told < begun), "client {index} was not told of s{session}");
+                assert!(
+                    told.first().is_some_and(|told| *told < begun),
+                    "client {index} got no gap notice before the events of s{session}"
+                );
             }
         }
     }

@@ -119,7 +119,7 @@ impl Client {
                 _ => None,
             };
             if let Some(sub) = answered {
-                assert!(sub.answered.is_none(), "a subscribe is answered once");
+                assert!(sub.answered.is_none(), "a subscribe request was answered twice");
                 sub.answered = Some((step, place));
             }
             self.log.push(item);
@@ -144,7 +144,7 @@ fn chunk(bytes: &[u8]) -> Option<usize> {
 fn event_item(data: &str, sent: &[PublishedEvent]) -> Item {
     let id = data.split(r#""id":"e"#).nth(1).and_then(|rest| rest.split('"').next()).unwrap();
     let event: usize = id.parse().unwrap();
-    assert_eq!(data, sent[event].raw, "byte for byte");
+    assert_eq!(data, sent[event].raw, "the event should arrive unchanged");
     Item::Event(event)
 }
 

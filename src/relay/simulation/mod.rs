@@ -67,9 +67,21 @@ fn run(seed: u64) -> u64 {
         world.disconnect_all();
         world.machine.cores.iter().for_each(|core| core.protocol.check_empty());
         let shared = world.shared();
-        assert_eq!(shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed), 0, "judgements left");
-        assert_eq!(shared.counts.subscribers.load(std::sync::atomic::Ordering::Relaxed), 0, "subscribers left");
-        assert_eq!(shared.counts.parties.load(std::sync::atomic::Ordering::Relaxed), 0, "parties left");
+        assert_eq!(
+            shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed),
+            0,
+            "gap checks are still counted after all clients left"
+        );
+        assert_eq!(
+            shared.counts.subscribers.load(std::sync::atomic::Ordering::Relaxed),
+            0,
+            "subscribers are still counted after all clients left"
+        );
+        assert_eq!(
+            shared.counts.parties.load(std::sync::atomic::Ordering::Relaxed),
+            0,
+            "connections are still counted after all clients left"
+        );
     }));
     if let Err(panic) = outcome {
         let step = world.step;

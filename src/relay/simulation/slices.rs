@@ -75,7 +75,7 @@ fn a_client_with_many_subscriptions_does_not_block_others() {
             }
             let new = events(&received(&mut machine, one));
             // At most one event when the message arrives, and one in each of up to two calls of `on_turn`.
-            assert!(new.len() <= 3, "seed {seed}, {cores} cores: {} events in one turn", new.len());
+            assert!(new.len() <= 3, "seed {seed}, {cores} cores: {} events in one iteration", new.len());
             to_one.extend(new);
             to_many.extend(events(&received(&mut machine, many)));
         }

@@ -256,7 +256,7 @@ mod tests {
             if progress.done {
                 return Ok(Some((content, start)));
             }
-            assert_eq!(start, end.max(start), "all of the input belongs to a body that is not done");
+            assert_eq!(start, end.max(start), "an unfinished body should consume all input");
         }
         Ok(None)
     }
@@ -268,7 +268,7 @@ mod tests {
         for cut in 0..bytes.len() {
             assert_eq!(in_pieces(framing, bytes, [cut], BYTES_MAX), whole, "cut at {cut}: {bytes:?}");
         }
-        assert_eq!(in_pieces(framing, bytes, 0..bytes.len(), BYTES_MAX), whole, "dribbled: {bytes:?}");
+        assert_eq!(in_pieces(framing, bytes, 0..bytes.len(), BYTES_MAX), whole, "byte by byte: {bytes:?}");
         if whole != Err(BodyFault::TooLarge) {
             let skipped = BodyDecoder::new(framing).skip(bytes);
             assert_eq!(skipped.map(|progress| progress.done), whole.clone().map(|w| w.is_some()), "skipped: {bytes:?}");
@@ -352,13 +352,27 @@ mod tests {
 
     #[test]
     fn oversized_body_fails_as_soon_as_its_size_is_declared() {
-        assert!(matches!(decode(Framing::Length(64), [b'x'; 64]), Ok(Some(_))), "at the bound");
-        assert_eq!(decode(Framing::Length(65), ""), Err(BodyFault::TooLarge), "over it, before any byte");
+        assert!(
+            matches!(decode(Framing::Length(64), [b'x'; 64]), Ok(Some(_))),
+            "a body at the limit should be accepted"
+        );
+        assert_eq!(
+            decode(Framing::Length(65), ""),
+            Err(BodyFault::TooLarge),
+            "a Content-Length over the limit should be refused at once"
+        );
         assert_eq!(decode(Framing::Length(u64::MAX), ""), Err(BodyFault::TooLarge));
 
         let half = format!("20\r\n{}\r\n", "x".repeat(32));
-        assert!(matches!(chunked(format!("{half}{half}0\r\n\r\n")), Ok(Some(_))), "at the bound");
-        assert_eq!(chunked(format!("{half}{half}1\r\n")), Err(BodyFault::TooLarge), "over it, by the size line");
+        assert!(
+            matches!(chunked(format!("{half}{half}0\r\n\r\n")), Ok(Some(_))),
+            "a body at the limit should be accepted"
+        );
+        assert_eq!(
+            chunked(format!("{half}{half}1\r\n")),
+            Err(BodyFault::TooLarge),
+            "a chunk size over the limit should be refused at once"
+        );
         assert_eq!(chunked(format!("{half}{half}1\r")), Ok(None));
         assert_eq!(chunked("ffffffffffffffff\r\n"), Err(BodyFault::TooLarge));
         assert_eq!(chunked(format!("{half}ffffffffffffffff\r\n")), Err(BodyFault::TooLarge));
@@ -381,14 +395,20 @@ mod tests {
         let (half, max) = (usize::from(EXTENSION_BYTES_MAX) / 2, usize::from(TRAILER_BYTES_MAX));
         let whole = |bytes: &str| in_pieces(Framing::Chunked, bytes.as_bytes(), [], BYTES_MAX);
         let at = format!("{}{}0\r\n\r\n", extended(half), extended(half));
-        assert!(matches!(whole(&at), Ok(Some(_))), "extensions at the bound, over two chunks");
+        assert!(matches!(whole(&at), Ok(Some(_))), "extensions at the limit, in two chunks, should be accepted");
         let over = format!("{}{}", extended(half), extended(half + 1));
-        assert!(matches!(whole(&over), Err(BodyFault::Malformed(_))), "over it");
+        assert!(matches!(whole(&over), Err(BodyFault::Malformed(_))), "extensions over the limit should be refused");
 
         // The counted bytes are the name, the colon, the value and the LF.
         let trailer = |bytes: usize| format!("0\r\nX:{}\r\n", "t".repeat(bytes - 3));
-        assert!(matches!(whole(&format!("{}\r\n", trailer(max))), Ok(Some(_))), "trailers at the bound");
-        assert!(matches!(whole(&trailer(max + 1)), Err(BodyFault::Malformed(_))), "over it");
+        assert!(
+            matches!(whole(&format!("{}\r\n", trailer(max))), Ok(Some(_))),
+            "trailers at the limit should be accepted"
+        );
+        assert!(
+            matches!(whole(&trailer(max + 1)), Err(BodyFault::Malformed(_))),
+            "trailers over the limit should be refused"
+        );
     }
 
     proptest! {

@@ -65,7 +65,7 @@ impl StreamFraming {
 
 /// Appends a chunk's size line. The content, which must not be empty, and [`CHUNK_END`] must follow.
 pub fn encode_chunk_head(out: &mut Vec<u8>, content_bytes: usize) {
-    debug_assert!(content_bytes > 0, "an empty chunk ends the body");
+    debug_assert!(content_bytes > 0, "a chunk must not be empty, because that would end the body");
     push_hex(out, content_bytes as u64);
     out.extend_from_slice(b"\r\n");
 }
@@ -126,7 +126,7 @@ mod tests {
     fn the_length_of_a_chunk_is_read_from_its_size_line() {
         assert_eq!(chunk_len(LAST_CHUNK), Some(5));
         assert_eq!(chunk_len(b"1a\r\nxx"), Some(26 + 6));
-        assert_eq!(chunk_len(b"ffffffffffffffff\r\n"), None, "overflows");
+        assert_eq!(chunk_len(b"ffffffffffffffff\r\n"), None, "a size that overflows should be refused");
         for not_whole in [&b""[..], b"1", b"1a", b"1a\r", b"\r\n", b"1a\rx", b"xy\r\n", b"11111111111111111\r\n"] {
             assert_eq!(chunk_len(not_whole), None, "{not_whole:?}");
         }

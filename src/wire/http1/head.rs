@@ -341,7 +341,12 @@ mod tests {
         for cut in 0..bytes.len() {
             assert_eq!(in_pieces(bytes, [cut], &LIMITS), whole, "cut at {cut}: {:?}", String::from_utf8_lossy(bytes));
         }
-        assert_eq!(in_pieces(bytes, 0..bytes.len(), &LIMITS), whole, "dribbled: {:?}", String::from_utf8_lossy(bytes));
+        assert_eq!(
+            in_pieces(bytes, 0..bytes.len(), &LIMITS),
+            whole,
+            "byte by byte: {:?}",
+            String::from_utf8_lossy(bytes)
+        );
         whole
     }
 
@@ -353,7 +358,9 @@ mod tests {
     fn a_head_yields_its_parts_and_leaves_what_follows() {
         let bytes =
             b"POST /events?x=%20 HTTP/1.1\r\nHost: a\r\nContent-Length:  5 \t\r\nX-Empty:\r\nx-b: \xe9\r\n\r\nhello";
-        let Decoded::Done { value: head, consumed } = decode_head(bytes, &LIMITS) else { panic!("no head") };
+        let Decoded::Done { value: head, consumed } = decode_head(bytes, &LIMITS) else {
+            panic!("expected a request head")
+        };
         assert_eq!((head.method, head.target, head.version), ("POST", "/events?x=%20", Version::Http11));
         assert_eq!((head.framing, head.keep_alive), (Framing::Length(5), true));
         assert_eq!(&bytes[consumed..], b"hello");
@@ -375,9 +382,13 @@ mod tests {
     fn one_decoder_reads_consecutive_heads() {
         let mut search = HeadSearch::default();
         let bytes = b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\nGET /2 HTTP/1.1\r\nHost: a\r\n\r\n";
-        let Decoded::Done { value, consumed } = search.decode(bytes, &LIMITS) else { panic!("no head") };
+        let Decoded::Done { value, consumed } = search.decode(bytes, &LIMITS) else {
+            panic!("expected a request head")
+        };
         assert_eq!(value.target, "/1");
-        let Decoded::Done { value, .. } = search.decode(&bytes[consumed..], &LIMITS) else { panic!("no second head") };
+        let Decoded::Done { value, .. } = search.decode(&bytes[consumed..], &LIMITS) else {
+            panic!("expected a second request head")
+        };
         assert_eq!(value.target, "/2");
     }
 
@@ -404,7 +415,9 @@ mod tests {
     #[test]
     fn one_empty_line_may_precede_the_request() {
         // RFC 9112 §2.2
-        let Outcome::Head { consumed, .. } = decode("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n") else { panic!("no head") };
+        let Outcome::Head { consumed, .. } = decode("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n") else {
+            panic!("expected a request head")
+        };
         assert_eq!(consumed, 29);
         assert!(is_malformed("\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n"));
     }
@@ -437,7 +450,7 @@ mod tests {
         ] {
             assert!(is_malformed(format!("{line}\r\nHost: a\r\n\r\n")), "{line:?}");
         }
-        assert!(is_malformed(b"GET /\xff HTTP/1.1\r\nHost: a\r\n\r\n"), "a target that is no UTF-8");
+        assert!(is_malformed(b"GET /\xff HTTP/1.1\r\nHost: a\r\n\r\n"), "the target is not UTF-8");
     }
 
     #[test]
@@ -498,7 +511,10 @@ mod tests {
         ] {
             assert!(is_malformed(format!("GET / HTTP/1.1\r\nHost: a\r\n{line}\r\n\r\n")), "{line:?}");
         }
-        assert!(is_malformed("GET / HTTP/1.1\r\n Content-Length: 5\r\nHost: a\r\n\r\n"), "white space first");
+        assert!(
+            is_malformed("GET / HTTP/1.1\r\n Content-Length: 5\r\nHost: a\r\n\r\n"),
+            "the header starts with white space"
+        );
     }
 
     #[test]
@@ -521,8 +537,12 @@ mod tests {
     fn the_size_of_a_head_is_bounded() {
         let head = |padding: usize| format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(padding));
         let padding = LIMITS.head_bytes_max - head(0).len();
-        assert!(matches!(decode(head(padding)), Outcome::Head { .. }), "at the limit");
-        assert_eq!(decode(head(padding + 1)), Outcome::Fault(HeadFault::HeadTooLarge), "over it");
+        assert!(matches!(decode(head(padding)), Outcome::Head { .. }), "a head at the limit should be accepted");
+        assert_eq!(
+            decode(head(padding + 1)),
+            Outcome::Fault(HeadFault::HeadTooLarge),
+            "a head over the limit should be refused"
+        );
         assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max]), Outcome::Fault(HeadFault::HeadTooLarge));
         assert_eq!(decode(&head(padding + 1)[..LIMITS.head_bytes_max - 1]), Outcome::Need);
 

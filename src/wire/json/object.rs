@@ -126,7 +126,7 @@ mod tests {
         let text = |value: Option<Value<'_>>| value.map(|value| value.text.to_owned());
         assert_eq!(text(document.root.member("a")).as_deref(), Some("1"));
         assert_eq!(text(document.root.member("n")).as_deref(), Some("null"));
-        assert_eq!(text(document.root.present("n")), None, "the first is null");
+        assert_eq!(text(document.root.present("n")), None, "the first member with this name is null");
         assert_eq!(text(document.root.present("a")).as_deref(), Some("1"));
         assert_eq!(text(document.root.member("b")), None);
         assert_eq!(document.root.member("s").and_then(Value::string).as_deref(), Some("x\ny"));

@@ -17,7 +17,8 @@ use super::text::{skip_plain, skip_white_space};
 use super::{Kind, Value};
 use crate::limits::JSON_DEPTH_MAX;
 
-const _: () = assert!(JSON_DEPTH_MAX == u128::BITS as usize, "the open containers are bits of a u128");
+const _: () =
+    assert!(JSON_DEPTH_MAX == u128::BITS as usize, "the stack of open containers must fit the bits of a u128");
 
 /// A validated JSON text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -113,7 +113,7 @@ impl Assembly {
             Err(error) if error.error_len().is_some() => return Err(NOT_UTF8),
             Err(error) => self.checked += error.valid_up_to(),
         }
-        debug_assert!(self.bytes.len() - self.checked <= 3, "only the beginning of one character may be open");
+        debug_assert!(self.bytes.len() - self.checked <= 3, "at most one incomplete character may be unchecked");
         Ok(())
     }
 }

@@ -140,7 +140,7 @@ pub(super) fn decode_marked_head<E: From<Fault>>(
 #[must_use]
 pub fn frame_len(bytes: &[u8]) -> Option<usize> {
     let (&second, rest) = bytes.get(1..)?.split_first()?;
-    debug_assert!(second & MASKED == 0, "the relay masks nothing");
+    debug_assert!(second & MASKED == 0, "server frames must not be masked");
     match decode_length(second & LENGTH, rest) {
         Decoded::Done { value, consumed } => usize::try_from(value).ok()?.checked_add(2 + consumed),
         Decoded::Need | Decoded::Invalid(_) => None,
@@ -207,7 +207,7 @@ pub fn encode_close(out: &mut Vec<u8>, code: Option<CloseCode>, reason: &str) {
 }
 
 fn encode_control(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
-    debug_assert!(payload.len() <= CONTROL_BYTES_MAX, "control payloads come from control frames or from us");
+    debug_assert!(payload.len() <= CONTROL_BYTES_MAX, "the payload is too long for a control frame");
     let payload = payload.get(..CONTROL_BYTES_MAX).unwrap_or(payload);
     encode_head(out, opcode, payload.len());
     out.extend_from_slice(payload);
@@ -279,7 +279,11 @@ mod tests {
         ];
         for (section, bytes, reason) in cases {
             assert_eq!(head(bytes), Decoded::Invalid(Fault::protocol(reason)), "{section}");
-            assert_eq!(head(&bytes[..bytes.len() - 1]), Decoded::Need, "{section}: shown by its last byte only");
+            assert_eq!(
+                head(&bytes[..bytes.len() - 1]),
+                Decoded::Need,
+                "{section}: the error should not be detected before the last byte"
+            );
         }
     }
 

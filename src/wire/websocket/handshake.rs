@@ -168,7 +168,9 @@ mod tests {
     fn key_with_nonzero_trailing_bits_is_accepted() {
         let key = "dGhlIHNhbXBsZSBub25jZZ==";
         let expected = tungstenite::handshake::derive_accept_key(key.as_bytes());
-        let Handshake::Accept(accept) = with("dGhlIHNhbXBsZSBub25jZQ==", key) else { panic!("refused") };
+        let Handshake::Accept(accept) = with("dGhlIHNhbXBsZSBub25jZQ==", key) else {
+            panic!("the handshake was refused")
+        };
         assert_eq!(accept, *expected.as_bytes());
     }
 }

@@ -537,7 +537,7 @@ impl PartialHead {
                 Decoded::Invalid(stop) => return Err(stop),
             }
         }
-        debug_assert!(self.len < HEAD_BYTES_MAX, "a head of full length is whole");
+        debug_assert!(self.len < HEAD_BYTES_MAX, "a frame header of the maximum length must be complete");
         Ok(None)
     }
 }

@@ -98,7 +98,9 @@ impl Protocol for Chat {
         self.lifecycles.request(conn);
         self.lifecycles.open(conn);
         self.members.insert(conn, Member::default());
-        let Handshake::Accept(accept) = Handshake::of(request.head) else { panic!("it is an upgrade") };
+        let Handshake::Accept(accept) = Handshake::of(request.head) else {
+            panic!("expected a valid WebSocket handshake")
+        };
         let rules = WebSocketRules {
             message_bytes_max: 1000,
             first_message_bytes_max: 1000,
@@ -111,19 +113,19 @@ impl Protocol for Chat {
     }
 
     fn refusal(&self, _: Refused) -> Response {
-        panic!("nothing of it is refused")
+        panic!("no chat request should be refused")
     }
 
     fn health(&self, _: &mut ObjectWriter) {}
 
     fn on_message(&mut self, out: Out<'_>, conn: ConnId, message: Message<'_>) -> Flow {
         self.lifecycles.input(conn);
-        let Message::Text(text) = message else { panic!("no message is too large") };
+        let Message::Text(text) = message else { panic!("no chat message should be too large") };
         let words: Vec<&str> = std::str::from_utf8(&text).unwrap().split(' ').collect();
         let chat_message = ChatMessage { speaker: words[0].parse().unwrap(), number: words[1].parse().unwrap() };
         let member = self.members.get_mut(&conn).unwrap();
-        assert!(!member.parked, "who is parked is read no further");
-        assert_eq!(member.received, chat_message.number, "messages come in order, each once");
+        assert!(!member.parked, "a parked connection was read");
+        assert_eq!(member.received, chat_message.number, "messages must arrive in order, each once");
         member.received += 1;
         self.taken += 1;
         match words[2] {
@@ -149,7 +151,7 @@ impl Protocol for Chat {
     fn on_drained(&mut self, out: Out<'_>, conn: ConnId) {
         assert_eq!(out.out().queued_bytes(conn), 0);
         if let Some(member) = self.members.get_mut(&conn) {
-            assert!(std::mem::take(&mut member.awaits_drained), "once per asking");
+            assert!(std::mem::take(&mut member.awaits_drained), "on_drained was called without a request for it");
         }
     }
 
@@ -182,7 +184,7 @@ impl Protocol for Chat {
     fn on_closing(&mut self, out: Out<'_>, conn: ConnId) {
         self.lifecycles.closing(conn);
         self.members.remove(&conn);
-        assert_eq!(out.outbox().push(conn, b"", 0), Pushed::Gone, "nothing more is for it");
+        assert_eq!(out.outbox().push(conn, b"", 0), Pushed::Gone, "a closing connection must not accept output");
     }
 
     fn on_gone(&mut self, _: Out<'_>, conn: ConnId, _: Ending) {

@@ -137,11 +137,14 @@ impl World {
     fn check(&self) {
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
         let witness = &self.peers[WITNESS];
-        assert_eq!(witness.received_messages, taken, "what was taken in is heard");
+        assert_eq!(witness.received_messages, taken, "every accepted message should be received");
         for peer in &self.peers {
             let last = witness.last.get(&peer.name).map_or(0, |last| last + 1);
-            assert_eq!(last, peer.sent, "all that {} said is heard", peer.name);
-            assert!(peer.last.iter().all(|(speaker, last)| witness.last[speaker] == *last), "up to the last word");
+            assert_eq!(last, peer.sent, "every message from {} should be received", peer.name);
+            assert!(
+                peer.last.iter().all(|(speaker, last)| witness.last[speaker] == *last),
+                "every peer should receive each sender's last message"
+            );
         }
     }
 
@@ -158,7 +161,7 @@ impl World {
         socket.flush();
         witness.receive(&std::mem::take(&mut socket.received));
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
-        assert_eq!(witness.received_messages, taken, "what was taken in is heard before the goodbye");
+        assert_eq!(witness.received_messages, taken, "every accepted message should be received before the close");
     }
 
     fn disconnect_all(&mut self) {

@@ -35,7 +35,7 @@ impl<P: Protocol> Core<P> {
             (Stage::Serve, _, _) => false,
             (Stage::Answer, Kind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
             (Stage::Answer, Kind::Http, Some(ask)) => {
-                let head = RequestHead::decode_whole(ask.head.as_bytes()).expect("a well-formed head");
+                let head = RequestHead::decode_whole(ask.head.as_bytes()).expect("the request head should be valid");
                 !self.protocol.hears_late(LateInput::Request(&head))
             }
             _ => true,
@@ -70,7 +70,7 @@ impl<P: Protocol> Machine<P> {
                 return;
             }
         }
-        panic!("the drain does not end: {:?}", self.cores.iter().map(Core::stage).collect::<Vec<_>>());
+        panic!("the drain did not finish: {:?}", self.cores.iter().map(Core::stage).collect::<Vec<_>>());
     }
 
     /// Advances a core through every stage that it has completed.
@@ -90,7 +90,7 @@ impl<P: Protocol> Machine<P> {
         }
         match node.stage {
             Stage::Answer if node.protocol.is_quiescent() => {
-                assert!(!node.has_unanswered_requests(), "a quiescent service has answered every request");
+                assert!(!node.has_unanswered_requests(), "a quiescent service has an unanswered request");
                 self.end_lane(core, INGEST);
                 Some(Stage::Own)
             }

@@ -49,7 +49,7 @@ impl<P: Protocol> Machine<P> {
         let Some(SimRequest { head, mut body, principal }) = socket.requests.pop_front() else { return };
         socket.exchange = Exchange::Answer;
         (at.conn, &head).hash(&mut core.out.trace);
-        let head = RequestHead::decode_whole(head.as_bytes()).expect("a well-formed head");
+        let head = RequestHead::decode_whole(head.as_bytes()).expect("the request head should be valid");
         let target = Target::parse(head.target);
         let extra = routes::find(core.protocol.extra_paths(), target.path, head.method);
         if let Some(Match { segment, route: Route::To(_, endpoint) }) = extra {
@@ -62,7 +62,7 @@ impl<P: Protocol> Machine<P> {
         }
         let found = routes::find(core.protocol.paths(), target.path, head.method);
         let Some(Match { segment, route: Route::To(_, endpoint) }) = found else {
-            panic!("no protocol hears of {} {}", head.method, head.target)
+            panic!("no protocol handles {} {}", head.method, head.target)
         };
         let request = Request { head: &head, target, segment, is_foreign: false };
         let verdict = match &principal {
@@ -74,7 +74,7 @@ impl<P: Protocol> Machine<P> {
             Verdict::Respond(response) => core.out.respond(at.conn, response),
             Verdict::ReadBody { tag, bytes_max } => {
                 let exchange = core.exchange_of(at.conn);
-                assert!(matches!(exchange, Exchange::Answer), "a request is answered once");
+                assert!(matches!(exchange, Exchange::Answer), "a request must be answered exactly once");
                 let bytes = body.pop_front().unwrap_or_default();
                 *exchange = Exchange::Body { tag, bytes_max, bytes, to_come: body };
                 self.read_body(at);
@@ -94,7 +94,7 @@ impl<P: Protocol> Machine<P> {
             *exchange = Exchange::Answer;
             let refusal = core.protocol.refusal(Refused::Fault(HttpFault::BodyTooLarge(bytes_max)));
             core.out.respond(at.conn, refusal);
-            core.out.sockets.get_mut(&at.conn).expect("it is open").end(Ending::ProtocolError);
+            core.out.sockets.get_mut(&at.conn).expect("the connection should be open").end(Ending::ProtocolError);
         } else if to_come.is_empty() {
             let body = std::mem::take(bytes);
             *exchange = Exchange::Answer;

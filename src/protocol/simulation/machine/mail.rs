@@ -61,7 +61,11 @@ impl<P: Protocol> Machine<P> {
             (lane, from).hash(&mut node.out.trace);
             match node.lanes[lane][from].pop_front() {
                 Some(LaneEntry::Mail(Weighed { mail, weight })) => {
-                    assert_eq!(mail.group(), node.protocol.group(), "mail is paced with its protocol");
+                    assert_eq!(
+                        mail.group(),
+                        node.protocol.group(),
+                        "a message must have its protocol's backpressure group"
+                    );
                     if lane == INGEST {
                         self.ingest_bytes[core].fetch_sub(weight, Ordering::Relaxed);
                     }

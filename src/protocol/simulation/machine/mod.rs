@@ -52,7 +52,7 @@ pub(crate) struct Core<P: Protocol> {
 impl<P: Protocol> Core<P> {
     /// Returns the state of an open connection's current request.
     pub(in crate::protocol::simulation) fn exchange_of(&mut self, conn: ConnId) -> &mut Exchange {
-        &mut self.out.sockets.get_mut(&conn).expect("it is open").exchange
+        &mut self.out.sockets.get_mut(&conn).expect("the connection should be open").exchange
     }
 
     /// Returns whether the core would sleep: only blocked output and future timers remain.
@@ -280,7 +280,7 @@ impl<P: Protocol> Machine<P> {
             }
         }
         let stuck: Vec<_> = self.cores.iter().map(|core| (core.work, core.protocol.is_quiescent())).collect();
-        panic!("the machine does not come to rest: {stuck:?}");
+        panic!("the simulation did not become idle: {stuck:?}");
     }
 
     /// Returns a hash of all client input and output so far, and of the order of inter-core messages.

@@ -119,7 +119,7 @@ impl Protocol for Notes {
     }
 
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, endpoint: Endpoint, request: &Request<'_>) -> Verdict {
-        assert!(!self.is_draining, "a process that drains takes no request");
+        assert!(!self.is_draining, "a request arrived during the drain");
         self.lifecycles.request(conn);
         let now = out.out().now();
         match endpoint {
@@ -171,7 +171,7 @@ impl Protocol for Notes {
         self.lifecycles.input(conn);
         let now = out.out().now();
         let beat = self.streams.get_mut(&conn).unwrap();
-        assert!(beat.is_due(now), "an alarm never comes early");
+        assert!(beat.is_due(now), "an alarm fired early");
         *beat = now.after(HEARTBEAT);
         out.outbox().arm(conn, *beat);
         let mut chunk = Vec::new();

@@ -139,9 +139,9 @@ impl World {
             let is_over = socket.is_closing() && socket.queued == 0;
             peer.receive(&received);
             for answer in answers {
-                let (status, body) = peer.expected.pop_front().expect("one answer per request");
+                let (status, body) = peer.expected.pop_front().expect("a response arrived without a request");
                 assert_eq!(answer.status, status);
-                assert!(body.is_none_or(|body| answer.body == body.as_bytes()), "answers come in order");
+                assert!(body.is_none_or(|body| answer.body == body.as_bytes()), "responses must arrive in order");
             }
             if is_over {
                 let _unseen = machine.disconnect(peer.at);
@@ -169,12 +169,16 @@ impl World {
         let taken: Vec<u64> = self.machine.cores.iter().map(|core| core.protocol.taken).collect();
         assert_eq!(self.peers[WITNESS].notes, taken.iter().sum::<u64>());
         for peer in self.peers.iter().filter(|peer| peer.is_stream) {
-            assert!(peer.last.iter().all(|(owner, last)| last + 1 == taken[*owner]), "{:?} of {taken:?}", peer.last);
+            assert!(
+                peer.last.iter().all(|(owner, last)| last + 1 == taken[*owner]),
+                "the last notes received are {:?}, but the accepted counts are {taken:?}",
+                peer.last
+            );
         }
         let beats = self.peers[WITNESS].beats;
         (0..20).for_each(|_| self.machine.sleep(0, &mut self.random));
         self.receive();
-        assert!(self.peers[WITNESS].beats > beats, "an alarm wakes a core that sleeps");
+        assert!(self.peers[WITNESS].beats > beats, "an alarm should wake a sleeping core");
     }
 
     fn drain(&mut self) {
@@ -190,7 +194,7 @@ impl World {
             peer.receive(&std::mem::take(&mut socket.received));
         }
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
-        assert_eq!(self.peers[WITNESS].notes, taken, "what was taken is told before the goodbye");
+        assert_eq!(self.peers[WITNESS].notes, taken, "every accepted note should be delivered before the close");
     }
 
     fn disconnect_all(&mut self) {

@@ -154,7 +154,7 @@ mod tests {
                         }
                     }
                 };
-                assert_eq!(seen(result), seen(whole.parse(source)), "{} by {slice}", source.escape_ascii());
+                assert_eq!(seen(result), seen(whole.parse(source)), "{} in slices of {slice}", source.escape_ascii());
             }
         };
         for text in &texts {

@@ -115,14 +115,14 @@ fn insertions_are_counted() {
     index.insert(&tool, 1);
     index.insert(&tool, 1);
     index.insert(&all, 1);
-    assert_eq!(found(&index, EVENT), [1, 1], "once under its prefix, once among those that see everything");
+    assert_eq!(found(&index, EVENT), [1, 1], "expected one match by prefix and one among the unfiltered entries");
     index.remove(&tool, 1);
     assert_eq!(found(&index, EVENT), [1, 1]);
     index.remove(&tool, 1);
     assert_eq!(found(&index, EVENT), [1]);
     index.remove(&tool, 1);
     index.remove(&all, 2);
-    assert_eq!(found(&index, EVENT), [1], "taking back what is not there changes nothing");
+    assert_eq!(found(&index, EVENT), [1], "removing a missing entry should change nothing");
     index.remove(&all, 1);
     assert!(index.is_empty());
 }

@@ -69,7 +69,7 @@ fn duplicates_and_late_ticks_do_not_refresh() {
     directory.write("a", &emitter.next(b"{}"), 15).unwrap();
     assert_eq!(directory.oldest(), Some((15, a)));
     directory.write("a", &emitter.next(b"{}"), 20).unwrap();
-    assert_eq!(directory.oldest(), Some((20, b)), "of one tick, the later write is the newer");
+    assert_eq!(directory.oldest(), Some((20, b)), "within one tick, the later write should be the newer one");
     assert_eq!(directory.oldest_except(b), Some((20, a)));
     assert!(directory.evict(b).is_some());
     assert_eq!(directory.session("b"), None);
@@ -123,7 +123,7 @@ fn tombstones_are_bounded_by_count_and_by_bytes() {
     let vast = "x".repeat(8 << 20);
     let id = id(directory.write(&vast, &emitter.next(b"{}"), 1));
     directory.evict(id).unwrap();
-    assert!(directory.tombstone(&vast).is_none(), "a name over the whole share is not remembered");
+    assert!(directory.tombstone(&vast).is_none(), "a name larger than the tombstone limit must not be kept");
 }
 
 #[test]

@@ -160,15 +160,19 @@ mod tests {
         assert_eq!(log.records.len(), 1);
         assert_eq!(log.sent_positions(0, 250), HashMap::from([("a", pushed(100, 1)), ("b", pushed(200, 7))]));
         let begun = log.sent_positions(0, 251);
-        assert_eq!(begun, HashMap::from([("a", pushed(300, 2)), ("b", pushed(200, 7))]), "a frame begun is completed");
+        assert_eq!(
+            begun,
+            HashMap::from([("a", pushed(300, 2)), ("b", pushed(200, 7))]),
+            "a partly sent frame should count as sent"
+        );
         assert_eq!(log.sent_positions(0, 300), HashMap::from([("a", pushed(300, 2)), ("b", pushed(200, 7))]));
         assert_eq!(
             log.sent_positions(150, 250),
             HashMap::from([("b", pushed(200, 7))]),
-            "only what came after one joined"
+            "only frames after the consumer joined should count"
         );
         assert_eq!(log.beyond(200).map(|(frame, ..)| frame).collect::<Vec<_>>(), vec![250..300; 1]);
-        assert_eq!(log.beyond(251).count(), 0, "a frame begun is not beyond");
+        assert_eq!(log.beyond(251).count(), 0, "a partly sent frame should not count as unsent");
     }
 
     #[test]

@@ -239,7 +239,7 @@ impl World {
         let index = self.open_stream(core, ModelFilter::Everything, Start::Now, false);
         self.machine.socket(self.clients[index].at).unwrap().unbounded = true;
         self.rest();
-        assert_eq!(self.clients[index].log.last(), Some(&Item::Complete), "live=0 comes to its end");
+        assert_eq!(self.clients[index].log.last(), Some(&Item::Complete), "a subscription with live=0 should complete");
         self.clients[index].events().collect()
     }
 }

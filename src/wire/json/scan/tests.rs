@@ -122,7 +122,7 @@ fn depth_is_bounded_at_128_for_arrays_and_objects() {
     assert_eq!(kind(arrays(129).as_bytes()), JsonFaultKind::TooDeep);
     assert!(scan(objects(128).as_bytes()).is_ok());
     assert_eq!(kind(objects(129).as_bytes()), JsonFaultKind::TooDeep);
-    assert!(scan(format!("[{}]", ["[]"; 500].join(",")).as_bytes()).is_ok(), "breadth is no depth");
+    assert!(scan(format!("[{}]", ["[]"; 500].join(",")).as_bytes()).is_ok(), "sibling arrays must not count as depth");
     let fault = scan(format!("{}0", "[".repeat(100_000)).as_bytes()).unwrap_err();
     assert_eq!(fault.to_string(), "nesting deeper than 128 at byte 128");
 }

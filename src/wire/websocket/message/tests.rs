@@ -69,7 +69,7 @@ fn feed(decoder: &mut MessageDecoder, bytes: &[u8], into: &mut Vec<OwnedIncoming
         let Some(incoming) = incoming else { break };
         into.push(owned(&incoming));
     }
-    assert_eq!(at, bytes.len(), "without a message everything is taken");
+    assert_eq!(at, bytes.len(), "all input should be consumed unless a message is returned");
 }
 
 fn decoded_in<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<OwnedIncoming> {
@@ -199,7 +199,7 @@ fn an_empty_close_is_answered_with_an_empty_one() {
     let mut answer = Vec::new();
     let mut bytes = *b"\x88\x80\0\0\0\0";
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
-    let (_, Some(Incoming::Close(code))) = decoder.decode(&mut bytes) else { panic!("no close") };
+    let (_, Some(Incoming::Close(code))) = decoder.decode(&mut bytes) else { panic!("expected a close frame") };
     frame::encode_close(&mut answer, code, "");
     assert_eq!(answer, b"\x88\x00");
 }
@@ -274,7 +274,7 @@ fn a_bad_byte_is_reported_before_its_frame_or_message_ends() {
     frame.truncate(6 + 7);
     assert_eq!(decoded_in([&frame[..12], &frame[12..]]), [OwnedIncoming::Fault(1007)]);
     assert_eq!(decoded(&frame), [OwnedIncoming::Fault(1007)]);
-    assert_eq!(decoded(&frame[..12]), [], "ed can still become a character");
+    assert_eq!(decoded(&frame[..12]), [], "0xed can still begin a valid character");
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn a_whole_message_is_lent_from_the_input() {
     let place = bytes.as_ptr_range();
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
     let (consumed, incoming) = decoder.decode(&mut bytes);
-    let Some(Incoming::Text(Payload::Lent(text))) = incoming else { panic!("not lent") };
+    let Some(Incoming::Text(Payload::Lent(text))) = incoming else { panic!("expected a borrowed message") };
     assert_eq!(text, b"lent");
     assert!(place.contains(&text.as_ptr()));
     assert_eq!(consumed, 10);
@@ -395,7 +395,7 @@ fn a_decoder_between_messages_holds_nothing() {
         }
     }
     assert_eq!(between, 6);
-    assert!(size_of::<MessageDecoder>() <= 32, "every connection carries one");
+    assert!(size_of::<MessageDecoder>() <= 32, "the decoder must stay small, because every connection has one");
 }
 
 #[test]
@@ -435,7 +435,7 @@ fn third_party_client_decodes_our_frames() {
     assert_eq!(client.read().unwrap(), Message::text(long));
     assert_eq!(client.read().unwrap(), Message::Ping("1".into()));
     assert_eq!(client.read().unwrap(), Message::Pong("2".into()));
-    let Message::Close(Some(close)) = client.read().unwrap() else { panic!("no close") };
+    let Message::Close(Some(close)) = client.read().unwrap() else { panic!("expected a close frame") };
     assert_eq!((u16::from(close.code), close.reason.as_str()), (1001, "shutting down"));
 }
 
@@ -524,7 +524,7 @@ fn a_message_that_came_in_pieces_is_taken_without_a_copy() {
     let mut frame = client_frame(0x81, b"hello");
     let (first, rest) = frame.split_at_mut(8);
     assert!(decoder.decode(first).1.is_none());
-    let Some(Incoming::Text(payload)) = decoder.decode(rest).1 else { panic!("it is whole") };
+    let Some(Incoming::Text(payload)) = decoder.decode(rest).1 else { panic!("expected a complete text message") };
     let place = payload.as_ptr();
     let text = payload.into_vec();
     assert_eq!((text.as_slice(), text.as_ptr()), (b"hello".as_slice(), place));
