@@ -147,7 +147,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let (mut sessions, mut device_cores) = (sessions.into_iter().flatten(), device_cores.into_iter().flatten());
     let poster = bound.poster();
     let engine = bound.start(|_| {
-        let relay = relays.next().expect("a relay for each core");
+        let relay = relays.next().expect("there should be one relay for each core");
         let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions.next(), device_cores.next()));
         gateway.watched(inquiries.next()).with_auth(&reloader.auth)
     })?;

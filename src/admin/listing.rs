@@ -320,7 +320,7 @@ mod tests {
     fn asked(step: ListStep) -> Option<(u16, u32, usize)> {
         match step {
             ListStep::Ask(core, _, About::Connections { from, limit, .. }) => Some((core.0, from, limit)),
-            ListStep::Ask(..) => panic!("a question about sessions"),
+            ListStep::Ask(..) => panic!("expected a query about connections"),
             ListStep::Done => None,
         }
     }
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(asked(first.first()), Some((0, 0, 3)));
         let slice = Report { rows: vec![entry(0, "1")], next: Some(4096) };
         assert_eq!(asked(first.take(0, slice).unwrap()), Some((0, 4096, 2)));
-        assert!(first.take(0, Report::default()).is_none(), "the answer to an earlier question");
+        assert!(first.take(0, Report::default()).is_none(), "a response to an earlier query should be ignored");
         assert_eq!(asked(first.take(1, Report { rows: vec![entry(0, "2")], next: None }).unwrap()), Some((1, 0, 1)));
         let last = Report { rows: vec![entry(0, "3")], next: Some(7) };
         assert_eq!(asked(first.take(2, last).unwrap()), None);

@@ -31,7 +31,7 @@ impl<V> AgedMap<V> {
     pub fn insert(&mut self, name: Arc<str>, value: V) {
         self.by_age.insert(self.next, Arc::clone(&name));
         let replaced = self.by_name.insert(name, (self.next, value));
-        debug_assert!(replaced.is_none(), "a name is entered once");
+        debug_assert!(replaced.is_none(), "the name is already in the map");
         self.next += 1;
     }
 

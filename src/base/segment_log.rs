@@ -345,7 +345,11 @@ mod tests {
             log.push(&mut pool, (), &[&[0; 300]]).unwrap();
             live += 300;
             let index = log.records.bytes() + log.pieces.bytes();
-            assert!(log.bytes() - index < live + (live / 4).max(1024), "{live} bytes hold {}", log.bytes());
+            assert!(
+                log.bytes() - index < live + (live / 4).max(1024),
+                "{live} bytes use {} bytes of memory",
+                log.bytes()
+            );
         }
         assert!(log.pieces.items.len() < 110, "{}", log.pieces.items.len());
         // With one pop per push, the log does not grow.
@@ -358,7 +362,7 @@ mod tests {
         while log.len() > 1 {
             log.pop(&mut pool).unwrap();
         }
-        assert!(log.bytes() <= CHUNK_BYTES + 64, "the index shrinks, too: {}", log.bytes());
+        assert!(log.bytes() <= CHUNK_BYTES + 64, "the index should shrink too: {}", log.bytes());
     }
 
     proptest! {

@@ -82,7 +82,7 @@ impl PoolBudget {
 
     fn release(&self, bytes: usize) {
         let before = self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        debug_assert!(before >= bytes, "more released than charged");
+        debug_assert!(before >= bytes, "more bytes were released than were charged");
     }
 }
 
@@ -255,7 +255,7 @@ impl SegmentPool {
     /// Frees a segment.
     pub fn put(&mut self, segment: Segment) {
         let free = self.free(segment.chunk);
-        debug_assert_eq!(free & segment.mask(), 0, "a segment came back twice");
+        debug_assert_eq!(free & segment.mask(), 0, "a segment was freed twice");
         self.set_free_units(segment.chunk, free | segment.mask());
     }
 
@@ -268,7 +268,7 @@ impl SegmentPool {
 
     /// Reverses a [charge](Self::charge).
     pub fn release(&mut self, bytes: usize) {
-        debug_assert!(self.held_bytes >= bytes, "more released than charged");
+        debug_assert!(self.held_bytes >= bytes, "more bytes were released than were charged");
         self.held_bytes -= bytes;
         self.budget.release(bytes);
     }
@@ -295,7 +295,7 @@ impl SegmentPool {
         } else if let Ok([from, to]) = self.chunks.get_disjoint_mut([from.chunk as usize, to.chunk as usize]) {
             to.bytes[to_start..to_start + len].copy_from_slice(&from.bytes[source]);
         } else {
-            debug_assert!(false, "a segment of another pool");
+            debug_assert!(false, "the segment belongs to another pool");
         }
     }
 

@@ -77,13 +77,13 @@ mod tests {
         bucket.refill(Now(200));
         assert_eq!(bucket.owed(), 50);
         assert_eq!((bucket.owes_less_at(20), bucket.owes_less_at(0)), (Deadline(230), Deadline(251)));
-        assert!(bucket.is_empty(), "50 are owed still");
+        assert!(bucket.is_empty(), "the bucket should still be overdrawn by 50");
         bucket.refill(Now(251));
         assert!(!bucket.is_empty());
         assert_eq!(bucket.owed(), 0);
         bucket.refill(Now(100_000));
         bucket.take(100);
-        assert!(bucket.is_empty(), "a long time fills no more than the burst");
+        assert!(bucket.is_empty(), "the bucket must not fill beyond its burst size");
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
             return K::from((slot, entry.generation));
         }
         let slot = self.slots;
-        assert!(slot < NO_SLOT, "a slab has fewer than 2^32 - 1 slots");
+        assert!(slot < NO_SLOT, "a slab must have fewer than 2^32 - 1 slots");
         self.append(SlabEntry { generation: 0, state: SlotState::Live(value) });
         K::from((slot, 0))
     }
@@ -144,7 +144,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
             self.chunks.push(Vec::with_capacity(CHUNK_ENTRIES));
         }
         if let Some(chunk) = self.chunks.get_mut(chunk) {
-            debug_assert!(chunk.len() < CHUNK_ENTRIES, "a full chunk would have to move its entries");
+            debug_assert!(chunk.len() < CHUNK_ENTRIES, "the chunk is full, and growing it would move its entries");
             chunk.push(entry);
             self.slots += 1;
         }

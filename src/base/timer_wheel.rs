@@ -62,7 +62,7 @@ impl<K: Copy, const TICK_MS: u64> Default for TimerWheel<K, TICK_MS> {
 impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
     #[must_use]
     pub fn new() -> Self {
-        const { assert!(TICK_MS > 0, "time goes on from tick to tick") };
+        const { assert!(TICK_MS > 0, "a tick must last at least 1 ms") };
         let level = || WheelLevel { slots: (0..SLOTS).map(|_| Vec::new()).collect(), occupied: 0 };
         Self { levels: (0..LEVELS).map(|_| level()).collect(), present: 0, due: Vec::new(), len: 0 }
     }
@@ -125,7 +125,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         let shift = DIGIT_BITS * level as u32;
         let block = self.present >> (shift + DIGIT_BITS) << (shift + DIGIT_BITS);
         let begins = block | (slot as u64) << shift;
-        debug_assert!(begins > self.present, "an occupied slot lies behind the present one");
+        debug_assert!(begins > self.present, "an occupied slot must be later than the current tick");
         Some(NextSlot { level, slot, begins })
     }
 
@@ -139,7 +139,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         }
         entries.shrink_to(SLOT_ENTRIES_KEPT);
         if let Some(slot) = self.levels.get_mut(next.level).and_then(|level| level.slots.get_mut(next.slot)) {
-            debug_assert!(slot.is_empty(), "entries of a slot go to lower levels only");
+            debug_assert!(slot.is_empty(), "a slot's entries must all move to lower levels");
             *slot = entries;
         }
     }
@@ -279,7 +279,7 @@ mod tests {
 
                 let next = now + step % (1 << step_bits);
                 let earliest = model.iter().map(|(deadline, _)| *deadline).min().unwrap();
-                prop_assert!(wheel.next_deadline().unwrap().0 < earliest.max(now) + TICK_MS, "never late");
+                prop_assert!(wheel.next_deadline().unwrap().0 < earliest.max(now) + TICK_MS, "the deadline is late");
                 now = next;
                 let mut due = advance(&mut wheel, now);
                 due.sort_unstable();

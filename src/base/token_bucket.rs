@@ -96,7 +96,7 @@ mod tests {
         // A token takes 6⅔ ms, and no fraction is lost between calls.
         let gained: u32 = (6..=1005).map(|now| drain(&mut bucket, Now(now))).sum();
         assert_eq!(gained, 150);
-        assert_eq!(drain(&mut bucket, Now(1_000_000)), 300, "a long time fills no more than the burst");
+        assert_eq!(drain(&mut bucket, Now(1_000_000)), 300, "the bucket must not fill beyond its burst size");
     }
 
     #[test]

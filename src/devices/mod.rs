@@ -230,7 +230,7 @@ impl Devices {
                     self.inflow.record_processed(text.len());
                 }
                 DeviceMail::Respond(conn, response) => self.respond(out, conn, *response),
-                _ => debug_assert!(false, "mail for an owner"),
+                _ => debug_assert!(false, "this message should have been passed to the account's owner"),
             }
             if !self.outgoing.is_empty() {
                 return true;

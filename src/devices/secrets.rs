@@ -29,7 +29,7 @@ impl Secrets {
             return bytes;
         }
         // Panic rather than issue guessable secrets.
-        assert!(getrandom::fill(&mut bytes).is_ok(), "a system that has booted has random bytes");
+        assert!(getrandom::fill(&mut bytes).is_ok(), "cannot get random bytes from the operating system");
         bytes
     }
 

@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(times, [250, 500, 750]);
         assert_eq!(left.last().unwrap().1, "4");
         phone.push(("5", 1, "", 0), 800).unwrap();
-        assert_eq!(phone.next().unwrap().0, 1250, "two started halves of a mebibyte");
+        assert_eq!(phone.next().unwrap().0, 1250, "each started 512 KiB should add one interval");
     }
 
     #[test]
@@ -350,13 +350,13 @@ mod tests {
         let mut phone = Phone::new();
         phone.push(("t", 1, "", 0), 0).unwrap();
         phone.timeline.set_lease(Some(("s".into(), Deadline(260))));
-        assert!(phone.timeline.due().is_some(), "it was renewed");
+        assert!(phone.timeline.due().is_some(), "renewing the lease should keep the queue");
         phone.timeline.set_lease(Some(("other".into(), NEVER)));
         assert_eq!(phone.timeline.due(), None);
         phone.push(("t", 1, "", 0), 0).unwrap();
-        assert_eq!(phone.timeline.due(), None, "of a session that is not shown");
+        assert_eq!(phone.timeline.due(), None, "an update for a session without a lease should be dropped");
         phone.timeline.set_lease(Some(("s".into(), Deadline(250))));
         phone.push(("t", 1, "", 0), 0).unwrap();
-        assert_eq!(phone.next(), None, "it has ended at the moment of sending");
+        assert_eq!(phone.next(), None, "the lease expires at the time of sending");
     }
 }

@@ -49,7 +49,7 @@ impl Protocol for Absent {
     }
 
     fn refusal(&self, _: Refused) -> Response {
-        debug_assert!(false, "without a path nothing is refused");
+        debug_assert!(false, "a protocol without paths cannot refuse a request");
         json_response(503, Vec::new(), &b"{}"[..])
     }
 

@@ -427,9 +427,9 @@ mod tests {
         let mut names = HashSet::new();
         let features = features::FEATURE_ROWS.iter().map(|row| (row.name, row.help));
         for (name, help) in ROWS.iter().map(|row| (row.name, row.help)).chain(features) {
-            assert!(names.insert(name), "{name} twice");
+            assert!(names.insert(name), "{name} is defined twice");
             assert!(help.starts_with(' ') && help.ends_with('.'), "{name}: {help:?}");
-            assert!(!name.ends_with("_total"), "{name}: counters get their suffix by themselves");
+            assert!(!name.ends_with("_total"), "{name}: the _total suffix is added automatically");
         }
     }
 

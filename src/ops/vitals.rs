@@ -206,10 +206,10 @@ mod tests {
             assert!(look(9).is_empty() && vitals.is_ready());
         }
         assert_eq!(look(9), [1]);
-        assert!(look(9).is_empty(), "it is told once");
+        assert!(look(9).is_empty(), "a stuck core should be reported only once");
         let hanging: Vec<usize> = vitals.hanging().collect();
         assert_eq!((vitals.is_live(), vitals.is_ready(), hanging), (false, false, vec![1]));
-        assert!(look(10).is_empty() && vitals.is_ready(), "it goes on");
+        assert!(look(10).is_empty() && vitals.is_ready(), "a core that makes progress again should be ready");
     }
 
     #[test]

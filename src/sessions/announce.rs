@@ -144,7 +144,7 @@ impl Announcer {
         }
         event.raw("payload", payload);
         let event = self.read_again(&event.finish());
-        debug_assert!(event.is_some(), "what the relay says is an event");
+        debug_assert!(event.is_some(), "an event that the relay generates must be valid");
         event.unwrap_or_default()
     }
 

@@ -159,7 +159,7 @@ impl Sessions {
                 SessionMail::Store(StoreAnswer::Answered { token, found }) => {
                     respond(out, self.admin.on_found(token, found));
                 }
-                _ => debug_assert!(false, "mail for another role"),
+                _ => debug_assert!(false, "the message was passed to the wrong handler"),
             }
         }
     }

@@ -300,7 +300,7 @@ fn a_full_database_refuses_events_retries_kept_edits_and_recovers_after_acks() {
     running.end();
     let (store, _) = scratch.open();
     assert_eq!(all_pending(&store), [pending(7, 1), pending(7, 3000)]);
-    assert_eq!(scratch.count("event"), 3, "the one whose delivery was settled by the relay stays until it is dropped");
+    assert_eq!(scratch.count("event"), 3, "an event whose delivery the relay settled should stay until it is dropped");
 }
 
 #[test]

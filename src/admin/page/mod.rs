@@ -60,7 +60,7 @@ mod tests {
         assert!(html.len() + css.len() + js.len() <= 48 << 10);
         for text in [html, css, js] {
             // The command line that the page displays contains the relay's own URL.
-            assert!(!text.replace("://${", "").contains("://"), "an address of somebody else");
+            assert!(!text.replace("://${", "").contains("://"), "the page refers to an external URL");
         }
     }
 }

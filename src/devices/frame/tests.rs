@@ -45,7 +45,7 @@ fn ids_are_short_strings_or_integers_of_64_bits() {
     for text in ["\"\"", &too_long, "1.0", "1e3", "9223372036854775808", "null", "true", "[1]", "\"\\ud800\""] {
         assert_eq!(id(text), None, "{text}");
     }
-    assert_eq!(id("\"\\u00e9\\/\""), id("\"é/\""), "it is compared by what it says");
+    assert_eq!(id("\"\\u00e9\\/\""), id("\"é/\""), "ids should be compared after unescaping");
     assert_ne!(id("1"), id("\"1\""));
 }
 
@@ -136,16 +136,20 @@ fn events_are_classified_by_type_and_sender() {
     for kind in ["chat:timeline-interest-updated", "device-status", "device-unlinked"] {
         assert_eq!(fate(kind, &PHONE), Err(FrameFault::Reserved));
     }
-    assert_eq!(fate("chat:timeline-updated", &PHONE), Err(FrameFault::Forbidden), "before its payload is read");
+    assert_eq!(
+        fate("chat:timeline-updated", &PHONE),
+        Err(FrameFault::Forbidden),
+        "the permission should be checked before the payload"
+    );
     assert_eq!(fate("anything", &PHONE), Ok(Content::Event));
     assert_eq!(fate("agent-notification-requested", &PHONE), Ok(Content::Event));
     assert_eq!(fate("agent-notification-requested", &DESKTOP), Err(FrameFault::Payload));
     assert_eq!(fate("anything", &Sender { may_send: false, ..PHONE }), Err(FrameFault::Forbidden));
     let alert = format!(r#"{{"sessionId":"s","title":"{}","body":""}}"#, "é".repeat(200));
     let Ok((Content::Alert(alert), _)) = parse(&event("agent-notification-requested", &alert), &DESKTOP) else {
-        panic!("an alert")
+        panic!("expected an alert")
     };
-    assert_eq!(alert.title, "é".repeat(128), "cut between characters");
+    assert_eq!(alert.title, "é".repeat(128), "the title should be truncated at a character boundary");
     for text in [r#"{"type":"event"}"#, r#"{"type":"event","eventType":1}"#, r#"{"type":"register"}"#] {
         assert_eq!(parse(text, &PHONE), Err(FrameFault::Frame), "{text}");
     }

@@ -147,7 +147,7 @@ impl Account {
     #[cfg(test)]
     pub fn check_empty(&self) {
         assert!(self.calls.is_empty() && self.leases.is_empty() && self.cores.is_empty(), "{self:?}");
-        assert!(self.notes.is_empty(), "everything is saved: {self:?}");
+        assert!(self.notes.is_empty(), "some changes are not saved: {self:?}");
         assert!(self.devices.values().all(|known| known.route.is_none() && known.waiting.is_none()), "{self:?}");
     }
 }

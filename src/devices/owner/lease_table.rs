@@ -160,8 +160,8 @@ mod tests {
         };
         assert_eq!((shows(&table, "1", 89), shows(&table, "2", 89)), (vec![phone(2)], vec![]));
         assert_eq!((shows(&table, "1", 90), table.of(DESKTOP, Now(90)).count()), (vec![], 0));
-        assert_eq!(grant(&mut table, 2, 90), (2, 150), "it had none for a moment");
-        assert_eq!(table.end(DESKTOP, "s", phone(2), Now(150)), None, "it had ended by itself");
+        assert_eq!(grant(&mut table, 2, 90), (2, 150), "a grant after the expiry should start a new lease");
+        assert_eq!(table.end(DESKTOP, "s", phone(2), Now(150)), None, "the lease has already expired");
         assert!(table.is_empty());
     }
 }

@@ -143,7 +143,7 @@ mod tests {
         let device = DeviceId(Uuid::nil());
         let begin = |notes: &mut Notes, visible| notes.begin(device, DeviceNote::Visible(visible), None, 1);
         let (first, second) = (begin(&mut notes, true), begin(&mut notes, false));
-        assert!(!notes.failed(&first), "there is a newer one on its way");
+        assert!(!notes.failed(&first), "a newer change is still in flight");
         assert!(notes.failed(&second) && notes.is_outdated(&first) && !notes.is_outdated(&second));
         let (again, note) = notes.retry(9).pop().unwrap();
         assert_eq!(note, DeviceNote::Visible(false));

@@ -66,7 +66,7 @@ fn devices_receive_only_their_own_frames_and_no_state_leaks() {
     for kind in KINDS {
         assert!(
             std::env::var_os("AEP_SIMULATION_SEED").is_some() || frame_counts.contains_key(*kind),
-            "{kind} never came"
+            "no {kind} frame was received"
         );
     }
 }

@@ -85,7 +85,7 @@ impl Peer {
                     127 => 10,
                     _ => 2,
                 };
-                let text: Value = serde_json::from_slice(&frame[head..]).expect("a frame is JSON");
+                let text: Value = serde_json::from_slice(&frame[head..]).expect("a frame should be valid JSON");
                 self.check_frame(link, &text);
             }
         }
@@ -93,12 +93,15 @@ impl Peer {
 
     fn check_frame(&mut self, link: usize, frame: &Value) {
         let own = account_in(frame).is_none_or(|account| account == self.account as u64);
-        assert!(own, "nothing crosses accounts: {frame}");
+        assert!(own, "a frame reached another account: {frame}");
         let kind = frame.get("eventType").or(frame.get("code")).unwrap_or(&frame["type"]);
         *self.frame_counts.entry(kind.as_str().unwrap().to_owned()).or_default() += 1;
         match frame["type"].as_str().unwrap() {
             kind @ ("registered" | "resumed") => {
-                assert!(!std::mem::replace(&mut self.links[link].is_registered, true), "once: {frame}");
+                assert!(
+                    !std::mem::replace(&mut self.links[link].is_registered, true),
+                    "the connection was registered twice: {frame}"
+                );
                 let generation = frame["generation"].as_u64().unwrap();
                 // An older connection may read its reply later than a newer one.
                 self.generation = self.generation.max(generation);
@@ -121,7 +124,7 @@ impl Peer {
                 let id = frame["id"].as_str().unwrap();
                 // An older connection's replies may be read after a newer one's.
                 let is_old = self.links.iter().skip(link + 1).any(|newer| newer.is_registered);
-                assert!(is_old || self.calls.contains(id), "only who has asked gets a reply, and one: {frame}");
+                assert!(is_old || self.calls.contains(id), "a reply was repeated or was not requested: {frame}");
                 if frame["final"] != false {
                     self.calls.remove(id);
                 }
@@ -133,15 +136,18 @@ impl Peer {
 
     fn check_event(&mut self, link: usize, kind: &str, payload: &Value) {
         let link = &mut self.links[link];
-        assert!(link.is_registered, "who is not registered hears nothing: {kind} {payload}");
+        assert!(link.is_registered, "an unregistered connection received an event: {kind} {payload}");
         match kind {
             "chat:timeline-updated" => {
                 let session = payload["appSessionId"].as_str().unwrap();
-                assert!(link.leased.contains(session), "only who shows a session gets what is new of it");
+                assert!(
+                    link.leased.contains(session),
+                    "a phone received an update for a session that it has not leased"
+                );
                 assert!(payload.get("authorizationGeneration").is_none());
                 let revision = payload["revision"].as_u64().unwrap();
                 let before = link.revisions.insert(session.to_owned(), revision);
-                assert!(before.is_none_or(|before| before < revision), "the newest comes last");
+                assert!(before.is_none_or(|before| before < revision), "revisions must arrive in increasing order");
             }
             "chat:timeline-interest-updated" => {
                 assert_eq!(self.kind, DeviceKind::Desktop);

@@ -80,7 +80,7 @@ fn changes_are_broadcast_at_once_after_a_database_timeout() {
     let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
     let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
     send_while_database_stalls(&mut scenario, phone, "first");
-    assert_eq!(directories(&mut scenario, observer), [""; 0], "it is not saved yet");
+    assert_eq!(directories(&mut scenario, observer), [""; 0], "the change is not saved yet");
     scenario.machine.cores[0].out.pass(5_000);
     scenario.turn();
     assert_eq!(directories(&mut scenario, observer), ["first"]);

@@ -73,7 +73,7 @@ impl DeviceScenario {
     /// Advances the clock to `milliseconds` after the start.
     pub(super) fn advance_to(&mut self, milliseconds: u64) {
         let out = &mut self.machine.cores[0].out;
-        let left = milliseconds.checked_sub(out.now.0).expect("that time has passed");
+        let left = milliseconds.checked_sub(out.now.0).expect("the clock is already past that time");
         out.pass(left);
         self.settle();
     }
@@ -202,7 +202,7 @@ fn reconnecting_resets_the_grace_period() {
     assert_eq!(
         scenario.statuses(observer),
         ["connected", "reconnecting", "connected", "reconnecting"],
-        "its time is new"
+        "the second disconnect should start a new timeout"
     );
     scenario.advance_to(151_000);
     assert_eq!(scenario.statuses(observer), ["disconnected"]);
@@ -276,7 +276,7 @@ fn wall_clock_changes_do_not_affect_leases() {
         }
         let revisions: Vec<_> =
             scenario.receive(phone).iter().map(|frame| frame["payload"]["revision"].clone()).collect();
-        assert_eq!(revisions, [1], "it ends after 60 seconds");
+        assert_eq!(revisions, [1], "the lease should end after 60 seconds");
     }
 }
 

@@ -311,7 +311,7 @@ impl World {
             let link = links.find(|link| !self.machine.socket(link.at).unwrap().is_closing());
             let may_be = !row.forgotten && row.relay_enabled;
             let is_good = link.is_none_or(|link| may_be && link.token == self.tokens[peer.account].1);
-            assert!(is_good, "it was told to go: {row:?} {peer:?}");
+            assert!(is_good, "the device should have been disconnected: {row:?} {peer:?}");
             assert_eq!(row.presence == Presence::Connected, link.is_some(), "{row:?} {peer:?}");
         }
     }
@@ -348,7 +348,7 @@ impl World {
         for peer in &self.peers {
             for link in &peer.links {
                 let socket = self.machine.socket(link.at).unwrap();
-                assert!(socket.is_closing(), "everybody was told to go");
+                assert!(socket.is_closing(), "every connection should be closing");
             }
         }
     }

@@ -483,7 +483,11 @@ fn a_reload_keeps_defaults_that_need_a_restart() {
     );
     let unset = reloaded(&short, "session-max-open = 5", "").unwrap_err();
     assert_eq!(unset, "session-max-open was changed, which needs a restart");
-    assert_eq!(reloaded(&short, "buffer = 10000", "").unwrap().1, Vec::<&str>::new(), "it is the default");
+    assert_eq!(
+        reloaded(&short, "buffer = 10000", "").unwrap().1,
+        Vec::<&str>::new(),
+        "the old value equals the default"
+    );
 }
 
 #[test]

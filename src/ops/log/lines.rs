@@ -203,7 +203,7 @@ mod tests {
         }
         lines.push(b"short\n");
         let left_out = lines.left_out();
-        assert_eq!(left_out, 8, "nothing comes behind a gap before it is told");
+        assert_eq!(left_out, 8, "no line may be queued until the gap is reported");
         assert_eq!(receiver.recv().unwrap(), b"first\n");
         let notice = format!("{left_out} lines were left out of the log: standard error was not read fast enough\n");
         assert_eq!(receiver.recv().unwrap(), [line.repeat(fit), notice.into_bytes()].concat());

@@ -328,7 +328,7 @@ mod tests {
         let mut seen = HashSet::new();
         for (index, member) in L::members().enumerate() {
             assert_eq!(member.index(), index);
-            assert!(seen.insert(member.labels()), "{:?} twice", member.labels());
+            assert!(seen.insert(member.labels()), "{:?} is defined twice", member.labels());
         }
     }
 

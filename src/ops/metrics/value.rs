@@ -44,7 +44,7 @@ impl Gauge {
 
     /// Lowers the level by `n`, which must not exceed it.
     pub fn lower(&self, n: u64) {
-        debug_assert!(self.value() >= n, "a gauge is lowered by what it was raised by");
+        debug_assert!(self.value() >= n, "a gauge must not fall below zero");
         self.set(self.value().saturating_sub(n));
     }
 
@@ -175,7 +175,7 @@ impl<V, L: Label> PerMember<V, L> {
     /// Applies `act` to the member's value, which always exists.
     fn of<T: Default>(&self, member: L, act: impl FnOnce(&V) -> T) -> T {
         let value = self.values.get(member.index());
-        debug_assert!(value.is_some(), "a label's index lies within its members");
+        debug_assert!(value.is_some(), "the label's index is out of range");
         value.map(act).unwrap_or_default()
     }
 }

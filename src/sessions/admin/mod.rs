@@ -75,7 +75,7 @@ impl Gathering for Gathered {
             (Self::Unsubscribe(_, _, found), AdminPart::Unsubscribed(here)) => {
                 *found = found.zip(here).map(|(found, here)| found || here)
             }
-            _ => debug_assert!(false, "the answer to another question"),
+            _ => debug_assert!(false, "the response does not match the admin query"),
         }
     }
 

@@ -41,7 +41,7 @@ impl TextRange {
 
     fn of(self, text: &str) -> &str {
         let found = text.get(self.start as usize..self.end as usize);
-        debug_assert!(found.is_some(), "{self:?} lies outside its text");
+        debug_assert!(found.is_some(), "{self:?} is outside the event's text");
         found.unwrap_or_default()
     }
 }

@@ -58,7 +58,7 @@ fn every_member_is_read() {
     let members = [M::Target, M::Topic, M::SessionId, M::ConversationId, M::TaskId, M::CausationId, M::TenantId];
     let expected = ["ta", "to", "se", "co", "", "ca\n", "te"];
     assert_eq!(members.map(|member| event.member(member)), expected.map(Some));
-    assert_eq!(event.member(M::CorrelationId), None, "null is absent, empty is not");
+    assert_eq!(event.member(M::CorrelationId), None, "null should count as absent, unlike an empty string");
     assert_eq!(event.member(M::PayloadSchema), Some("ps"));
     let payload = event.payload();
     assert_eq!((payload.kind, payload.text, &line[payload.range()]), (Kind::Array, r#"[1, "x"]"#, payload.text));
@@ -174,7 +174,9 @@ fn the_envelope_comes_first_then_the_credential_the_version_and_the_type() {
         "events must not carry credentials; remove the authorization field from the event".to_owned(),
     );
     assert_eq!(fault(&bad("\"1\"", credential, "9")), unauthorized);
-    let Err(LineFault::Event(version)) = read(bad("\"1\"", "", "9")) else { panic!("another version") };
+    let Err(LineFault::Event(version)) = read(bad("\"1\"", "", "9")) else {
+        panic!("expected an error for an unsupported version")
+    };
     assert_eq!(version.code, ErrorCode::UnsupportedVersion);
     assert_eq!(version.detail, Some(("supported", r#"["0.1"]"#.to_owned())));
     let unknown = (ErrorCode::InvalidEventType, "unknown event type: custom.foo".to_owned());

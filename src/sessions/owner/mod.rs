@@ -147,7 +147,7 @@ impl SessionOwner {
             SessionMail::Detach { conn, session } => self.detach(at, from, conn, session),
             SessionMail::Ask(ask) => self.endings.extend(admin_queries::report(&mut self.desk, at, sent, from, &ask)),
             SessionMail::Store(answer) => self.on_store_answer(at, sent, answer),
-            _ => debug_assert!(false, "mail for another role"),
+            _ => debug_assert!(false, "the message was passed to the wrong handler"),
         }
         self.route_announcements(at, sent);
         self.is_mid_message = rest.is_some() && self.fanout.is_none();

@@ -100,7 +100,7 @@ mod tests {
     fn delays_grow_up_to_the_maximum() {
         assert_eq!(delays(RetryPolicy::default(), 7), [1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
         let slow = RetryPolicy { backoff_ms: 100, backoff_multiplier: 1.5, ..RetryPolicy::default() };
-        assert_eq!(delays(slow, 5), [100, 150, 225, 338, 507], "rounded up, never early");
+        assert_eq!(delays(slow, 5), [100, 150, 225, 338, 507], "delays should be rounded up");
         let steep = RetryPolicy { backoff_multiplier: 100.0, max_backoff_ms: 86_400_000, ..RetryPolicy::default() };
         assert_eq!(steep.delay_after(100).as_millis(), 86_400_000);
         let none = RetryPolicy { backoff_ms: 0, backoff_multiplier: 100.0, ..RetryPolicy::default() };

@@ -52,10 +52,10 @@ fn assert_empty(deliveries: &Deliveries) {
 #[test]
 fn unanswered_attempts_back_off_then_become_a_dead_letter() {
     let mut deliveries = begun(entry("a"));
-    assert_eq!(deliveries.next_at(), Some(Deadline(150)), "100 for the ack, 50 of back-off");
+    assert_eq!(deliveries.next_at(), Some(Deadline(150)), "expected 100 ms for the ack and 50 ms of backoff");
     assert_eq!(take(&mut deliveries, 149), None);
     assert_eq!(take(&mut deliveries, 150), Some((key(1, 7), None)));
-    assert_eq!(take(&mut deliveries, 150), None, "told once");
+    assert_eq!(take(&mut deliveries, 150), None, "a due delivery should be returned only once");
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150), Some(Attempt { number: 2, again: true }));
     assert_eq!(deliveries.get(key(1, 7)).unwrap().last_attempt_ms(), Some(WALL + 150));
     assert_eq!(take(&mut deliveries, 249), None);
@@ -69,8 +69,12 @@ fn an_ack_settles_whatever_the_attempt() {
     let mut deliveries = begun(entry("a"));
     take(&mut deliveries, 150);
     deliveries.begin_attempt(key(1, 7), Now(150), WALL);
-    assert_eq!(keys(&deliveries.acknowledge("a")), [key(1, 7)], "the ack of the first attempt, after the second began");
-    assert_eq!(deliveries.acknowledge("a"), [], "settled");
+    assert_eq!(
+        keys(&deliveries.acknowledge("a")),
+        [key(1, 7)],
+        "a late ack of the first attempt should settle the delivery"
+    );
+    assert_eq!(deliveries.acknowledge("a"), [], "the delivery is already settled");
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(160), WALL), None);
     assert_empty(&deliveries);
 }
@@ -92,15 +96,19 @@ fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
 fn nack_fails_only_the_attempt_in_flight() {
     let mut deliveries = begun(entry("a"));
     assert_eq!(keys(&deliveries.reject("a", &nack(true), Now(30))), [key(1, 7)]);
-    assert_eq!(deliveries.next_at(), Some(Deadline(80)), "the back-off runs from the nack");
-    assert_eq!(deliveries.reject("a", &nack(true), Now(60)), [], "in back-off nothing changes");
+    assert_eq!(deliveries.next_at(), Some(Deadline(80)), "the backoff should start at the nack");
+    assert_eq!(deliveries.reject("a", &nack(true), Now(60)), [], "a nack during the backoff should change nothing");
     assert_eq!(take(&mut deliveries, 80), Some((key(1, 7), None)));
-    assert_eq!(deliveries.reject("a", &nack(true), Now(81)), [], "nor while it waits for a stream");
+    assert_eq!(
+        deliveries.reject("a", &nack(true), Now(81)),
+        [],
+        "a nack while the delivery waits for a stream should change nothing"
+    );
     deliveries.begin_attempt(key(1, 7), Now(90), WALL);
-    assert_eq!(deliveries.get(key(1, 7)).unwrap().nack(), None, "said of the attempt before");
+    assert_eq!(deliveries.get(key(1, 7)).unwrap().nack(), None, "a new attempt should clear the previous nack");
     deliveries.reject("a", &nack(true), Now(95));
     let Some(DueDelivery::DeadLetter(_, dead, GivenUp::Nacked)) = deliveries.take_due(Now(95)) else { panic!() };
-    assert_eq!(dead.nack(), Some(&nack(true)), "the last attempt's");
+    assert_eq!(dead.nack(), Some(&nack(true)), "the last attempt's nack should be kept");
 }
 
 #[test]
@@ -128,7 +136,7 @@ fn expiry_counts_in_every_state() {
     for (mut deliveries, at) in [(waiting, 70), (in_flight, 70), (in_back_off, 120), (without_stream, 300)] {
         assert_eq!(deliveries.next_at(), Some(Deadline(at)));
         assert_eq!(take(&mut deliveries, at - 1), None);
-        assert_eq!(deliveries.begin_attempt(key(1, 7), Now(at), WALL), None, "not delivered any more");
+        assert_eq!(deliveries.begin_attempt(key(1, 7), Now(at), WALL), None, "no further attempt should begin");
         assert_eq!(take(&mut deliveries, at), Some((key(1, 7), Some(GivenUp::Expired))));
         assert_empty(&deliveries);
     }
@@ -138,11 +146,11 @@ fn expiry_counts_in_every_state() {
 fn without_a_stream_a_due_attempt_waits_uncounted() {
     let mut deliveries = begun(entry("a"));
     assert_eq!(take(&mut deliveries, 150), Some((key(1, 7), None)));
-    assert_eq!(deliveries.next_at(), None, "nothing wakes the core");
+    assert_eq!(deliveries.next_at(), None, "no timer should be set");
     let waiting = deliveries.get(key(1, 7)).unwrap();
     assert_eq!((waiting.attempts(), waiting.next_retry_at()), (1, None));
     let attempt = deliveries.begin_attempt(key(1, 7), Now(9000), WALL);
-    assert_eq!(attempt, Some(Attempt { number: 2, again: true }), "for the next stream");
+    assert_eq!(attempt, Some(Attempt { number: 2, again: true }), "the next stream should get the second attempt");
     assert_eq!(deliveries.next_at(), Some(Deadline(9100)));
 }
 
@@ -155,7 +163,7 @@ fn new_stream_gets_the_current_attempt_or_the_next() {
     assert_eq!((in_flight.next_retry_at(), in_flight.last_attempt_ms()), (Some(Deadline(150)), Some(WALL)));
     assert_eq!(deliveries.begin_attempt(key(1, 7), Now(149), WALL + 149), None, "the backoff is not skipped");
     let next = deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150);
-    assert_eq!(next, Some(Attempt { number: 2, again: true }), "the first has failed");
+    assert_eq!(next, Some(Attempt { number: 2, again: true }), "the second attempt should begin after the backoff");
     assert_eq!(deliveries.next_at(), Some(Deadline(250)));
 }
 
@@ -168,11 +176,15 @@ fn unstored_ack_or_nack_is_rolled_back() {
     for (at, before) in deliveries.reject("a", &nack(false), Now(30)) {
         deliveries.restore(at, before, Now(40));
     }
-    assert_eq!((deliveries.len(), deliveries.next_at()), (1, Some(Deadline(150))), "as if nothing had been said");
+    assert_eq!(
+        (deliveries.len(), deliveries.next_at()),
+        (1, Some(Deadline(150))),
+        "a rollback should restore the earlier state"
+    );
     take(&mut deliveries, 150);
     let waiting = deliveries.remove(key(1, 7)).unwrap();
     deliveries.restore(key(1, 7), waiting, Now(200));
-    assert_eq!(take(&mut deliveries, 250), Some((key(1, 7), None)), "a stream that came meanwhile still gets it");
+    assert_eq!(take(&mut deliveries, 250), Some((key(1, 7), None)), "a restored delivery should become due again");
 }
 
 #[test]
@@ -208,7 +220,7 @@ fn pages_go_by_sequence_across_subscriptions() {
     assert_eq!(deliveries.page(key(0, 0), u64::MAX, 10), all);
     assert_eq!(deliveries.page(key(0, 0), 2, 10), all[..4]);
     assert_eq!(deliveries.page(key(0, 0), 2, 2), all[..2]);
-    assert_eq!(deliveries.page(key(2, 0), 4, 2), all[2..4], "it may end within a sequence");
+    assert_eq!(deliveries.page(key(2, 0), 4, 2), all[2..4], "a page may end within a sequence");
     assert_eq!(deliveries.page(key(2, u32::MAX), 4, 2), all[4..5]);
     assert_eq!(deliveries.page(key(7, 3), 4, 2), []);
 }
@@ -222,7 +234,7 @@ fn subscription_count_and_cursor_follow_acks_and_removal() {
     let standing = |deliveries: &Deliveries| (deliveries.count(1), deliveries.cursor(1));
     assert_eq!(standing(&deliveries), (3, Some(0)));
     deliveries.acknowledge("5");
-    assert_eq!(standing(&deliveries), (2, Some(0)), "the first is pending still");
+    assert_eq!(standing(&deliveries), (2, Some(0)), "the first delivery is still pending");
     deliveries.acknowledge("3");
     assert_eq!(standing(&deliveries), (1, Some(5)));
     deliveries.track(key(9, 1), entry("9"));
@@ -271,7 +283,10 @@ fn an_entry_is_small() {
     assert_eq!(size_of::<Pending>(), 80);
     let places = size_of::<u64>() + size_of::<(Deadline, PendingKey)>() + size_of::<(u32, u32, u64)>();
     assert_eq!(places, 48);
-    assert!(Pending::new("a", RetryPolicy::default(), None, 0).terms.is_none(), "the default costs nothing more");
+    assert!(
+        Pending::new("a", RetryPolicy::default(), None, 0).terms.is_none(),
+        "the default policy should need no allocation"
+    );
 }
 
 /// A reference implementation with explicit states and no timers.

@@ -36,7 +36,7 @@ impl World {
                     || is_timeout
                     || self.is_queued(session, &missed.kind)
                     || sent.is_some_and(|sent| sent.expires);
-                assert!(may, "a stream of {session} was not given {place:?}: {missed:?}");
+                assert!(may, "a stream of {session} did not receive {place:?}: {missed:?}");
             }
         };
         let mut before: Option<Place> = None;
@@ -51,7 +51,7 @@ impl World {
                 Mark::Got(place) => {
                     let before = before.replace(place.clone());
                     if let Some(before) = before.filter(|before| before.incarnation == place.incarnation) {
-                        assert!(before < *place, "{place:?} comes behind {before:?}");
+                        assert!(before < *place, "{place:?} arrived after {before:?}");
                         may_miss(&before, Some(place));
                     }
                 }
@@ -83,7 +83,10 @@ impl World {
             let least = usize::from(must && is_there && !sent.has_overflowed && !self.is_queued(session, sent.kind));
             let most = usize::from(may && sent.outcome != PostOutcome::Rejected);
             let most = if self.redriven.contains(&event) { usize::MAX } else { most };
-            assert!((least..=most).contains(&times), "{times} times in {session}: {event} {sent:?}");
+            assert!(
+                (least..=most).contains(&times),
+                "unexpectedly received {times} times in {session}: {event} {sent:?}"
+            );
         }
     }
 
@@ -97,7 +100,7 @@ impl World {
         let of = self.sessions.iter().find(|named| logged.of.as_ref() == Some(&named.name)).unwrap();
         let asks = |one: &Subscription| one.session == session && one.matches(&logged.kind);
         let may = here.name == of.name || (here.tenant == of.tenant && self.subscriptions.iter().any(asks));
-        assert!(may, "not for {}: {logged:?}", here.name);
+        assert!(may, "{} received an event that is not meant for it: {logged:?}", here.name);
     }
 
     fn is_for(&self, subscription: &Subscription, sent: &Sent) -> bool {

@@ -40,7 +40,7 @@ impl Attempts {
     fn add(&mut self, attempt: u32, at_ms: u64) {
         self.last = self.last.max(at_ms);
         if attempt as usize > self.begun.len() {
-            assert_eq!(attempt as usize, self.begun.len() + 1, "attempts are counted");
+            assert_eq!(attempt as usize, self.begun.len() + 1, "attempt numbers must be consecutive");
             self.begun.push(at_ms);
         }
     }
@@ -91,7 +91,7 @@ impl World {
                 if sent.outcome == PostOutcome::Failed && self.has_one_core() && !may_return && !sent.has_overflowed {
                     assert!(
                         made.is_none_or(|made| made <= sent.answered),
-                        "what is not pending is given up: {event} {sent:?} {letters:?}"
+                        "a dead letter was created after the POST failed: {event} {sent:?} {letters:?}"
                     );
                 }
                 let acked = self.acknowledged(subscription, event);
@@ -132,7 +132,7 @@ impl World {
             let mut acks = (0..self.sessions.len()).flat_map(|session| self.acks(session, event));
             let has_outcome =
                 acks.any(|ack| ack.outcome != PostOutcome::Rejected) || held.values().any(|held| *held == event);
-            assert!(has_outcome || self.is_lost(), "a dead letter is gone, and nothing came of it: {event}");
+            assert!(has_outcome || self.is_lost(), "a dead letter disappeared without an outcome: {event}");
         }
     }
 
@@ -231,11 +231,11 @@ impl World {
                 let acked = self.settled(subscription, *event);
                 assert!(
                     acked.is_none_or(|acked| *last <= WALL_MS + acked),
-                    "{key:?} of {event} is sent at {last}: {:?}",
+                    "{key:?} of {event} was sent at {last}, after its ack: {:?}",
                     self.replies_to(*event)
                 );
             }
-            assert!(begun.len() <= policy.max_attempts as usize, "{key:?} of {event}: {begun:?}");
+            assert!(begun.len() <= policy.max_attempts as usize, "{key:?} of {event} had too many attempts: {begun:?}");
             // When a worker of a shared queue fails, the next attempt begins at once.
             if shared.contains(&(key.0, key.2)) && !self.is_steady {
                 continue;
@@ -243,7 +243,10 @@ impl World {
             for (number, pair) in (1..).zip(begun.windows(2)) {
                 let timeout = if refused.contains(event) { 0 } else { policy.ack_timeout_ms };
                 let least = timeout + u64::try_from(policy.delay_after(number).as_millis()).unwrap();
-                assert!(pair[1] - pair[0] >= least, "{key:?} of {event} comes early: {begun:?} by {policy:?}");
+                assert!(
+                    pair[1] - pair[0] >= least,
+                    "{key:?} of {event} was retried too early: {begun:?} with {policy:?}"
+                );
             }
         }
     }

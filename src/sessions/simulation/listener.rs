@@ -57,7 +57,7 @@ impl Listener {
             self.text.push_str(content.strip_suffix("\r\n").unwrap());
         }
         let text = std::mem::take(&mut self.text);
-        assert!(text.is_empty() || text.ends_with("\n\n"), "a chunk holds whole messages");
+        assert!(text.is_empty() || text.ends_with("\n\n"), "a chunk must hold whole messages");
         text.split_terminator("\n\n").filter_map(|message| self.read(message)).collect()
     }
 
@@ -84,7 +84,7 @@ impl Listener {
         if let (Some(_), Some(place)) = (id, &place) {
             self.marks.push(Mark::Got(place.clone()));
         }
-        assert!(id.is_none() || place.is_some(), "what has an id has a place: {message}");
+        assert!(id.is_none() || place.is_some(), "a message with an id must have a position: {message}");
         let named = first(data, "\"id\":\"").unwrap();
         assert!(id.is_none_or(|id| id == named), "{message}");
         let kind = field("event: ").unwrap().to_owned();

@@ -229,7 +229,7 @@ impl<T: FnMut(AccountsTold)> AccountsWorker<T> {
                 (self.tell)(AccountsTold::Answer(core, token, answer));
             }
             (AccountTask::Manage(_, reply), TaskResult::Managed(result)) => reply(result),
-            _ => debug_assert!(false, "a result has the kind of its task"),
+            _ => debug_assert!(false, "the result does not match its task"),
         }
     }
 

@@ -120,7 +120,10 @@ impl<'a> SqlColumn<'a> {
                 SqlCell::Bytes(value) => bytes.push(value),
             }
         }
-        debug_assert!([numbers.len(), reals.len(), bytes.len()].contains(&rows.len()), "a column has one type");
+        debug_assert!(
+            [numbers.len(), reals.len(), bytes.len()].contains(&rows.len()),
+            "all cells of a column must have the same type"
+        );
         match rows[0][index] {
             SqlCell::Number(_) => Self::Numbers(numbers),
             SqlCell::Real(_) => Self::Reals(reals),

@@ -103,7 +103,11 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
         let mut store = place.open(DEAD_LETTERS_MAX);
         let recovered = store.recover(100).unwrap();
         let goes_on = |row: &SessionRow| SessionRow { sequence_reserved: 1000 + restart * 100, ..row.clone() };
-        assert_eq!(recovered.sessions, [goes_on(&second), goes_on(&first)], "by incarnation as a signed number");
+        assert_eq!(
+            recovered.sessions,
+            [goes_on(&second), goes_on(&first)],
+            "sessions should be ordered by incarnation as a signed number"
+        );
         assert_eq!(recovered.subscriptions, [SubscriptionRow { last_sequence: 2, ..subscription(3, 1) }]);
         let third = PendingRow { attempts: 2, last_attempt_at_ms: Some(5), ..third.clone() };
         assert_eq!(pending_rows(&mut store), [third, fourth.clone()]);
@@ -160,7 +164,7 @@ fn an_event_stays_while_a_delivery_of_it_is_pending(place: &impl TestStore) {
     assert_eq!(running.commit(1, edits, Vec::new()), committed(1));
     let Found::Events { rows, .. } = running.find(Question::Events { session: 7, sequences: 0..9, bytes_max: 999 })
     else {
-        panic!("events were asked for");
+        panic!("expected events");
     };
     assert_eq!(rows.iter().map(|row| row.sequence).collect::<Vec<_>>(), [2, 4]);
     running.end();

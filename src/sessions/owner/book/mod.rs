@@ -220,7 +220,7 @@ impl SessionBook {
     /// Removes a session in the stage `Over`.
     pub fn remove(&mut self, session: SessionRef) {
         let Some(mut gone) = self.sessions.remove(session) else { return };
-        debug_assert!(gone.stage == SessionStage::Over, "one that is over");
+        debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
         self.sizes.remove(&(gone.log_bytes, session));
         gone.log.clear(&mut self.pool);
         self.busy.update(session, &gone, gone.counted_pending, 0);

@@ -322,7 +322,7 @@ mod tests {
         let (one, two) = (CoreId(1), CoreId(2));
         let mut viewers = Viewers::default();
         viewers.attach(one, conn(1));
-        assert!(!viewers.write(|text| text.push(b'a')), "nobody is live");
+        assert!(!viewers.write(|text| text.push(b'a')), "no viewer is live");
         viewers.go_live(one, conn(1));
         viewers.go_live(one, conn(1));
         viewers.attach(two, conn(1));

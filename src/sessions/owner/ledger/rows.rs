@@ -157,25 +157,25 @@ mod tests {
     #[test]
     fn sequences_are_reserved_before_they_are_used() {
         let mut session = session_at(1);
-        assert_eq!(reserve(&mut session), None, "nothing of it is stored");
+        assert_eq!(reserve(&mut session), None, "a session that is not stored needs no reservation");
         session.reserved = SEQUENCES_RESERVED;
         assert_eq!(reserve(&mut session), None);
         session.log = SessionLog::new(SEQUENCES_RESERVED / 2 + 1);
         assert_eq!(reserve(&mut session).map(|row| row.sequence_reserved), Some(2 * SEQUENCES_RESERVED));
-        assert_eq!(reserve(&mut session), None, "once");
+        assert_eq!(reserve(&mut session), None, "a block should be reserved only once");
     }
 
     #[test]
     fn replayable_log_is_trimmed_by_age_and_count() {
         let mut session = session_at(1);
-        assert_eq!(trim(&mut session, Now(0)), None, "not replayable");
+        assert_eq!(trim(&mut session, Now(0)), None, "a log that is not replayable needs no trimming");
         session.replayable_since = Some(1);
         let hour = 3_600_000;
         for passed in 0..30 {
             session.log = SessionLog::new(1 + 10 * passed);
             trim(&mut session, Now(passed * hour));
         }
-        assert_eq!(session.replayable_since, Some(51), "what came in the fifth hour is a day old");
+        assert_eq!(session.replayable_since, Some(51), "events older than a day should be trimmed");
         for thousands in 0..1_100 {
             session.log = SessionLog::new(1000 + 1000 * thousands);
             trim(&mut session, Now(30 * hour));

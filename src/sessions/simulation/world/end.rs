@@ -21,7 +21,7 @@ impl World {
             }
             self.step_store(usize::MAX);
         }
-        panic!("the store has always more to do");
+        panic!("the store never became idle");
     }
 
     pub(super) fn next_deadline(&self) -> Option<u64> {
@@ -46,7 +46,7 @@ impl World {
             self.advance();
         }
         let left: Vec<_> = self.posts.iter().map(|post| &post.events).collect();
-        panic!("POSTs without an answer: {left:?}");
+        panic!("POSTs without a response: {left:?}");
     }
 
     /// Completes all POSTs, reads every session from its start, and runs until nothing is pending.
@@ -89,7 +89,7 @@ impl World {
             self.advance();
         }
         let stuck = self.store.texts("SELECT name FROM pending JOIN session ON incarnation = session");
-        panic!("something is pending for ever in {stuck:?} of {:?}", self.sessions);
+        panic!("deliveries remain pending in {stuck:?} of {:?}", self.sessions);
     }
 
     /// Closes every session or lets it time out, and checks that nothing remains.
@@ -101,12 +101,12 @@ impl World {
             }
         }
         self.answer_all();
-        assert!(is_left || self.listeners.is_empty(), "streams end with their session");
+        assert!(is_left || self.listeners.is_empty(), "streams should end with their session");
         (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_listener(listener));
         self.rest();
         while self.advance() {}
         for table in ["session", "subscription", "pending", "event"] {
-            assert_eq!(self.store.rows(table), 0, "rows of {table}");
+            assert_eq!(self.store.rows(table), 0, "rows remain in {table}");
         }
         let (mut letters, mut acked) = (BTreeMap::new(), BTreeSet::new());
         for edit in self.store.edits() {

@@ -49,8 +49,8 @@ impl World {
             });
         }
         self.receive_all();
-        assert!(self.posts.is_empty(), "what was taken in is answered");
-        assert!(self.listeners.is_empty(), "every stream is ended");
+        assert!(self.posts.is_empty(), "every accepted POST should have a response");
+        assert!(self.listeners.is_empty(), "every stream should have ended");
         while !self.store.is_idle() {
             let _nobody = self.store.step(usize::MAX);
         }

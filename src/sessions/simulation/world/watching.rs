@@ -77,7 +77,7 @@ impl World {
         let of = first(&message.data, "\"session_id\":\"").map(str::to_owned);
         let logged = Logged { id: message.id, kind: message.kind, of, heard: self.clock };
         let known = self.logs[session].entry(place).or_insert_with(|| logged.clone());
-        assert_eq!((&known.id, &known.kind), (&logged.id, &logged.kind), "a sequence is used once");
+        assert_eq!((&known.id, &known.kind), (&logged.id, &logged.kind), "a sequence was used for two events");
     }
 
     /// Iterates over every listener's session and marks, and whether it is still connected.

@@ -40,7 +40,7 @@ impl World {
         self.post_tasks();
         let mut done = BTreeSet::new();
         while done.len() < 2 * TASKS_PER_BATCH {
-            assert_eq!(self.listeners.len(), workers, "no worker is disconnected");
+            assert_eq!(self.listeners.len(), workers, "no worker should be disconnected");
             // In a shared queue, a disconnection is a failure. `fleet.rs` covers those.
             if workers == 1 && self.random.chance(1, 8) {
                 self.disconnect_listener(0);
@@ -50,7 +50,7 @@ impl World {
             self.clock += self.random.below(20_000);
             self.catch_up();
             let tasks: Vec<_> = self.listeners.iter_mut().filter_map(|worker| worker.tasks.pop_front()).collect();
-            assert!(!tasks.is_empty(), "the workers starve after {done:?}");
+            assert!(!tasks.is_empty(), "the workers received no task after {done:?}");
             for task in tasks {
                 let ack = format!(r#"{{"acknowledged_event_id":"{task}"}}"#);
                 assert!(done.insert(task), "handled twice: {ack}");

@@ -87,7 +87,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, before: impl Fn(&[u8])) {
 fn behind_proxy(time: Duration) -> Option<(TestDatabase, AccountsConfig, FaultProxy)> {
     let db = TestDatabase::postgres()?;
     let url = db.config.database_url.clone().unwrap();
-    let (before, rest) = url.split_once('@').expect("postgres://USER@HOST:PORT/DATABASE");
+    let (before, rest) = url.split_once('@').expect("the URL should have the form postgres://USER@HOST:PORT/DATABASE");
     let (server, behind) = rest.split_once('/').unwrap();
     let proxy = FaultProxy::to(server.to_owned());
     let database_url = Some(format!("{before}@{}/{behind}", proxy.address));

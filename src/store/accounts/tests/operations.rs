@@ -35,7 +35,10 @@ fn a_secret_authenticates_until_it_is_revoked(db: &TestDatabase) {
     assert_eq!(of(&token_secret), Some((ada, token, Scopes::ALL, true)));
     assert_eq!(of(&key_secret), Some((bob, key, read_only, false)));
     assert_eq!(of("x' OR 1 = 1 --"), None);
-    assert!(!accounts.end(key, true).unwrap() && !accounts.end(token, false).unwrap(), "each by its own command");
+    assert!(
+        !accounts.end(key, true).unwrap() && !accounts.end(token, false).unwrap(),
+        "a key must not be revoked as a token, nor a token as a key"
+    );
     assert_eq!(accounts.answer(&AccountQuestion::Revoke(token)), Ok(AccountAnswer::Found(true)));
     assert_eq!(accounts.answer(&AccountQuestion::Revoke(token)), Ok(AccountAnswer::Found(false)));
     assert!(accounts.end(key, false).unwrap() && !accounts.end(key, false).unwrap());
@@ -77,7 +80,7 @@ fn devices_above_the_limit_are_refused(db: &TestDatabase) {
     assert!(is_saved(ada, 1) && is_saved(ada, 2) && !is_saved(ada, 3) && is_saved(ada, 2) && is_saved(bob, 4));
     let forget = AccountQuestion::ForgetDevice { user: ada, device: device(1) };
     assert_eq!(db.administer().answer(&forget), Ok(AccountAnswer::Found(true)));
-    assert!(is_saved(ada, 3) && !is_saved(ada, 1), "one that comes back counts");
+    assert!(is_saved(ada, 3) && !is_saved(ada, 1), "a forgotten device that returns should count against the limit");
 }
 
 fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
@@ -105,7 +108,11 @@ fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
     assert_eq!(accounts.answer(&AccountQuestion::PushTokens(ada)), Ok(AccountAnswer::PushTokens(Vec::new())));
     assert_eq!(accounts.devices(ada), Ok(Vec::new()));
     let row = DeviceRow { last_seen_at_ms: Some(5), ..fresh(ada, 1, DeviceKind::Phone, "phone") };
-    assert_eq!(accounts.device(id), Ok(Some(DeviceRow { forgotten: true, ..row.clone() })), "the row stays");
+    assert_eq!(
+        accounts.device(id),
+        Ok(Some(DeviceRow { forgotten: true, ..row.clone() })),
+        "a forgotten device should keep its row"
+    );
     assert_eq!(accounts.answer(&save(ada, 1, DeviceKind::Phone, "phone")), Ok(AccountAnswer::Saved(row, false)));
     assert_eq!(accounts.answer(&AccountQuestion::PushTokens(ada)), Ok(AccountAnswer::PushTokens(Vec::new())));
 }
@@ -158,7 +165,11 @@ fn a_registration_looks_up_its_credential_and_device(db: &TestDatabase) {
         other => panic!("{other:?}"),
     };
     let row = fresh(bob, 1, DeviceKind::Phone, "phone");
-    assert_eq!(found(credential, Some(device(1))), (true, Some(row.clone())), "of whichever account");
+    assert_eq!(
+        found(credential, Some(device(1))),
+        (true, Some(row.clone())),
+        "the device should be found in any account"
+    );
     assert_eq!(found(credential, Some(device(2))), (true, None));
     assert_eq!(found(credential, None), (true, None));
     assert_eq!(found(CredentialId(bob.0), Some(device(1))), (false, Some(row)));
@@ -182,9 +193,9 @@ fn a_push_token_belongs_to_the_last_phone_that_named_it(db: &TestDatabase) {
         let question = AccountQuestion::SavePushToken { user, device: device(number), token: token(text) };
         accounts.answer(&question).unwrap() == AccountAnswer::Found(true)
     };
-    assert!(give(ada, 1, "a") && give(ada, 2, "b") && give(ada, 2, &long), "a phone has one");
-    assert!(!give(ada, 3, "c"), "a desktop has none");
-    assert!(!give(ada, 4, "c") && give(bob, 4, "a"), "whoever has the phone now");
+    assert!(give(ada, 1, "a") && give(ada, 2, "b") && give(ada, 2, &long), "a phone should accept a push token");
+    assert!(!give(ada, 3, "c"), "a desktop must not have a push token");
+    assert!(!give(ada, 4, "c") && give(bob, 4, "a"), "only the phone's current account may set its push token");
     let mut tokens = |user| accounts.answer(&AccountQuestion::PushTokens(user)).unwrap();
     assert_eq!(tokens(ada), AccountAnswer::PushTokens(vec![token(&long)]));
     assert_eq!(tokens(bob), AccountAnswer::PushTokens(vec![token("a")]));
@@ -215,7 +226,11 @@ fn special_characters_are_stored_and_nul_is_replaced(db: &TestDatabase) {
     }
     let user = account(&mut accounts, "eve");
     accounts.answer(&save(user, 9, DeviceKind::Desktop, "a\0b")).unwrap();
-    assert_eq!(accounts.devices(user).unwrap().remove(0).name, "a\u{fffd}b", "PostgreSQL knows no NUL");
+    assert_eq!(
+        accounts.devices(user).unwrap().remove(0).name,
+        "a\u{fffd}b",
+        "NUL should be replaced, because PostgreSQL cannot store it"
+    );
 }
 
 fn revocations_are_numbered_in_commit_order(db: &TestDatabase) {

@@ -41,7 +41,10 @@ fn external_revocations_are_reported_twice(db: &TestDatabase) {
     let running = RunningAccounts::of(&db.with_limits(limits));
     let (first, second) = (revoke(&mut accounts), revoke(&mut accounts));
     let told: Vec<AccountsTold> = running.told.iter().take(4).collect();
-    assert!(!told.contains(&AccountsTold::Revoked(ada, before)), "when it began that was long past");
+    assert!(
+        !told.contains(&AccountsTold::Revoked(ada, before)),
+        "a revocation from before the start must not be reported"
+    );
     for credential in [first, second] {
         let times = told.iter().filter(|one| **one == AccountsTold::Revoked(ada, credential)).count();
         assert_eq!(times, 2);

@@ -166,7 +166,7 @@ mod tests {
         let handle = accounts.handle();
         assert!(handle.ask(CoreId(1), 1, bearer()) && handle.ask(CoreId(0), 2, bearer()));
         let [AccountsTold::Answer(CoreId(1), 1, AccountAnswer::Bearer(Some(found)))] = accounts.step(1)[..] else {
-            panic!("one answer");
+            panic!("expected exactly one response");
         };
         assert_eq!((found.user, found.credential, found.is_signed_in), (user, credential, true));
         accounts.fail(Some(AccountFault::Query));
