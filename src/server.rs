@@ -117,7 +117,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let (shutdown, inquiries) =
         ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stopper));
     let reloader =
-        Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls));
+        Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager));
     auth::start(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
     let _renewal = renewal::start(&reloader)?;
     let admin = admin.as_ref().map(|admin| {

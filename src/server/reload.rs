@@ -38,6 +38,7 @@ pub(super) struct ConfigReloader {
     cores: EngineHandle,
     metrics: Metrics,
     tls: Option<ServerTls>,
+    manager: ServiceManager,
     admin_token: OnceLock<AdminTokenSetter>,
 }
 
@@ -57,6 +58,7 @@ impl ConfigReloader {
         cores: EngineHandle,
         metrics: Metrics,
         tls: Option<ServerTls>,
+        manager: ServiceManager,
     ) -> Self {
         let auth = auth::link(&config, cores.clone());
         let config = Mutex::new(Arc::new(config));
@@ -69,6 +71,7 @@ impl ConfigReloader {
             cores,
             metrics,
             tls,
+            manager,
             admin_token: OnceLock::new(),
         }
     }
@@ -95,11 +98,10 @@ impl ConfigReloader {
     /// # Errors
     /// The new configuration was refused, or the relay is draining. No setting has changed.
     pub(super) fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
-        let manager = ServiceManager::of(&self.config());
-        manager.reloading();
+        self.manager.reloading();
         let reloaded = self.try_reload(|config| config.read_anew().map(Some));
         auth::refetch_keys(&self.auth);
-        manager.reloaded();
+        self.manager.reloaded();
         self.report(&reloaded);
         reloaded
     }
