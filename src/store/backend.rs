@@ -2,11 +2,9 @@
 
 use std::error::Error;
 
-use super::Recovered;
 use super::delivery_edit::DeliveryEdit;
 use super::query::StoreQuery;
-use super::recovered::RecoveredState;
-use super::rows::{Edit, Found, PendingRow};
+use super::rows::{Edit, Found};
 use crate::wire::json::value_at;
 
 pub(super) type BackendResult<T> = Result<T, Box<dyn Error>>;
@@ -37,15 +35,6 @@ pub(super) trait StoreBackend {
 
     /// Returns the name of the session that last lost a dead letter to the limit.
     fn last_evicted(&self) -> &str;
-
-    /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
-    fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered>;
-
-    /// Passes every pending delivery to `take`, ordered by session and sequence.
-    fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()>;
-
-    /// Loads the remaining state, with about `recent_max` recent events.
-    fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState>;
 
     /// Sets disk space aside, so that acks can still be written when the disk is full.
     fn reserve_space(&mut self) -> BackendResult<()> {

@@ -17,6 +17,10 @@ const SPARE_BYTES: u64 = 8 << 20;
 /// The file name of the session transport's database.
 pub(super) const DATABASE: &str = "delivery.db";
 
+/// The path of [`DataDirectory::placeholder`], which has no reserve.
+#[cfg(test)]
+const PLACEHOLDER: &str = "/dev/null";
+
 /// Creates an empty file with mode 0600, unless it exists. A file that root creates is given to the directory's owner,
 /// so that the service can write it. SQLite copies a database's mode and owner to its `-wal` and `-shm` files.
 pub(super) fn create_private(path: &Path) -> Result<(), StoreError> {
@@ -109,7 +113,7 @@ impl DataDirectory {
     /// Returns a placeholder for an in-memory store.
     #[cfg(test)]
     pub(super) fn placeholder() -> Self {
-        Self { lock: File::open("/dev/null").unwrap(), path: PathBuf::from("/dev/null"), watched: Vec::new() }
+        Self { lock: File::open(PLACEHOLDER).unwrap(), path: PathBuf::from(PLACEHOLDER), watched: Vec::new() }
     }
 
     pub(super) fn database(&self) -> PathBuf {
@@ -152,6 +156,10 @@ impl DataDirectory {
 
     /// Creates the reserve. Fails unless [`SPARE_BYTES`] remain free after that.
     pub(super) fn reserve(&self) -> io::Result<()> {
+        #[cfg(test)]
+        if self.path == Path::new(PLACEHOLDER) {
+            return Ok(());
+        }
         let take = || {
             self.release();
             let mut file = create_new(&self.path.join("reserve"))?;

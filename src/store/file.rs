@@ -1,13 +1,13 @@
 //! The SQLite backend: `delivery.db` in a locked data directory.
 
-use super::Recovered;
 use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
 use super::database::Database;
 use super::delivery_edit::DeliveryEdit;
-use super::directory::DataDirectory;
+use super::directory::{self, DataDirectory};
 use super::query::StoreQuery;
 use super::recovered::RecoveredState;
 use super::rows::{Edit, Found, PendingRow};
+use super::{Recovered, StoreError, schema};
 
 #[derive(Debug)]
 pub(super) struct FileBackend {
@@ -21,9 +21,51 @@ impl FileBackend {
         Self { database, directory }
     }
 
-    #[cfg(test)]
+    /// Opens the database in `directory`, and creates it if it is missing.
+    pub(super) fn open(mut directory: DataDirectory, dead_letters_max: u64) -> Result<Self, StoreError> {
+        // Frees the reserved space, so that the store opens even on a full disk.
+        directory.release();
+        let path = directory.database();
+        directory::create_private(&path)?;
+        let connection = schema::open(&path)?;
+        directory.watch(&path);
+        let database = Database::new(connection, dead_letters_max).map_err(|error| StoreError::File(path, error))?;
+        Ok(Self::new(database, directory))
+    }
+
     pub(super) const fn database(&self) -> &Database {
         &self.database
+    }
+
+    pub(super) const fn directory(&self) -> &DataDirectory {
+        &self.directory
+    }
+
+    /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
+    pub(super) fn recover(&self, sequence_block: u64) -> Result<Recovered, StoreError> {
+        let (sessions, subscriptions) =
+            self.database.recover(sequence_block).map_err(|error| self.file_error(error))?;
+        Ok(Recovered { sessions, subscriptions })
+    }
+
+    /// Passes every pending delivery to `take`, ordered by session and sequence.
+    pub(super) fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
+        self.database.each_pending(take).map_err(|error| self.file_error(error))
+    }
+
+    /// Loads the remaining state, with about `recent_max` recent events.
+    pub(super) fn state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
+        self.database.load_state(recent_max).map_err(|error| self.file_error(error))
+    }
+
+    /// Commits one change.
+    pub(super) fn edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
+        self.database.edit(std::iter::once(edit)).map_err(|error| self.file_error(error))
+    }
+
+    /// Adds the database's path to an error.
+    pub(super) fn file_error(&self, error: rusqlite::Error) -> StoreError {
+        StoreError::File(self.directory.database(), error)
     }
 
     /// Drops what the backend holds in memory, as a restart does.
@@ -59,19 +101,6 @@ impl StoreBackend for FileBackend {
 
     fn last_evicted(&self) -> &str {
         self.database.last_evicted()
-    }
-
-    fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered> {
-        let (sessions, subscriptions) = self.database.recover(sequence_block)?;
-        Ok(Recovered { sessions, subscriptions })
-    }
-
-    fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
-        Ok(self.database.each_pending(take)?)
-    }
-
-    fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
-        Ok(self.database.load_state(recent_max)?)
     }
 
     fn reserve_space(&mut self) -> BackendResult<()> {

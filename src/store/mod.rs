@@ -33,7 +33,6 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, unbounded};
 
-use self::database::Database;
 use self::directory::DataDirectory;
 use self::file::FileBackend;
 use self::handle::StoreRequest;
@@ -63,8 +62,7 @@ const LOCK: &str = "lock";
 /// A locked and checked SQLite store whose thread has not started.
 #[derive(Debug)]
 pub struct OpenStore {
-    directory: DataDirectory,
-    database: Database,
+    backend: FileBackend,
     queue: Receiver<StoreRequest>,
     handle: StoreHandle,
 }
@@ -86,9 +84,8 @@ impl OpenStore {
     /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
     pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, Recovered), StoreError> {
         let store = Self::open_locked(DataDirectory::create_and_lock(directory, LOCK)?)?;
-        let recovered = store.database.recover(sequence_block);
-        let (sessions, subscriptions) = recovered.map_err(|error| store.file_error(error))?;
-        Ok((store, Recovered { sessions, subscriptions }))
+        let recovered = store.backend.recover(sequence_block)?;
+        Ok((store, recovered))
     }
 
     /// Opens an existing store, for queries and changes without the store thread.
@@ -107,20 +104,13 @@ impl OpenStore {
         }
     }
 
-    fn open_locked(mut directory: DataDirectory) -> Result<Self, StoreError> {
-        // Frees the reserved space, so that the store opens even on a full disk.
-        directory.release();
-        let path = directory.database();
-        directory::create_private(&path)?;
-        let connection = schema::open(&path)?;
-        directory.watch(&path);
-        let database = Database::new(connection, DEAD_LETTERS_MAX).map_err(|error| StoreError::File(path, error))?;
-        Ok(Self::new(directory, database))
+    fn open_locked(directory: DataDirectory) -> Result<Self, StoreError> {
+        FileBackend::open(directory, DEAD_LETTERS_MAX).map(Self::new)
     }
 
-    fn new(directory: DataDirectory, database: Database) -> Self {
+    fn new(backend: FileBackend) -> Self {
         let (sender, queue) = unbounded();
-        Self { directory, database, queue, handle: StoreHandle::new(sender) }
+        Self { backend, queue, handle: StoreHandle::new(sender) }
     }
 
     /// Returns a handle for the cores. Requests are queued until the thread starts.
@@ -134,17 +124,17 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.database.each_pending(take).map_err(|error| self.file_error(error))
+        self.backend.each_pending(take)
     }
 
     /// Loads session states, leases, nacks, the age of replayable history, and about `recent_max` recent events.
     pub(crate) fn state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        self.database.load_state(recent_max).map_err(|error| self.file_error(error))
+        self.backend.state(recent_max)
     }
 
     /// Runs a query without the store's thread.
     pub(crate) fn query(&self, query: &StoreQuery) -> Result<Found, StoreError> {
-        self.database.query(query).map_err(|error| self.file_error(error))
+        self.backend.database().query(query).map_err(|error| self.backend.file_error(error))
     }
 
     /// Runs a query on the calling thread.
@@ -152,7 +142,7 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn answer(&self, question: &Question) -> Result<Found, StoreError> {
-        self.database.answer(question).map_err(|error| self.file_error(error))
+        self.backend.database().answer(question).map_err(|error| self.backend.file_error(error))
     }
 
     /// Commits one change on the calling thread.
@@ -160,11 +150,7 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be written, and is unchanged.
     pub fn edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
-        self.database.edit(std::iter::once(edit)).map_err(|error| self.file_error(error))
-    }
-
-    fn file_error(&self, error: rusqlite::Error) -> StoreError {
-        StoreError::File(self.directory.database(), error)
+        self.backend.edit(edit)
     }
 
     /// Writes `address` to the lock file and starts the store thread, which calls `answer` with each result. Once all
@@ -178,9 +164,9 @@ impl OpenStore {
         metrics: Arc<CoreMetrics>,
         answer: impl FnMut(CoreId, StoreAnswer) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
-        let Self { directory, database, queue, handle } = self;
-        directory.write_address(address)?;
-        let worker = StoreWorker::new(FileBackend::new(database, directory), queue, handle.health(), metrics, answer);
+        let Self { backend, queue, handle } = self;
+        backend.directory().write_address(address)?;
+        let worker = StoreWorker::new(backend, queue, handle.health(), metrics, answer);
         // The thread ends only when all handles are dropped, including this one.
         drop(handle);
         spawn("store", move || worker.run()).map_err(StoreError::Thread)

@@ -12,6 +12,7 @@ use rusqlite::Connection;
 use rusqlite::types::Value;
 
 use super::backend::StoreBackend;
+use super::database::Database;
 use super::postgres::PostgresEngine;
 use super::*;
 
@@ -272,7 +273,7 @@ fn a_full_database_refuses_events_retries_kept_edits_and_recovers_after_acks() {
     let connection = schema::open(&directory.database()).unwrap();
     connection.query_row("PRAGMA max_page_count = 1000", [], |_| Ok(())).unwrap();
     let database = Database::new(connection, 10).unwrap();
-    let running = RunningStore::start(OpenStore::new(directory, database));
+    let running = RunningStore::start(OpenStore::new(FileBackend::new(database, directory)));
     let posted = [b'x'; 100_000];
     let save = |sequence| vec![Edit::SaveEvent(event(7, sequence, &posted)), Edit::Track(pending(7, sequence))];
     assert_eq!(running.commit(0, vec![Edit::SaveSession(session(7))], Vec::new()), committed(0));
@@ -486,7 +487,7 @@ fn the_reported_queue_limit_is_the_size_at_which_events_are_refused() {
 fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
     let scratch = Scratch::new();
     let directory = DataDirectory::create_and_lock(scratch.path(), LOCK).unwrap();
-    let database = Database::new(schema::open(&directory.database()).unwrap(), 1).unwrap();
+    let backend = FileBackend::open(directory, 1).unwrap();
     let (requests, queue) = unbounded();
     let handle = StoreHandle::new(requests);
     let letter = |ticket: u64| vec![Edit::SaveDeadLetter(dead_letter(&ticket.to_string(), None, b"{}"))];
@@ -500,7 +501,7 @@ fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
     };
     let (log, metrics) = (scratch.path().join("log"), Arc::<CoreMetrics>::default());
     let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap())).finish();
-    let worker = StoreWorker::new(FileBackend::new(database, directory), queue, health, Arc::clone(&metrics), answer);
+    let worker = StoreWorker::new(backend, queue, health, Arc::clone(&metrics), answer);
     tracing::subscriber::with_default(subscriber, || worker.run());
     let log = fs::read_to_string(log).unwrap();
     assert_eq!((log.lines().count(), metrics.dead_letters_pushed_out.value()), (1, 4), "{log}");

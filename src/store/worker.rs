@@ -97,14 +97,13 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
             if self.backend.has_closed() {
                 return;
             }
-            self.retry();
+            if self.retry_at.is_some_and(|time| time <= Instant::now()) {
+                self.retry();
+            }
             self.run_queries();
             self.clean_up();
         }
-        if self.retry_at.is_some() {
-            self.retry_at = Some(Instant::now());
-            self.retry();
-        }
+        self.retry();
         if !self.kept.is_empty() {
             error!(
                 "{} changes could not be written to {} before shutdown; some events may be delivered again",
@@ -220,9 +219,9 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreAnswer)> StoreWorker<B, A> {
         self.retry_at.get_or_insert_with(|| Instant::now() + RETRY_TIME);
     }
 
-    /// Writes the kept edits if a retry is due. Ends the failure state if there is also free space.
+    /// Writes the kept edits if writes are failing. Ends the failure state if there is also free space.
     fn retry(&mut self) {
-        if self.retry_at.is_none_or(|time| time > Instant::now()) {
+        if self.retry_at.is_none() {
             return;
         }
         let written = self.backend.write(self.kept.iter(), &[]);

@@ -170,6 +170,30 @@ impl PostgresBackend {
         self.committed = next;
         unconfirmed.take().ok_or_else(lost)
     }
+
+    /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
+    pub(in crate::store) fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered> {
+        let recovered = self.connection.load(read::sessions)?;
+        let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
+        let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
+        let missing = self.connection.load(|connection| read::missing_sessions(connection, "delivery_pending"))?;
+        let missing: Vec<_> = missing.into_iter().map(|session| cells![session]).collect();
+        self.transaction(&[], |connection| {
+            connection.run_for_rows(orphans, &missing)?;
+            connection.run(reserve, cells![sequence_block])
+        })?;
+        Ok(recovered)
+    }
+
+    /// Passes every pending delivery to `take`, ordered by session and sequence.
+    pub(in crate::store) fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
+        Ok(self.connection.load(|connection| read::each_pending(connection, take))?)
+    }
+
+    /// Loads the remaining state, with about `recent_max` recent events.
+    pub(in crate::store) fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
+        Ok(self.connection.load(|connection| read::state(connection, recent_max))?)
+    }
 }
 
 /// Ends the server process, if any, whose open transaction has locked the store's commit row. Its relay may be paused
@@ -250,27 +274,6 @@ impl StoreBackend for PostgresBackend {
 
     fn last_evicted(&self) -> &str {
         self.letters.last_evicted()
-    }
-
-    fn recover(&mut self, sequence_block: u64) -> BackendResult<Recovered> {
-        let recovered = self.connection.load(read::sessions)?;
-        let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
-        let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
-        let missing = self.connection.load(|connection| read::missing_sessions(connection, "delivery_pending"))?;
-        let missing: Vec<_> = missing.into_iter().map(|session| cells![session]).collect();
-        self.transaction(&[], |connection| {
-            connection.run_for_rows(orphans, &missing)?;
-            connection.run(reserve, cells![sequence_block])
-        })?;
-        Ok(recovered)
-    }
-
-    fn each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
-        Ok(self.connection.load(|connection| read::each_pending(connection, take))?)
-    }
-
-    fn state(&mut self, recent_max: usize) -> BackendResult<RecoveredState> {
-        Ok(self.connection.load(|connection| read::state(connection, recent_max))?)
     }
 
     fn has_closed(&self) -> bool {

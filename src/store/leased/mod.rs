@@ -28,7 +28,6 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, unbounded};
 
-use super::backend::StoreBackend;
 use super::handle::{StoreHandle, StoreRequest};
 use super::recovered::RecoveredState;
 use super::rows::{PendingRow, StoreAnswer};

@@ -55,7 +55,7 @@ impl OfflineStore {
 
     /// Copies all rows of `source` into this store, which must be empty. Returns the number of rows in each table.
     pub(crate) fn copy_from(&mut self, source: &OpenStore) -> Result<Vec<(&'static str, u64)>, Box<dyn Error>> {
-        self.change(|connection| copy::all_tables(source.database.connection(), connection))
+        self.change(|connection| copy::all_tables(source.backend.database().connection(), connection))
     }
 
     /// Runs `work` in a transaction that keeps relays from taking the lease.

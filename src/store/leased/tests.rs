@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crossbeam_channel::unbounded;
 
-use super::backend::PostgresBackend;
+pub(in crate::store) use super::backend::PostgresBackend;
 use super::{LeaseGrant, StoreLease, StoreLocation};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::Deadline;

@@ -6,23 +6,50 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use super::*;
 use crate::store::backend::DeadLetterCount;
 use crate::store::leased::OfflineStore;
-use crate::store::leased::tests::ScratchStore;
+use crate::store::leased::tests::{PostgresBackend, ScratchStore};
+
+/// A backend whose contents can be loaded, through the methods that the server calls at startup.
+trait LoadableBackend: StoreBackend {
+    fn load_sessions(&mut self, sequence_block: u64) -> Recovered;
+    fn load_pending(&mut self) -> Vec<PendingRow>;
+    fn load_state(&mut self, recent_max: usize) -> RecoveredState;
+}
+
+macro_rules! loadable {
+    ($($backend:ty),+) => {$(
+        impl LoadableBackend for $backend {
+            fn load_sessions(&mut self, sequence_block: u64) -> Recovered {
+                self.recover(sequence_block).unwrap()
+            }
+
+            fn load_pending(&mut self) -> Vec<PendingRow> {
+                let mut rows = Vec::new();
+                self.each_pending(&mut |row| rows.push(row)).unwrap();
+                rows
+            }
+
+            fn load_state(&mut self, recent_max: usize) -> RecoveredState {
+                self.state(recent_max).unwrap()
+            }
+        }
+    )+};
+}
+
+loadable!(FileBackend, PostgresBackend);
 
 /// A temporary store that can be opened repeatedly, as by successive processes.
 trait TestStore {
-    fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static;
+    fn open(&self, dead_letters_max: u64) -> impl LoadableBackend + Send + 'static;
 }
 
 impl TestStore for Scratch {
-    fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static {
-        let directory = DataDirectory::create_and_lock(self.path(), LOCK).unwrap();
-        let database = Database::new(schema::open(&directory.database()).unwrap(), dead_letters_max).unwrap();
-        FileBackend::new(database, directory)
+    fn open(&self, dead_letters_max: u64) -> impl LoadableBackend + Send + 'static {
+        FileBackend::open(DataDirectory::create_and_lock(self.path(), LOCK).unwrap(), dead_letters_max).unwrap()
     }
 }
 
 impl TestStore for ScratchStore {
-    fn open(&self, dead_letters_max: u64) -> impl StoreBackend + Send + 'static {
+    fn open(&self, dead_letters_max: u64) -> impl LoadableBackend + Send + 'static {
         self.take_over(dead_letters_max)
     }
 }
@@ -56,17 +83,11 @@ on_both_databases! {
     names_and_ids_are_stored_byte_for_byte
 }
 
-fn ask(store: &mut impl StoreBackend, question: Question) -> Found {
+fn ask(store: &mut impl LoadableBackend, question: Question) -> Found {
     store.query(&StoreQuery::Released(question)).unwrap()
 }
 
-fn pending_rows(store: &mut impl StoreBackend) -> Vec<PendingRow> {
-    let mut rows = Vec::new();
-    store.each_pending(&mut |row| rows.push(row)).unwrap();
-    rows
-}
-
-fn events(store: &mut impl StoreBackend, session: u64) -> Vec<EventRow> {
+fn events(store: &mut impl LoadableBackend, session: u64) -> Vec<EventRow> {
     match ask(store, Question::Events { session, sequences: 0..1 << 40, bytes_max: 1 << 20 }) {
         Found::Events { rows, more: false } => rows,
         other => panic!("{other:?}"),
@@ -75,7 +96,7 @@ fn events(store: &mut impl StoreBackend, session: u64) -> Vec<EventRow> {
 
 fn committed_rows_survive_a_restart(place: &impl TestStore) {
     let mut store = place.open(DEAD_LETTERS_MAX);
-    let recovered = store.recover(100).unwrap();
+    let recovered = store.load_sessions(100);
     assert!(recovered.sessions.is_empty() && recovered.subscriptions.is_empty());
     let running = RunningStore::on(store);
     let (first, second) = (session(3), SessionRow { replayable_since: Some(5), ..session(u64::MAX) });
@@ -101,7 +122,7 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
 
     for restart in 0..2 {
         let mut store = place.open(DEAD_LETTERS_MAX);
-        let recovered = store.recover(100).unwrap();
+        let recovered = store.load_sessions(100);
         let goes_on = |row: &SessionRow| SessionRow { sequence_reserved: 1000 + restart * 100, ..row.clone() };
         assert_eq!(
             recovered.sessions,
@@ -110,7 +131,7 @@ fn committed_rows_survive_a_restart(place: &impl TestStore) {
         );
         assert_eq!(recovered.subscriptions, [SubscriptionRow { last_sequence: 2, ..subscription(3, 1) }]);
         let third = PendingRow { attempts: 2, last_attempt_at_ms: Some(5), ..third.clone() };
-        assert_eq!(pending_rows(&mut store), [third, fourth.clone()]);
+        assert_eq!(store.load_pending(), [third, fourth.clone()]);
     }
 }
 
@@ -222,7 +243,7 @@ fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
         database.write(iter::empty(), &[DeliveryEdit::SaveRecentEvents(row)]).unwrap();
     }
     let mut loaded = |most| {
-        let rows = database.state(most).unwrap().recent;
+        let rows = database.load_state(most).recent;
         rows.iter().flat_map(RecentEventsRow::events).collect::<Vec<_>>()
     };
     assert_eq!(loaded(usize::MAX).len(), 11);
@@ -254,7 +275,7 @@ fn names_and_ids_are_stored_byte_for_byte(place: &impl TestStore) {
     let mut store = place.open(9);
     store.write(edits.iter(), &[]).unwrap();
     assert_eq!(events(&mut store, 7), [stored]);
-    assert_eq!(store.recover(0).unwrap().subscriptions, [subscribed]);
+    assert_eq!(store.load_sessions(0).subscriptions, [subscribed]);
     assert_eq!(
         ask(&mut store, Question::SequenceOf { session: 7, event_id: text.to_owned() }),
         Found::Sequence(Some(1))
@@ -366,12 +387,12 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
 }
 
 /// Describes everything in a store, one sorted line per row.
-fn contents(store: &mut impl StoreBackend) -> Vec<String> {
+fn contents(store: &mut impl LoadableBackend) -> Vec<String> {
     fn lines<T: std::fmt::Debug>(rows: Vec<T>) -> Vec<String> {
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
-    let pending = lines(pending_rows(store));
-    let (recovered, state) = (store.recover(0).unwrap(), store.state(usize::MAX).unwrap());
+    let pending = lines(store.load_pending());
+    let (recovered, state) = (store.load_sessions(0), store.load_state(usize::MAX));
     let questions = [dead_letters(None, 99, usize::MAX), Question::DeadLetterCount("t".to_owned())];
     let mut all = [
         pending,
@@ -428,7 +449,7 @@ fn a_copy_has_every_row_and_needs_an_empty_store() {
             delivery_edits.push(DeliveryEdit::SaveRecentEvents(recent));
             sqlite.write(edits.iter(), &delivery_edits).unwrap();
         }
-        sqlite.recover(0).unwrap();
+        sqlite.load_sessions(0);
         let expected = contents(&mut sqlite);
         drop(sqlite);
         let source = OpenStore::existing(file.path()).unwrap();

@@ -3,14 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crossbeam_channel::{Receiver, unbounded};
 use rusqlite::Connection;
 
-use super::{CommitGroup, StoreWorker};
+use super::StoreWorker;
 use crate::engine::service::CoreId;
-use crate::store::backend::{DeadLetterCount, StoreBackend};
 use crate::store::database::Database;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::directory::DataDirectory;
@@ -40,20 +38,8 @@ impl SteppedStore {
     fn serving(backend: FileBackend) -> Self {
         let ((sender, queue), (answered, answers)) = (unbounded(), unbounded());
         let handle = StoreHandle::new(sender);
-        let worker = StoreWorker {
-            backend,
-            queue,
-            health: handle.health(),
-            metrics: Arc::default(),
-            answer: Box::new(move |core, answer| answered.send((core, answer)).unwrap()) as AnswerSink,
-            group: CommitGroup::default(),
-            kept: Vec::new(),
-            queries: Default::default(),
-            retry_at: None,
-            needs_cleanup: true,
-            evictions_logged: None,
-            reported: DeadLetterCount::default(),
-        };
+        let answer: AnswerSink = Box::new(move |core, answer| answered.send((core, answer)).unwrap());
+        let worker = StoreWorker::new(backend, queue, handle.health(), Arc::default(), answer);
         Self { worker, handle, answers, edits: Vec::new(), lost: Vec::new() }
     }
 
@@ -91,20 +77,11 @@ impl SteppedStore {
             self.worker.take(request);
         }
         self.worker.commit();
-        self.retry();
+        // A simulation does not wait for the pause between retries.
+        self.worker.retry();
         self.worker.run_queries();
         self.worker.clean_up();
         self.answers.try_iter().collect()
-    }
-
-    /// Retries without a delay and without a disk reserve.
-    fn retry(&mut self) {
-        let StoreWorker { backend, kept, retry_at, health, .. } = &mut self.worker;
-        if retry_at.is_some() && backend.write(kept.iter(), &[]).is_ok() && backend.check_space().is_ok() {
-            kept.clear();
-            *retry_at = None;
-            health.failing.store(false, Ordering::Relaxed);
-        }
     }
 
     /// Makes all writes fail, or work again.
@@ -122,18 +99,17 @@ impl SteppedStore {
         let Self { worker: StoreWorker { backend, kept, .. }, mut edits, mut lost, .. } = self;
         edits.retain(|edit| !kept.contains(edit));
         lost.extend(kept);
-        let mut backend = backend.reopen();
+        let backend = backend.reopen();
         let recovered = backend.recover(sequence_block).unwrap();
         (Self { edits, lost, ..Self::serving(backend) }, recovered)
     }
 
     pub(crate) fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.worker.backend.database().each_pending(take).unwrap();
-        Ok(())
+        self.worker.backend.each_pending(take)
     }
 
     pub(crate) fn state(&self) -> RecoveredState {
-        self.worker.backend.database().load_state(usize::MAX).unwrap()
+        self.worker.backend.state(usize::MAX).unwrap()
     }
 
     /// Returns the first column of a query's rows.
