@@ -1,7 +1,6 @@
 //! A relay with an `[auth]` table, and clients that present a given token.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -22,8 +21,7 @@ pub struct Files(pub PathBuf);
 
 impl Files {
     pub fn new() -> Self {
-        let directory = crate::support::scratch("auth");
-        fs::create_dir_all(&directory).unwrap();
+        let directory = crate::support::scratch_directory("auth");
         for (name, content) in [("secret", SECRET), ("one", "secret-one"), ("two", "secret-two")] {
             fs::write(directory.join(name), format!("{content}\n")).unwrap();
         }
@@ -65,10 +63,7 @@ impl Guarded {
 
     pub fn reload(&self, config: &str) {
         self.files.config(config);
-        let reloads = || self.relay.stderr().matches("reloaded: ").count();
-        let before = reloads();
-        self.relay.signal("HUP");
-        wait_until("the reload is logged", || reloads() > before);
+        self.relay.reload();
     }
 
     /// Sends a request such as `GET /stream`. An empty token sends no `Authorization` header.
@@ -99,15 +94,9 @@ impl Guarded {
         response.status == 202
     }
 
-    /// Returns the admin listener's address. The configuration must have `admin = 0`.
-    pub fn admin_address(&self) -> SocketAddr {
-        wait_until("the admin address is printed", || self.relay.stdout().ends_with('\n'));
-        self.relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap()
-    }
-
     /// Returns whether `/readyz` succeeds.
     pub fn is_ready(&self) -> bool {
-        let mut http = Http::to(self.admin_address());
+        let mut http = Http::to(self.relay.admin_address());
         http.send("GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n");
         http.response().status == 200
     }

@@ -167,8 +167,7 @@ fn the_admin_listener_shows_principals_and_refuses_their_tokens() {
     let _stream = server.stream("secret-one", &[]);
     wait_until("the admin address is printed", || server.relay.stdout().ends_with('\n'));
     let get = |token: &str| {
-        let mut http =
-            Http::to(server.relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap());
+        let mut http = Http::to(server.relay.admin_address());
         http.send(format!("GET /connections HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"));
         http.response()
     };

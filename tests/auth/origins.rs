@@ -227,7 +227,9 @@ fn the_shared_token_and_the_admin_token_are_protected_too() {
 
     let local = ("Host", "localhost");
     let ask = |line, headers: &[(&str, &str)]| {
-        send(Http::to(server.admin_address()), "secret-two", line, &[headers, &[local]].concat()).response_head().status
+        send(Http::to(server.relay.admin_address()), "secret-two", line, &[headers, &[local]].concat())
+            .response_head()
+            .status
     };
     assert_eq!(ask("GET /state", &[("Origin", "http://localhost"), COOKIE, ("Sec-Fetch-Site", "same-origin")]), 200);
     for line in ["GET /state", "GET /tail", "GET /metrics", "GET /accounts", "POST /drain", "DELETE /tokens/x"] {

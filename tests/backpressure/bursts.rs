@@ -5,8 +5,8 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::exclusive;
 use crate::support::*;
+use crate::{exclusive, fill_batch};
 
 #[test]
 fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
@@ -17,16 +17,7 @@ fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
     let mut flock = Flock::new();
     flock.add_streams(&relay, readers / 2, &[]);
     flock.add_websockets(&relay, readers / 2, "{}");
-    let filler = "x".repeat(4000);
-    let batches = ["a", "b"].map(|session| {
-        let build = |seq| event(session, seq).severity("notice").data(&format!(r#"{{"text":"{filler}"}}"#)).build();
-        let mut bytes = 0;
-        let fits = |event: &String| {
-            bytes += event.len() + 1;
-            bytes <= 16 << 20
-        };
-        (1..).map(build).take_while(fits).collect::<Vec<String>>()
-    });
+    let batches = ["a", "b"].map(|session| fill_batch(session, "notice", 16 << 20));
     let total = batches.iter().map(Vec::len).sum::<usize>() * readers;
     thread::scope(|scope| {
         for batch in &batches {

@@ -21,6 +21,17 @@ mod support;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// Builds as many 4 kB events as fit in `bytes_max`, with one line each.
+fn fill_batch(session: &str, severity: &str, bytes_max: usize) -> Vec<String> {
+    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(4000));
+    let mut bytes = 0;
+    let fits = |event: &String| {
+        bytes += event.len() + 1;
+        bytes <= bytes_max
+    };
+    (1..).map(|seq| support::event(session, seq).severity(severity).data(&data).build()).take_while(fits).collect()
+}
+
 /// Waits until no other test is running, and keeps the others waiting until the guard is dropped.
 fn exclusive() -> MutexGuard<'static, ()> {
     static MACHINE: Mutex<()> = Mutex::new(());

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::exclusive;
 use crate::support::*;
+use crate::{exclusive, fill_batch};
 
 /// The number of consumers that read so slowly that the relay slows publishers down for them.
 const TRICKLING: usize = 6;
@@ -25,15 +25,7 @@ enum By {
 
 /// Builds [`FLOOD_BYTES`] of 4 kB events, which the relay may drop for a slow consumer.
 fn flood(session: &str) -> Vec<String> {
-    let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(4000));
-    let mut bytes = 0;
-    let events = (1..).map(|seq| event(session, seq).severity("info").data(&data).build());
-    events
-        .take_while(|event| {
-            bytes += event.len() + 1;
-            bytes <= FLOOD_BYTES
-        })
-        .collect()
+    fill_batch(session, "info", FLOOD_BYTES)
 }
 
 /// Encodes one publisher's flood. The relay sends that publisher nothing until it has admitted the whole flood.

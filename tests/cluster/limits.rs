@@ -6,8 +6,9 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::failures::expect_failure;
-use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, configure, program, relay};
-use crate::operation::{documented, run};
+use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, configure, relay};
+use crate::operation::documented;
+use crate::support::program::{expect_success, find_or_skip};
 use crate::support::{Options, Relay, Sse, Ws, command, event, wait_until};
 use crate::{after, events, is_ready, large_events, replay};
 
@@ -176,7 +177,7 @@ fn sigterm_ends_a_startup_that_waits_for_nats() {
     configure(&mut options, &format!("nats://{}", silent.local_addr().unwrap()), &[("AEP_CLUSTER_PUBLISH_TIME", "60")]);
     let mut child = options.command().spawn().unwrap();
     let _connection = silent.accept().unwrap();
-    run(Command::new("sh").arg("-c").arg(format!("kill {}", child.id())));
+    expect_success(Command::new("sh").arg("-c").arg(format!("kill {}", child.id())));
     wait_until("the relay exits", || child.try_wait().unwrap().is_some());
     assert!(child.wait().unwrap().success());
 }
@@ -197,7 +198,7 @@ fn slow_refill_logs_its_progress_and_no_outage() {
 
 #[test]
 fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
-    let (Some(nats), Some(_), Some(_)) = (Nats::start(), program("curl"), program("jq")) else { return };
+    let (Some(nats), Some(_), Some(_)) = (Nats::start(), find_or_skip("curl"), find_or_skip("jq")) else { return };
     let (old, new) = (Relay::start(|options| _ = options.token(TOKEN)), nats.relay());
     let mut agent = Ws::hello(&old, "emitter", "e");
     let secret = event("s", 1).field("capture", r#""full""#).data(r#"{"type":"control.cancel","n":1.50}"#).build();
@@ -211,10 +212,12 @@ fn documented_commands_move_a_lone_relays_history_into_a_cluster() {
         .replace("old-relay:8787", &old.address().to_string())
         .replace("relay1:8787", &new.address().to_string())
         .replace("aep-relay", env!("CARGO_BIN_EXE_aep-relay"));
-    run(crate::tool::command("sh", &old)
-        .args(["-ec", &script])
-        .env("AEP_TOKEN", TOKEN)
-        .current_dir(&nats.site.directory));
+    expect_success(
+        crate::tool::command("sh", &old)
+            .args(["-ec", &script])
+            .env("AEP_TOKEN", TOKEN)
+            .current_dir(&nats.site.directory),
+    );
     let moved = Sse::replay(&new, &[("from", "all"), ("capture", "full")]);
     assert_eq!(moved.iter().map(|message| message.data()).collect::<Vec<_>>(), sent);
 }

@@ -24,11 +24,7 @@ mod tool;
 
 use std::ops::Range;
 
-use support::{Http, Message, Relay, Response, Sse, event, wait_until};
-
-fn events(session: &str, seqs: Range<u64>) -> Vec<String> {
-    seqs.map(|seq| event(session, seq).build()).collect()
-}
+use support::{Http, Message, Relay, Response, Sse, event, numbered as events};
 
 fn large_events(session: &str, seqs: Range<u64>, bytes: usize) -> Vec<String> {
     let data = format!(r#"{{"text":"{}"}}"#, "x".repeat(bytes));
@@ -50,8 +46,7 @@ fn replay(relay: &Relay, from: &str) -> Vec<String> {
 
 #[track_caller]
 fn admin(relay: &Relay, path: &str) -> Response {
-    wait_until("the admin address is printed", || relay.stdout().ends_with('\n'));
-    let mut http = Http::to(relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap());
+    let mut http = Http::to(relay.admin_address());
     http.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n"));
     http.response()
 }

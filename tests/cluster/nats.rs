@@ -3,27 +3,18 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use crate::support::program::{find_or_skip, signal};
 use crate::support::{DEADLINE, Options, Relay, wait_until};
-use crate::tool;
 
 pub const TOKEN: &str = "sesame";
 pub const JETSTREAM: &str = "jetstream { store_dir: store }";
-
-/// Finds a server program. Debian installs them outside a normal user's search path.
-pub fn program(name: &str) -> Option<PathBuf> {
-    let found = tool::find(&[name]).or_else(|| Some(Path::new("/usr/sbin").join(name)).filter(|path| path.is_file()));
-    if found.is_none() {
-        tool::skip(name);
-    }
-    found
-}
 
 /// A directory and a loopback IP address for one server, so that its ports stay its own across restarts.
 pub struct Site {
@@ -36,8 +27,7 @@ impl Site {
         static NEXT: AtomicU8 = AtomicU8::new(2);
         let [.., high, low] = std::process::id().to_be_bytes();
         let ip = Ipv4Addr::new(127, high.max(1), low, NEXT.fetch_add(1, Ordering::Relaxed));
-        let directory = crate::support::scratch("cluster");
-        fs::create_dir_all(&directory).unwrap();
+        let directory = crate::support::scratch_directory("cluster");
         Self { ip, directory }
     }
 
@@ -100,7 +90,7 @@ impl Nats {
     }
 
     fn spawn(site: &Site) -> Option<Child> {
-        let mut command = Command::new(program("nats-server")?);
+        let mut command = Command::new(find_or_skip("nats-server")?);
         Some(command.args(["-c", "nats.conf"]).current_dir(&site.directory).stdin(Stdio::null()).spawn().unwrap())
     }
 
@@ -136,9 +126,7 @@ impl Nats {
     }
 
     pub fn signal(&self, name: &str) {
-        assert!(
-            Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.child.id())).status().unwrap().success()
-        );
+        signal(self.child.id(), name);
     }
 
     /// Sends a NATS request that must succeed, and returns the JSON reply.

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::failures::expect_failure;
-use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, program, relay};
+use crate::nats::{JETSTREAM, Link, Nats, Site, TOKEN, relay};
+use crate::support::program::{expect_success, find_or_skip};
 use crate::support::{Http, Relay, Sse, request, wait_until};
 use crate::tool::{self, Program};
 use crate::{admin, events, replay};
@@ -17,17 +18,9 @@ pub fn documented(language: &str) -> &'static str {
     rest.split_once("```").unwrap().0
 }
 
-#[track_caller]
-pub fn run(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{printed}");
-    printed
-}
-
 #[test]
 fn documented_three_commands_start_a_cluster() {
-    let Some(server) = program("nats-server") else { return };
+    let Some(server) = find_or_skip("nats-server") else { return };
     let site = Site::new();
     let start = |line: &str| {
         let line = line.trim_end_matches('&').replace("127.0.0.1", &site.ip.to_string());
@@ -53,14 +46,14 @@ fn documented_three_commands_start_a_cluster() {
 
 #[test]
 fn tls_and_credentials_are_verified() {
-    let Some(openssl) = program("openssl") else { return };
+    let Some(openssl) = find_or_skip("openssl") else { return };
     let site = Site::new();
     let arguments = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=nats \
          -addext subjectAltName=IP:{} -addext basicConstraints=CA:FALSE",
         site.ip
     );
-    run(Command::new(openssl).args(arguments.split(' ')).current_dir(&site.directory));
+    expect_success(Command::new(openssl).args(arguments.split(' ')).current_dir(&site.directory));
     let ca = site.directory.join("cert.pem").display().to_string();
     let config = "tls { cert_file: cert.pem, key_file: key.pem }\nauthorization { user: relay, password: hunter2 }";
     let Some(nats) = Nats::with(site, &format!("{JETSTREAM}\n{config}")) else { return };
@@ -151,7 +144,7 @@ fn documented_nginx(nginx: &Path, site: &Site, relays: &[Relay; 3]) -> (Program,
 
 #[test]
 fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
-    let (Some(nats), Some(nginx)) = (Nats::start(), program("nginx")) else { return };
+    let (Some(nats), Some(nginx)) = (Nats::start(), find_or_skip("nginx")) else { return };
     let (link, site, sent) = (Link::to(nats.address()), Site::new(), events("s", 0..9));
     let relays = [relay(&link.url(), &[("AEP_CLUSTER_PUBLISH_TIME", "2")]), nats.relay(), nats.relay()];
     link.hold(true, true);
@@ -174,7 +167,7 @@ fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
 
 #[test]
 fn sdk_smoke_suites_pass_through_nginx_round_robin() {
-    let (Some(nats), Some(nginx)) = (Nats::start(), program("nginx")) else { return };
+    let (Some(nats), Some(nginx)) = (Nats::start(), find_or_skip("nginx")) else { return };
     let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/reference");
     let Some(python) = std::env::var_os("AEP_PYTHON").filter(|_| sdk.is_dir()) else {
         return crate::support::skip("the SDK's test suites", "run tests/reference/install and set AEP_PYTHON");
@@ -183,7 +176,7 @@ fn sdk_smoke_suites_pass_through_nginx_round_robin() {
     let (_nginx, balancer) = documented_nginx(&nginx, &site, &relays);
     let mut suites = tool::command(python, &relays[0]);
     suites.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py"), "--wait-for-streams"]);
-    run(suites.env("AEP_RELAY", format!("http://{balancer}")).env("AEP_TOKEN", TOKEN));
+    expect_success(suites.env("AEP_RELAY", format!("http://{balancer}")).env("AEP_TOKEN", TOKEN));
     assert!(relays.iter().all(|relay| relay.metric("accepted", "") > 2), "every relay served clients");
 }
 
@@ -194,6 +187,6 @@ fn load_generator_verifies_consumers_that_move_between_relays() {
     let relays = [nats.relay(), nats.relay(), nats.relay()];
     let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
     let arguments = "resume --consumers 2 --rate 300 --duration 2s --cut-every 40 --patience 20s --target".split(' ');
-    run(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
+    expect_success(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
     assert!(relays.iter().all(|relay| relay.metric("replays", "") > 0), "consumers resumed on every relay");
 }

@@ -5,7 +5,7 @@ use std::process::{Output, Stdio};
 
 use uuid::Uuid;
 
-use crate::support::Options;
+use crate::support::{Options, program};
 
 /// A directory that a test's commands make, gone in the end.
 struct Accounts(PathBuf);
@@ -33,10 +33,7 @@ impl Accounts {
     #[track_caller]
     fn refused(&self, arguments: &[&str]) -> String {
         let output = self.run_into(Stdio::piped(), arguments);
-        assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{arguments:?}: {output:?}");
-        let line = String::from_utf8(output.stderr).unwrap();
-        assert!(line.ends_with('\n') && line.lines().count() == 1, "{line:?}");
-        line.strip_prefix("aep-relay: ").expect("who speaks").trim_end().to_owned()
+        program::error_line(arguments, output)
     }
 }
 

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use crate::access::{add_phone, recipients};
 use crate::gorush::PushServer;
 use crate::push::reachable;
-use crate::server::{Account, Server, closing, expect_refused, new_id, register, scratch};
-use crate::support::wait_until;
+use crate::server::{Account, Server, closing, expect_refused, new_id, register};
+use crate::support::scratch_directory;
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 pub const SCHEMA_2: &str = include_str!("schema2.sql");
@@ -26,8 +26,7 @@ pub struct JwtRelay {
 impl JwtRelay {
     /// Starts a relay on PostgreSQL or, if the URL is empty, on an SQLite database that `sql` initializes.
     pub fn start(database_url: &str, sql: &str) -> Self {
-        let (directory, pushes) = (scratch("jwt"), PushServer::start(&[]));
-        fs::create_dir(&directory).unwrap();
+        let (directory, pushes) = (scratch_directory("jwt"), PushServer::start(&[]));
         rusqlite::Connection::open(directory.join("accounts.db")).unwrap().execute_batch(sql).unwrap();
         fs::write(directory.join("secret"), SECRET).unwrap();
         Self::configure(&directory, "");
@@ -46,11 +45,8 @@ impl JwtRelay {
     }
 
     fn reload(&self, more: &str) {
-        let reloads = || self.server.stderr().matches("reloaded: ").count();
-        let before = reloads();
         Self::configure(self.server.directory(), more);
-        self.server.signal("HUP");
-        wait_until("the reload is logged", || reloads() > before);
+        self.server.reload();
     }
 
     /// Returns the holder of a new JWT that was issued `age` seconds ago and expires in `lifetime` seconds.

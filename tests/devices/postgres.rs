@@ -7,7 +7,8 @@ use crate::access::{self, add_phone};
 use crate::gorush::PushServer;
 use crate::jwt::{self, JwtRelay};
 use crate::server::{Server, new_id, scratch};
-use crate::support::postgres::{Postgres, find, psql, url};
+use crate::support::postgres::{Postgres, psql, url};
+use crate::support::program::find_or_skip;
 use crate::support::{Options, wait_until};
 use crate::{account_api, storage};
 
@@ -116,7 +117,7 @@ fn the_relay_skips_silent_and_read_only_hosts_and_follows_a_failover() {
 
 #[test]
 fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
-    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
     let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
     let pooled = url(&[port], "plain");
     let server = Server::managed(&pooled, &pushes.url);
@@ -135,7 +136,7 @@ fn everything_works_through_pgbouncer_and_leaves_no_session_state() {
 
 #[test]
 fn prepared_statements_are_reused_and_prepared_again_after_a_reconnect() {
-    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
     let (port, pushes) = (postgres.bouncer(), PushServer::start(&[]));
     expect(&url(&[port], "plain?prepared_statements=1"), "prepared_statements must be true or false");
     let server = Server::managed(&url(&[postgres.port], "plain?prepared_statements=true"), &pushes.url);

@@ -1,6 +1,5 @@
 //! A relay with accounts, what they ask over HTTP, and the routes of their devices.
 
-use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 
@@ -8,7 +7,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 pub use crate::support::scratch;
-use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request, wait_until};
+use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request};
 
 /// An id that no device has.
 pub fn new_id() -> String {
@@ -45,11 +44,6 @@ impl Server {
             options.env("AEP_ADMIN", 0).env("AEP_ADMIN_TOKEN", "operator").env("AEP_ADMIN_HOSTS", "relay.test");
             options.env("AEP_DEVICE_LOOK_INTERVAL", 0.1).env("AEP_PUSH_URL", push_url);
         })
-    }
-
-    pub fn admin_address(&self) -> SocketAddr {
-        wait_until("the admin address is printed", || self.stdout().ends_with('\n'));
-        self.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap()
     }
 
     #[track_caller]

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::access::{add_phone, recipients};
 use crate::gorush::PushServer;
 use crate::push::reachable;
-use crate::server::{Server, register, scratch};
-use crate::support::Options;
+use crate::server::{Server, register};
+use crate::support::{Options, scratch_directory};
 
 pub const SCHEMA_1: &str = include_str!("schema1.sql");
 
@@ -68,8 +68,7 @@ pub fn revocation_survives_a_restore(server: &Server, sql: impl Fn(&str)) {
 
 #[test]
 fn a_schema_1_database_opens_whole() {
-    let (directory, pushes) = (scratch("schema1"), PushServer::start(&[]));
-    fs::create_dir(&directory).unwrap();
+    let (directory, pushes) = (scratch_directory("schema1"), PushServer::start(&[]));
     Connection::open(directory.join("accounts.db")).unwrap().execute_batch(SCHEMA_1).unwrap();
     let server = Server::on(directory, "", |options| {
         options.env("AEP_PUSH_URL", &pushes.url);
@@ -90,16 +89,14 @@ fn after_a_clean_exit_the_database_file_alone_has_everything() {
     let ann = server.account("ann");
     let (id, secret) = (ann.add("desktop"), ann.secret.clone());
     assert!(server.term().success());
-    let copy = scratch("copy");
-    fs::create_dir(&copy).unwrap();
+    let copy = scratch_directory("copy");
     fs::copy(server.directory().join("accounts.db"), copy.join("accounts.db")).unwrap();
     assert_eq!(Server::on(copy, "", |_| {}).bearer(&secret).device(&id)["type"], "desktop");
 }
 
 #[test]
 fn files_are_private_and_belong_to_the_directorys_owner() {
-    let directory = scratch("owned");
-    fs::create_dir(&directory).unwrap();
+    let directory = scratch_directory("owned");
     let _succeeds_as_root = chown(&directory, Some(61234), Some(61234));
     let owner = fs::metadata(&directory).unwrap().uid();
     let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).command();

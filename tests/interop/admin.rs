@@ -12,8 +12,7 @@ pub fn start(port: u16) -> (Relay, SocketAddr) {
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", port).env("AEP_ADMIN_TOKEN", "operator").env("AEP_QUEUE_BYTES", "17MiB");
     });
-    wait_until("the second line says where it is", || relay.stdout().ends_with('\n'));
-    let admin = relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap();
+    let admin = relay.admin_address();
     (relay, admin)
 }
 

@@ -216,7 +216,7 @@ fn tail_and_pub_work_with_the_reference_relay() {
     let Some(node) = tool::find(&["node"]).filter(|_| directory.join("node_modules/ws").is_dir()) else {
         return skip("the reference relay", "run tests/reference/install");
     };
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = crate::support::port::free_port();
     let cli = Cli { url: format!("http://127.0.0.1:{port}"), token: "sesame".to_owned() };
     let mut server = cli.command(node);
     server.arg(directory.join("server.cjs")).env("AEP_HOST", "127.0.0.1").env("AEP_PORT", port.to_string());

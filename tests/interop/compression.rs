@@ -2,7 +2,7 @@
 //! event before the next one is published, across a heartbeat, a reset for a second consumer and a long event.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -46,7 +46,7 @@ impl Site {
         relay.publish(&replayed);
         let mut site = Self { url: format!("http://{}", relay.address()), relay, nginx: None, replayed };
         if let Route::Nginx(version) = route {
-            let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+            let address = free_address();
             site.nginx = Some(nginx(address, site.relay.address(), version));
             site.url = format!("http://{address}");
         }
@@ -103,8 +103,7 @@ fn sample(seq: u64, lines: u64) -> String {
 
 /// Starts nginx with its own gzip enabled, as many sites have it.
 fn nginx(address: SocketAddr, relay: SocketAddr, version: &str) -> (Program, PathBuf) {
-    let directory = crate::support::scratch("compression-nginx");
-    fs::create_dir_all(&directory).unwrap();
+    let directory = crate::support::scratch_directory("compression-nginx");
     let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of};")).concat();
     let pass = format!("proxy_pass http://{relay}; proxy_set_header Host $http_host;");
     let configuration = format!(

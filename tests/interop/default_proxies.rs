@@ -54,8 +54,7 @@ impl DefaultProxy {
     }
 
     fn start(name: &str, command: impl FnOnce(&Path, SocketAddr) -> Command) -> Self {
-        let (port, directory) = (ReservedPort::new(), scratch(name));
-        fs::create_dir_all(&directory).unwrap();
+        let (port, directory) = (ReservedPort::new(), scratch_directory(name));
         let program = Program::start(command(&directory, port.address()).stderr(Stdio::null()));
         wait_until(&format!("{name} listens"), || TcpStream::connect(port.address()).is_ok());
         Self { program, port, directory }

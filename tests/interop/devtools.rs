@@ -14,6 +14,7 @@ use tungstenite::{Message, WebSocket};
 
 use crate::chromium::Chromium;
 use crate::support::Relay;
+use crate::support::wait::wait_within;
 
 /// A browser takes its time to start, and a page seconds to come back.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -35,7 +36,7 @@ impl Page {
     pub fn open(program: &Path, relay: &Relay, url: &str) -> Self {
         let browser = Chromium::open(program, relay, "about:blank");
         let mut devtools = None;
-        patiently("the browser opens its DevTools", || {
+        wait_within(PATIENCE, "the browser opens its DevTools", || {
             devtools = browser.devtools();
             devtools.is_some()
         });
@@ -112,7 +113,7 @@ impl Page {
     fn replace_document(&mut self, method: &str, parameters: Value) {
         let before = self.loads;
         self.call(method, parameters);
-        patiently("the new document loads", || {
+        wait_within(PATIENCE, "the new document loads", || {
             self.call("Browser.getVersion", json!({}));
             self.loads > before
         });
@@ -249,14 +250,5 @@ impl Page {
         // Whatever was said before this answer has been heard with it.
         self.evaluate("0");
         std::mem::take(&mut self.complaints)
-    }
-}
-
-#[track_caller]
-fn patiently(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !condition() {
-        assert!(Instant::now() < end, "did not happen within {PATIENCE:?}: {what}");
-        thread::park_timeout(Duration::from_millis(20));
     }
 }

@@ -36,8 +36,7 @@ impl Firefox {
     }
 
     pub fn open(relay: &Relay, url: &str) -> Self {
-        let (port, home) = (ReservedPort::new(), scratch("firefox"));
-        fs::create_dir_all(&home).unwrap();
+        let (port, home) = (ReservedPort::new(), scratch_directory("firefox"));
         let mut command = tool::command("geckodriver", relay);
         command.args(["--host", "127.0.0.1", "--port", &port.address().port().to_string(), "--websocket-port", "0"]);
         command.arg("--profile-root").arg(&home).env("HOME", &home).env("MOZ_CRASHREPORTER_DISABLE", "1");

@@ -39,8 +39,7 @@ fn a_core_that_hangs_is_told_of_by_the_admin_listener() {
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test").env("AEP_CORES", 2);
     });
-    wait_until("the second line says where it is", || relay.stdout().ends_with('\n'));
-    let admin = relay.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap();
+    let admin = relay.admin_address();
     let status = |target| {
         let mut http = Http::to(admin);
         http.send(request("GET", target, &[], b""));

@@ -25,8 +25,7 @@ pub struct Home(pub PathBuf);
 
 impl Home {
     pub fn new() -> Self {
-        let path = crate::support::scratch("home directory");
-        fs::create_dir_all(&path).unwrap();
+        let path = crate::support::scratch_directory("home directory");
         Self(path)
     }
 
@@ -173,7 +172,7 @@ fn permission(command: &str) -> Value {
 #[test]
 fn no_failure_blocks_the_agent_or_decides_for_it() {
     let setup = Setup::new("claude-code");
-    let closed = format!("--url=http://{}", TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
+    let closed = format!("--url=http://{}", free_address());
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("--url=http://{}", silent.local_addr().unwrap());
     for input in [permission("ls"), hook("PreToolUse", json!({"tool_name": "Bash"}))] {

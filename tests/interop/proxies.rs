@@ -45,8 +45,7 @@ impl Proxy {
     ) -> Self {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [address, tls_address] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
-        let directory = crate::support::scratch(name);
-        fs::create_dir_all(&directory).unwrap();
+        let directory = crate::support::scratch_directory(name);
         let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=relay.example \
                          -addext subjectAltName=IP:127.0.0.1 -keyout tls.pem.key -out tls.pem";
         let openssl = Command::new("openssl").args(arguments.split(' ')).current_dir(&directory).output().unwrap();

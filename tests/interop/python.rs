@@ -58,8 +58,7 @@ fn next_seq(program: &mut Program) -> u64 {
 
 #[track_caller]
 fn publish(relay: &Relay, session: &str, seqs: std::ops::RangeInclusive<u64>) {
-    let events: Vec<String> = seqs.map(|seq| event(session, seq).build()).collect();
-    relay.publish(&events);
+    relay.publish(&numbered(session, seqs));
 }
 
 #[track_caller]

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use crate::python::interpreter;
 use crate::support::Relay;
+use crate::support::program::expect_success;
 use crate::tool;
 
 /// Returns the Python interpreter, if the reference relay is installed.
@@ -15,13 +16,6 @@ fn installed() -> Option<PathBuf> {
         return None;
     }
     interpreter()
-}
-
-#[track_caller]
-fn expect_success(command: &mut Command) {
-    let output = command.output().unwrap();
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{printed}");
 }
 
 #[test]

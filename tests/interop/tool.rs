@@ -7,34 +7,12 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
+#[allow(unused_imports, reason = "not every suite that includes this file uses both")]
+pub use crate::support::program::{find, skip};
 use crate::support::{Relay, wait_until};
 
 /// How long a program may be silent when a line is expected: interpreters and browsers start slowly on a busy machine.
 const LINE_DEADLINE: Duration = Duration::from_secs(60);
-
-/// The program of one of these names on the search path.
-pub fn find(names: &[&str]) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let directories: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    names
-        .iter()
-        .flat_map(|name| directories.iter().map(move |directory| directory.join(name)))
-        .find(|file| file.is_file())
-}
-
-/// Skips the current test because a program is missing, and names the Debian package that has it.
-#[track_caller]
-pub fn skip(program: &str) {
-    let package = match program {
-        "promtool" => "prometheus",
-        "libfaketime" => "faketime",
-        "script" => "bsdutils",
-        "chromedriver" => "chromium-driver",
-        "node" => "nodejs",
-        other => other,
-    };
-    crate::support::skip(program, &format!("apt install {package}"));
-}
 
 /// Returns whether these programs from conda-forge are on the search path, and skips the current test if not.
 #[track_caller]

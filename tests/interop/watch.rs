@@ -10,9 +10,6 @@ mod odd_events;
 mod proxied;
 mod questions;
 
-use std::fs;
-use std::path::PathBuf;
-
 use serde_json::Value;
 
 use crate::chromium::Chromium;
@@ -38,13 +35,6 @@ impl Run {
         let time = self.times[seq as usize].as_str().unwrap();
         event("s1", seq).kind(kind).text("time", time).text("run", "r1").data(data)
     }
-}
-
-/// Creates an empty directory for one test.
-fn scratch(name: &str) -> PathBuf {
-    let directory = crate::support::scratch(&format!("watch-{name}"));
-    fs::create_dir_all(&directory).unwrap();
-    directory
 }
 
 /// Waits until exactly `count` elements match the selector.

@@ -9,7 +9,7 @@ use std::slice::from_ref;
 use serde_json::{Value, json};
 
 use crate::client::{Server, Stream, nack, task, tracked};
-use crate::support::Options;
+use crate::support::{Options, program};
 
 /// Runs the relay's program with these arguments and no settings but the token.
 fn run(token: &str, arguments: &[&str]) -> Output {
@@ -35,10 +35,7 @@ fn told(directory: &Path, arguments: &[&str]) -> String {
 #[track_caller]
 fn refused(token: &str, directory: &Path, arguments: &[&str]) -> String {
     let output = run(token, &[&["dlq", "--data-dir", directory.to_str().unwrap()], arguments].concat());
-    assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{arguments:?}: {output:?}");
-    let line = String::from_utf8(output.stderr).unwrap();
-    assert!(line.ends_with('\n') && line.lines().count() == 1, "{line:?}");
-    line.strip_prefix("aep-relay: ").expect("who speaks").trim_end().to_owned()
+    program::error_line(arguments, output)
 }
 
 /// A relay on which a session of each tenant has given up one event; the events.

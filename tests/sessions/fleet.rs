@@ -8,7 +8,7 @@ use std::{fs, io, thread};
 use serde_json::{Value, json};
 
 use crate::client::{Server, task, task_with, with};
-use crate::support::{Options, wait_until};
+use crate::support::{Options, program, wait_until};
 
 /// Runs the worker with a `handle` that records each run, and can crash, post a result or wait until the
 /// test creates a file. It also records each progress report.
@@ -103,8 +103,7 @@ impl Fleet {
 
     /// Sends a signal, such as `TERM`, to a worker.
     pub fn signal(&self, worker: usize, name: &str) {
-        let command = format!("kill -{name} {}", self.workers[worker].id());
-        assert!(Command::new("sh").args(["-c", &command]).status().unwrap().success());
+        program::signal(self.workers[worker].id(), name);
     }
 
     pub fn spawn(&mut self, arguments: &[&str]) {

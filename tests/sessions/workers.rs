@@ -5,8 +5,7 @@ use serde_json::{Value, json};
 use crate::client::{Server, Stream, ack, event, nack, on_cores, task, task_with, tracked, with};
 
 fn attempts(server: &Server) -> Vec<Value> {
-    let pending = server.get("/aep/api/pending").json();
-    pending["records"].as_array().unwrap().iter().map(|record| record["attempts"].clone()).collect()
+    crate::leases::pending(server, "attempts")
 }
 
 #[test]

@@ -11,8 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 
 static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
-    let directory = super::scratch("tls");
-    std::fs::create_dir_all(&directory).unwrap();
+    let directory = super::scratch_directory("tls");
     let extensions = "subjectAltName=DNS:localhost,IP:127.0.0.1\nauthorityKeyIdentifier=keyid\n";
     std::fs::write(directory.join("extensions"), extensions).unwrap();
     let ca = "-nodes -subj /CN=test-ca -addext keyUsage=keyCertSign -keyout ca.key -out ca.pem";

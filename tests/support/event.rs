@@ -15,6 +15,11 @@ pub fn event(session: &str, seq: u64) -> EventBuilder {
     unplaced("run.started", session).field("seq", &seq.to_string())
 }
 
+/// Builds one event of `session` for each of `seqs`.
+pub fn numbered(session: &str, seqs: impl Iterator<Item = u64>) -> Vec<String> {
+    seqs.map(|seq| event(session, seq).build()).collect()
+}
+
 /// A session event or command without `seq`: `attention.routed`, `control.cancel`, ….
 pub fn unplaced(kind: &str, session: &str) -> EventBuilder {
     agent_event(kind).field("session", &quote(session))

@@ -7,23 +7,27 @@ mod certificate;
 mod event;
 mod flock;
 pub mod http;
+pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
 pub mod postgres;
+#[allow(dead_code, reason = "only some suites run other programs")]
+pub mod program;
 mod relay;
 mod scratch;
 mod skip;
 mod sse;
 mod transport;
-mod wait;
+pub mod wait;
 mod websocket;
 mod wire;
 
 pub use certificate::Certificate;
-pub use event::{EventBuilder, agent_event, command, event, unplaced};
+pub use event::{EventBuilder, agent_event, command, event, numbered, unplaced};
 pub use flock::{Flock, Piece};
 pub use http::{Http, Response, query, request};
+pub use port::free_address;
 pub use relay::{Options, Relay, data_directory};
-pub use scratch::{scratch, system_scratch};
+pub use scratch::{scratch, scratch_directory, system_scratch};
 pub use skip::skip;
 pub use sse::{Message, Sse};
 pub use wait::{DEADLINE, wait_until};

@@ -1,37 +1,31 @@
 //! Starts PostgreSQL, standbys and PgBouncer on loopback, with test certificates.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::wait_until;
+use super::port::free_port;
+use super::{program, wait_until};
 
 /// The password of the role `app`, and its encoding in a URL.
 const PASSWORD: &str = "p@ss/word";
 const LOGIN: &str = "app:p%40ss%2Fword";
 
-/// Finds a program. If it is missing, the test is skipped, or fails with `AEP_INTEROP=require`.
-///
-/// PostgreSQL's programs come from the directory in `AEP_TEST_POSTGRES_BIN`, or else from the newest Debian package.
-pub fn find(program: &str) -> Option<PathBuf> {
-    let package = match program {
-        "pgbouncer" | "openssl" | "haproxy" | "nginx" => program,
-        "promtool" => "prometheus",
-        _ => "postgresql",
-    };
-    if let Some(directory) = std::env::var_os("AEP_TEST_POSTGRES_BIN").filter(|_| package == "postgresql") {
-        let file = Path::new(&directory).join(program);
-        assert!(file.is_file(), "AEP_TEST_POSTGRES_BIN has no {program}");
+/// Finds one of PostgreSQL's programs in the directory `AEP_TEST_POSTGRES_BIN`, or else in the newest Debian package.
+/// If it is missing, the test is skipped.
+pub fn find(name: &str) -> Option<PathBuf> {
+    if let Some(directory) = std::env::var_os("AEP_TEST_POSTGRES_BIN") {
+        let file = Path::new(&directory).join(name);
+        assert!(file.is_file(), "AEP_TEST_POSTGRES_BIN has no {name}");
         return Some(file);
     }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().map(|entry| entry.unwrap().path());
-    let directories =
-        versions.max().map(|newest| newest.join("bin")).into_iter().chain(["/usr/bin".into(), "/usr/sbin".into()]);
-    let found = directories.map(|directory| directory.join(program)).find(|file| file.is_file());
+    let packaged = versions.max().map(|newest| newest.join("bin").join(name)).filter(|file| file.is_file());
+    let found = packaged.or_else(|| program::find(&[name]));
     if found.is_none() {
-        super::skip(package, &format!("apt install {package}"));
+        program::skip("postgresql");
     }
     found
 }
@@ -47,18 +41,12 @@ fn is_root() -> bool {
     fs::metadata("/proc/self").unwrap().uid() == 0
 }
 
-/// Finds an unused port below the ephemeral range, where other tests' sockets cannot take it meanwhile.
-pub fn free_port() -> u16 {
-    let mut ports = std::iter::repeat_with(|| 12_000 + (uuid::Uuid::new_v4().as_u128() % 20_000) as u16);
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
-}
-
 /// A temporary directory with `ca.crt`, a `server.crt` signed by it, and a self-signed `other.crt`, all for 127.0.0.1.
 pub struct Certificates(PathBuf);
 
 impl Certificates {
     pub fn new() -> Option<Self> {
-        let openssl = find("openssl")?;
+        let openssl = program::find_or_skip("openssl")?;
         let files = Self(super::system_scratch("servers"));
         fs::create_dir(&files.0).unwrap();
         let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
@@ -135,7 +123,8 @@ impl Postgres {
         if is_root() {
             command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
         }
-        command.arg(find(program).unwrap()).args(arguments.split(' ')).current_dir(&self.files.0);
+        let file = if program == "pgbouncer" { program::find_or_skip(program) } else { find(program) };
+        command.arg(file.unwrap()).args(arguments.split(' ')).current_dir(&self.files.0);
         command
     }
 

@@ -224,10 +224,25 @@ impl Relay {
         line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number of KiB")
     }
 
-    /// Sends a signal by name (`TERM`, `INT`, `STOP`, …). The shell's own `kill` is on every machine.
+    /// Sends a signal by name, such as `TERM`.
     pub fn signal(&self, name: &str) {
-        let status = Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.pid())).status();
-        assert!(status.expect("a shell").success(), "the signal could not be sent");
+        super::program::signal(self.pid(), name);
+    }
+
+    /// Sends SIGHUP, and waits until the relay logs a successful reload.
+    #[track_caller]
+    pub fn reload(&self) {
+        let reloads = || self.stderr().matches("reloaded: ").count();
+        let before = reloads();
+        self.signal("HUP");
+        wait_until("the reload is logged", || reloads() > before);
+    }
+
+    /// Waits until the relay prints the address of its admin listener, which must not use TLS.
+    #[track_caller]
+    pub fn admin_address(&self) -> SocketAddr {
+        wait_until("the admin address is printed", || self.stdout().ends_with('\n'));
+        self.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap()
     }
 
     /// Waits for the end of the process.

@@ -7,6 +7,13 @@ pub fn scratch(name: &str) -> PathBuf {
     unused_in(Path::new(env!("CARGO_TARGET_TMPDIR")), name)
 }
 
+/// Creates an empty directory at a [`scratch`] path.
+pub fn scratch_directory(name: &str) -> PathBuf {
+    let directory = scratch(name);
+    std::fs::create_dir_all(&directory).unwrap();
+    directory
+}
+
 /// Returns an unused path in the system's temporary directory, which other users can reach and which is short enough for
 /// a Unix socket.
 pub fn system_scratch(name: &str) -> PathBuf {

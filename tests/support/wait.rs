@@ -8,10 +8,16 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Polls until `condition` holds; fails after [`DEADLINE`], naming what did not come.
 #[track_caller]
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + DEADLINE;
+pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
+    wait_within(DEADLINE, what, condition);
+}
+
+/// Polls until `condition` holds, and fails after `timeout`.
+#[track_caller]
+pub fn wait_within(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+    let end = Instant::now() + timeout;
     while !condition() {
-        assert!(Instant::now() < end, "did not happen within {DEADLINE:?}: {what}");
+        assert!(Instant::now() < end, "did not happen within {timeout:?}: {what}");
         thread::park_timeout(Duration::from_millis(5));
     }
 }

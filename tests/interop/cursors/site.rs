@@ -24,8 +24,7 @@ pub struct Site {
 
 impl Site {
     pub fn start(compression: &'static str) -> Self {
-        let (port, directory) = (ReservedPort::new(), scratch("cursors"));
-        fs::create_dir_all(&directory).unwrap();
+        let (port, directory) = (ReservedPort::new(), scratch_directory("cursors"));
         let relay = start_relay(compression, &port, &directory);
         let caddy = DefaultProxy::caddy(&relay);
         let (direct, proxied) = (Wire::to(relay.address()), Wire::to(caddy.address()));

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::scratch;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
@@ -41,7 +40,7 @@ fn publish_round(relay: &Relay, round: u64) -> Vec<String> {
 /// `start` runs the dashboard, and returns once its stream is open.
 fn survives_cut_and_restart(name: &str, start: impl FnOnce(&mut Page)) {
     let Some(program) = Chromium::find() else { return };
-    let snapshot = scratch(name).join("snapshot");
+    let snapshot = scratch_directory(name).join("snapshot");
     let start_relay = |port: u16, cores: u32| {
         Relay::start(|options| {
             options.env("AEP_PORT", port).env("AEP_CORES", cores).env("AEP_SNAPSHOT", snapshot.display());

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::{scratch, wait_for_count};
+use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -159,7 +159,7 @@ fn old_events_load_on_demand_and_can_be_searched_opened_and_downloaded() {
     page.wait_for("#spans pre", "12345678901234567890");
     page.inspect("watch-search");
 
-    let directory = scratch("download");
+    let directory = scratch_directory("download");
     page.call_browser("Browser.setDownloadBehavior", json!({"behavior": "allow", "downloadPath": directory}));
     page.press("#download", "Download");
     let file = directory.join("a_b.jsonl");

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{scratch, wait_for_count};
+use super::wait_for_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::proxies::{haproxy, has_tools, nginx};
@@ -14,7 +14,7 @@ use crate::support::*;
 #[test]
 fn the_page_resumes_200_sessions_through_each_proxy() {
     let Some(program) = Chromium::find().filter(|_| has_tools()) else { return };
-    let snapshot = scratch("proxied").join("snapshot");
+    let snapshot = scratch_directory("proxied").join("snapshot");
     let start = |port: u16| {
         Relay::start(|options| {
             options.env("AEP_PORT", port).env("AEP_HEARTBEAT", "1").env("AEP_SNAPSHOT", snapshot.display());
@@ -67,7 +67,7 @@ fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
 #[test]
 fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
     let Some(program) = Chromium::find().filter(|_| has_tools()) else { return };
-    let directory = scratch("sign-on");
+    let directory = scratch_directory("sign-on");
     let (config, secret) = (directory.join("relay.toml"), directory.join("secret"));
     fs::write(&secret, "0123456789abcdef0123456789abcdef").unwrap();
     let jwt_table =

@@ -7,8 +7,9 @@ use serde_json::json;
 
 use super::{active, database, is_active, relay};
 use crate::client::{Server, tracked};
-use crate::support::postgres::{Postgres, find};
-use crate::support::{Options, scratch, wait_until};
+use crate::support::postgres::Postgres;
+use crate::support::program::find_or_skip;
+use crate::support::{Options, scratch_directory, wait_until};
 
 const SERIES: [&str; 2] = ["aep_relay_lease_remaining_seconds", "aep_relay_lease_role{role=\"standby\"}"];
 /// More than the alert's waiting time, at one sample per second.
@@ -27,8 +28,7 @@ fn sample(relays: &[Server; 2]) -> Sample {
 /// Replays the samples one second apart. From the 62nd on, the alert must be firing for `instances` relays.
 #[track_caller]
 fn expect_firing(samples: &[Sample], instances: usize) {
-    let directory = scratch("alerts");
-    fs::create_dir_all(&directory).unwrap();
+    let directory = scratch_directory("alerts");
     let rules = Options::default().command().args(["generate", "alerts"]).output().unwrap();
     fs::write(directory.join("alerts.yaml"), rules.stdout).unwrap();
     let series = [(0, 0), (0, 1), (1, 0), (1, 1)].map(|(relay, index): (usize, usize)| {
@@ -43,7 +43,7 @@ fn expect_firing(samples: &[Sample], instances: usize) {
     let test = json!({"interval": "1s", "input_series": series, "promql_expr_test": checks.collect::<Vec<_>>()});
     let file = json!({"rule_files": ["alerts.yaml"], "evaluation_interval": "1s", "tests": [test]});
     fs::write(directory.join("test.yaml"), file.to_string()).unwrap();
-    let mut promtool = Command::new(find("promtool").unwrap());
+    let mut promtool = Command::new(find_or_skip("promtool").unwrap());
     let output = promtool.args(["test", "rules", "test.yaml"]).current_dir(&directory).output().unwrap();
     assert!(output.status.success(), "{samples:?}: {output:?}");
     fs::remove_dir_all(directory).unwrap();
@@ -51,7 +51,7 @@ fn expect_firing(samples: &[Sample], instances: usize) {
 
 #[test]
 fn no_active_relay_fires_while_neither_relay_can_load_the_store() {
-    let Some(postgres) = find("promtool").and_then(|_| Postgres::start()) else { return };
+    let Some(postgres) = find_or_skip("promtool").and_then(|_| Postgres::start()) else { return };
     let url = database(postgres.port);
     let mut earlier = active(&url, |_| {});
     earlier.enrol("s", tracked());

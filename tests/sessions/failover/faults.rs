@@ -2,7 +2,6 @@
 //! reconnect and freeze. `FAILOVER_ROUNDS` and `FAILOVER_SEED` choose the faults.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle, sleep};
@@ -14,7 +13,9 @@ use super::link::Link;
 use super::proxies::{Balancer, Client};
 use super::{active, database, records, relay};
 use crate::client::{ack, event, nack, tracked, with};
-use crate::support::postgres::{Postgres, find, free_port};
+use crate::support::port::free_address;
+use crate::support::postgres::Postgres;
+use crate::support::program::find_or_skip;
 use crate::support::wait_until;
 
 /// The clients' pause before a retry and between two batches.
@@ -193,7 +194,7 @@ enum Fault {
 fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     use Fault::*;
     const FAULTS: [Fault; 6] = [Kill, Pause, Terminate, Partition, CrashDatabase, FreezeWorker];
-    let Some(postgres) = find("haproxy").and_then(|_| Postgres::start()) else { return };
+    let Some(postgres) = find_or_skip("haproxy").and_then(|_| Postgres::start()) else { return };
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let (rounds, seed): (u64, u64) = (setting("FAILOVER_ROUNDS", 6), setting("FAILOVER_SEED", 1));
     let mut state = seed;
@@ -203,7 +204,7 @@ fn seeded_faults_lose_no_accepted_task_and_return_no_acknowledged_one() {
     };
 
     let links = [(); 2].map(|()| Link::to(postgres.port));
-    let addresses = [(); 2].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
+    let addresses = [(); 2].map(|()| free_address());
     let spawn = |index: usize| {
         relay(&database(links[index].port), |options| {
             options.env("AEP_PORT", addresses[index].port()).env("AEP_LEASE_TIME", 1);

@@ -11,7 +11,9 @@ use ureq::Agent;
 
 use super::{TOKEN, active, await_active, database, ids, relay, stored};
 use crate::client::{ack, event, lines, task, tracked, with};
-use crate::support::postgres::{Certificates, Postgres, find, free_port};
+use crate::support::port::{free_address, free_port};
+use crate::support::postgres::{Certificates, Postgres};
+use crate::support::program::find_or_skip;
 use crate::support::{self, DEADLINE, Options, Sse, wait_until};
 
 const MANUAL: &str = include_str!("../../../docs/failover.md");
@@ -39,8 +41,8 @@ pub struct Balancer {
 impl Balancer {
     /// Runs the recipe for two relays, without TLS and with the given replacements.
     pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Option<Self> {
-        let (mut command, files) = (Command::new(find(program)?), Certificates::new()?);
-        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let (mut command, files) = (Command::new(find_or_skip(program)?), Certificates::new()?);
+        let address = free_address();
         let (mut site, directory, path) = (recipe(program), files.path(""), files.path("site.conf"));
         let mut edits = vec![("10.0.0.1:8787", relays[0].to_string()), ("10.0.0.2:8787", relays[1].to_string())];
         edits.extend(changes.iter().map(|(old, new)| (*old, (*new).to_owned())));
@@ -126,7 +128,7 @@ impl Client {
 }
 
 fn expect_recipe_follows_the_lease(program: &str) {
-    let Some(postgres) = find(program).and_then(|_| Postgres::start()) else { return };
+    let Some(postgres) = find_or_skip(program).and_then(|_| Postgres::start()) else { return };
     // A quiet stream ends soon, so that a missing task fails the test instead of hanging it.
     let configure = |options: &mut Options| _ = options.env("AEP_SESSION_IDLE_TIME", DEADLINE.as_secs());
     let mut first = active(&database(postgres.port), configure);

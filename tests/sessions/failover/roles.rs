@@ -1,13 +1,13 @@
 //! What an active relay and a standby answer and report, and how a relay starts.
 
-use std::net::SocketAddr;
 use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
 use super::{TOKEN, active, await_active, await_log, database, is_active, relay, stored};
 use crate::client::{Server, Stream, lines, nack, refused, task, tracked};
-use crate::support::postgres::{Postgres, free_port};
+use crate::support::port::free_port;
+use crate::support::postgres::Postgres;
 use crate::support::{self, Http, Options, Sse, request, wait_until};
 
 fn with_admin(options: &mut Options) {
@@ -16,9 +16,7 @@ fn with_admin(options: &mut Options) {
 
 #[track_caller]
 fn admin_get(server: &Server, target: &str) -> support::Response {
-    wait_until("the admin address is printed", || server.stdout().ends_with('\n'));
-    let address: SocketAddr = server.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap();
-    let mut http = Http::to(address);
+    let mut http = Http::to(server.admin_address());
     http.send(request("GET", target, &[], b""));
     http.response()
 }

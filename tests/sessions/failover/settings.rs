@@ -6,7 +6,8 @@ use std::process::Output;
 use super::roles::expect_no_start;
 use super::{TOKEN, active, await_active, await_log, database, relay};
 use crate::client::{Server, Stream, ack, nack, task, tracked, with};
-use crate::support::postgres::{Postgres, find, psql, url};
+use crate::support::postgres::{Postgres, psql, url};
+use crate::support::program::find_or_skip;
 use crate::support::{Options, wait_until};
 
 const MANUAL: &str = include_str!("../../../docs/devices-postgresql.md");
@@ -160,7 +161,7 @@ fn the_least_privilege_recipe_works_and_check_config_finds_each_missing_step() {
 
 #[test]
 fn the_schema_recipe_keeps_every_table_out_of_public_also_through_pgbouncer() {
-    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
     postgres.admin("plain", &manual_sql("CREATE SCHEMA"));
     let pooled = database(postgres.bouncer());
     expect_tasks_survive_a_restart(|| active(&pooled, |options| with_devices(options, &pooled)));
@@ -265,7 +266,7 @@ fn an_account_command_upgrades_the_tables_although_it_cannot_see_other_connectio
 
 #[test]
 fn a_pooler_may_share_a_single_connection_but_must_allow_transactions() {
-    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
     postgres.admin("plain", "ALTER ROLE app CONNECTION LIMIT 1");
     let port = postgres.bouncer();
     await_active(&relay(&database(port), |_| {}));

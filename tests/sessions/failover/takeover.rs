@@ -7,17 +7,13 @@ use serde_json::{Value, json};
 use super::link::{Link, Trap};
 use super::{EXPIRE_LEASES, active, await_active, await_end, await_log, database, ids, is_active, relay, stored};
 use crate::client::{Server, Stream, ack, event, lines, nack, refused, task, task_with, tracked, with};
-use crate::support::postgres::{Postgres, find, psql, url};
+use crate::leases::expect_attempt;
+use crate::support::postgres::{Postgres, psql, url};
+use crate::support::program::find_or_skip;
 use crate::support::{Http, Sse, request, wait_until};
 
 fn worker(server: &Server, name: &str) -> Stream {
     Stream::with(server, &[("session_id", "queue"), ("worker_id", name)], &[])
-}
-
-#[track_caller]
-fn expect_first_attempt(stream: &mut Stream, task: &Value) {
-    let received = stream.skip_to("task.submitted");
-    assert_eq!((&received["id"], &received["delivery"]["attempt"]), (&task["id"], &json!(1)));
 }
 
 /// Gives `first` tasks in every state, calls `stop` with one of its streams, and checks that a standby continues.
@@ -35,10 +31,10 @@ fn expect_takeover(postgres: &Postgres, url: &str, mut first: Server, stop: impl
     streams.iter_mut().for_each(|stream| stream.expect_tasks(&tasks));
     first.accept("audit", &tasks.each_ref().map(ack));
     for (task, answer) in [(done, ack(done)), (failed, nack(failed, false))] {
-        expect_first_attempt(&mut holder, task);
+        expect_attempt(&mut holder, task, 1);
         first.accept("queue", &[answer]);
     }
-    expect_first_attempt(&mut holder, held);
+    expect_attempt(&mut holder, held, 1);
     wait_until("the attempt is stored", || {
         postgres.admin("plain", "SELECT count(*) FROM delivery_pending WHERE worker IS NOT NULL") == "1"
     });
@@ -52,10 +48,10 @@ fn expect_takeover(postgres: &Postgres, url: &str, mut first: Server, stop: impl
     assert_eq!((second.stat("pending"), second.stat("deadLettered")), (6, 1), "a retried post is deduplicated");
     Stream::resume(&second, "audit", done["id"].as_str().unwrap()).expect_tasks(&tasks[1..]);
     let mut unanswered = Stream::open(&second, "unanswered");
-    tasks.iter().for_each(|task| expect_first_attempt(&mut unanswered, task));
+    tasks.iter().for_each(|task| _ = expect_attempt(&mut unanswered, task, 1));
     // The older task stays with the named worker.
     let mut other = worker(&second, "other");
-    expect_first_attempt(&mut other, waiting);
+    expect_attempt(&mut other, waiting, 1);
     second.accept("queue", &[ack(held), ack(waiting)]);
     assert_eq!(stored(postgres), ids(&tasks));
 }
@@ -101,7 +97,7 @@ fn a_standby_takes_over_after_a_crash_when_the_lease_ends() {
 
 #[test]
 fn a_takeover_works_through_pgbouncer_and_leaves_no_session_state() {
-    let Some(mut postgres) = find("pgbouncer").and_then(|_| Postgres::start()) else { return };
+    let Some(mut postgres) = find_or_skip("pgbouncer").and_then(|_| Postgres::start()) else { return };
     let port = postgres.bouncer();
     let pooled = database(port);
     expect_takeover(&postgres, &pooled, active(&pooled, |_| {}), |first, _| {
@@ -177,7 +173,7 @@ fn a_relay_that_is_cut_off_ends_its_streams_and_later_becomes_active_again() {
     server.enrol("s", tracked());
     server.submit(&tasks[..1]);
     let mut stream = Stream::open(&server, "s");
-    expect_first_attempt(&mut stream, &tasks[0]);
+    expect_attempt(&mut stream, &tasks[0], 1);
 
     link.hold(true, true);
     let mut post = begin_post(&server, "s", &tasks[1..]);
@@ -190,5 +186,5 @@ fn a_relay_that_is_cut_off_ends_its_streams_and_later_becomes_active_again() {
     await_active(&server);
     server.accept("s", &[event("session.opened", json!({})), tasks[1].clone()]);
     assert_eq!(stored(&postgres), ids(&tasks));
-    expect_first_attempt(&mut Stream::open(&server, "s"), &tasks[0]);
+    expect_attempt(&mut Stream::open(&server, "s"), &tasks[0], 1);
 }

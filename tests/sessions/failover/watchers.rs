@@ -5,7 +5,7 @@ use std::process::Child;
 
 use super::TOKEN;
 use super::proxies::{Balancer, Client};
-use crate::support::postgres::free_port;
+use crate::support::port::free_port;
 use crate::support::{self, DEADLINE, Options, Relay, scratch, wait_until};
 
 /// A running `aep-relay tail`, which reconnects by itself. Killed when dropped.
