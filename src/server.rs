@@ -46,7 +46,7 @@ use crate::ops::auth::Access;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
 use crate::ops::vitals::LifePhase;
-use crate::protocol::leased::Leased;
+use crate::protocol::leased::{Leased, TermMail};
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
 use admin::{ADMIN, AdminEngine};
@@ -148,7 +148,9 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let poster = bound.poster();
     let engine = bound.start(|_| {
         let relay = relays.next().expect("there should be one relay for each core");
-        let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions.next(), device_cores.next()));
+        let sessions = sessions.next().unwrap_or(Leased::Disabled);
+        let devices = device_cores.next().unwrap_or(Leased::Disabled);
+        let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
         gateway.watched(inquiries.next()).with_auth(&reloader.auth)
     })?;
     let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
@@ -277,7 +279,7 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
 }
 
 /// An inter-core message of any protocol.
-type AllMail = OneOf<RelayMail, SessionMail, DeviceMail>;
+type AllMail = OneOf<RelayMail, TermMail<SessionMail>, TermMail<DeviceMail>>;
 
 struct ShutdownReport {
     outcome: Outcome,
@@ -304,5 +306,24 @@ impl StartedRelay {
         }
         drop(watchdog);
         ShutdownReport { outcome, snapshot }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::gateway::routes::route_label;
+    use crate::ops::metrics;
+    use crate::protocol::routes::Path;
+
+    #[test]
+    fn every_route_of_a_protocol_has_a_metric_label() {
+        fn check<E>(paths: &[Path<E>]) {
+            for path in paths.iter().filter(|path| path.label == metrics::Endpoint::Other) {
+                assert!(route_label(path.pattern).is_some(), "{} needs a row in ROUTE_LABELS", path.pattern);
+            }
+        }
+        check(crate::relay::endpoints::PATHS);
+        check(crate::sessions::endpoints::ROUTES);
+        check(crate::devices::api::ROUTES);
     }
 }

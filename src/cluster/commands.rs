@@ -145,7 +145,7 @@ impl CommandRouter {
         let (Some(since), Some(batch)) = (incoming.taking_since.take(), &incoming.batch) else { return };
         if self.stream_ms <= incoming.expires_ms && since.elapsed() <= TAKE_TIMEOUT {
             let (core, conn) = incoming.conn.parts();
-            (self.context.post)(core, ClusterMail::Handover(command, conn, batch.clone()));
+            self.context.post(core, ClusterMail::Handover(command, conn, batch.clone()));
         } else {
             self.settle(command, HandoverResult::Expired, writer);
         }
@@ -204,7 +204,7 @@ impl CommandRouter {
         });
         let error =
             result.err().map(|(code, detail)| message::event_error(Some(command.batch.event(0).id()), code, detail));
-        (self.context.post)(core, ClusterMail::Answer(command.sender, error));
+        self.context.post(core, ClusterMail::Answer(command.sender, error));
     }
 }
 

@@ -36,13 +36,14 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::engine::service::CoreId;
-use crate::engine::service::extra::ExtraMail;
 use crate::engine::spawn;
 use crate::ops::config::ClusterSettings;
 use crate::ops::metrics::CoreMetrics;
 use crate::ops::vitals::{ClusterStatus, Vitals};
 use crate::relay::exchange::cluster::attach;
-use crate::relay::mail::cluster::{ByteCount, ClusterLink, ClusterMail, ClusterRequest};
+use crate::relay::mail::RelayMail;
+use crate::relay::mail::cluster::{ByteCount, ClusterLink, ClusterRequest};
+use crate::relay::mail::notice::RelayNotice;
 use crate::relay::{Relay, Shared};
 use nats::{NatsLogin, NatsStream, OpenFailure};
 use node::ClusterNode;
@@ -57,10 +58,7 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends a message to a core.
-type PostToCore = Box<dyn Fn(CoreId, ClusterMail) + Send + Sync>;
-
-/// Sends a core a message that is not a [`ClusterMail`].
-type PostExtraToCore = Box<dyn Fn(CoreId, ExtraMail) + Send + Sync>;
+type PostToCore = Box<dyn Fn(CoreId, RelayMail) + Send + Sync>;
 
 /// State shared by the cluster thread's tasks.
 struct ClusterContext {
@@ -72,9 +70,14 @@ struct ClusterContext {
     shared: Arc<Shared>,
     link: Arc<ClusterLink>,
     post: PostToCore,
-    post_extra: PostExtraToCore,
     metrics: Arc<CoreMetrics>,
     vitals: Arc<Vitals>,
+}
+
+impl ClusterContext {
+    fn post(&self, core: CoreId, notice: impl Into<RelayNotice>) {
+        (self.post)(core, notice.into().into());
+    }
 }
 
 /// The handle of the cluster thread. Dropping it ends the thread.
@@ -95,7 +98,7 @@ impl ClusterThread {
         settings: ClusterSettings,
         publish_bytes: usize,
         relays: &mut [Relay],
-        (post, post_extra): (PostToCore, PostExtraToCore),
+        post: PostToCore,
         metrics: Arc<CoreMetrics>,
         vitals: Arc<Vitals>,
         stop_requested: &AtomicBool,
@@ -134,7 +137,6 @@ impl ClusterThread {
                 shared,
                 link,
                 post,
-                post_extra,
                 metrics,
                 vitals,
             });

@@ -3,6 +3,8 @@
 //! Identifying the caller takes a database query, so a request is kept as an [`UncheckedRequest`] and validated once
 //! the caller is known.
 
+pub(super) mod released;
+
 use std::borrow::Cow;
 
 use crate::engine::service::Response;
@@ -20,9 +22,11 @@ use crate::wire::json::{Kind, ObjectWriter};
 use super::frame::object::FlatObject;
 use super::mail::DeviceMail;
 
+pub use released::DeviceEndpoint;
+
 /// An HTTP endpoint of the device relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeviceEndpoint {
+pub(crate) enum ApiRoute {
     /// `GET /devices/socket`
     Socket,
     /// `POST /api/devices`
@@ -42,38 +46,33 @@ pub enum DeviceEndpoint {
 /// The path of the WebSocket endpoint.
 pub const SOCKET: &str = "/devices/socket";
 
-pub(super) const PATHS: &[Path<DeviceEndpoint>] = &[
-    Path {
-        pattern: SOCKET,
-        label: metrics::Endpoint::DeviceSocket,
-        methods: &[("GET", Auth::Own, DeviceEndpoint::Socket)],
-    },
+pub(crate) const ROUTES: &[Path<ApiRoute>] = &[
+    Path { pattern: SOCKET, label: metrics::Endpoint::DeviceSocket, methods: &[("GET", Auth::Own, ApiRoute::Socket)] },
     Path {
         pattern: "/api/devices",
         label: metrics::Endpoint::Devices,
-        methods: &[("GET", Auth::Own, DeviceEndpoint::List), ("POST", Auth::Own, DeviceEndpoint::Save)],
+        methods: &[("GET", Auth::Own, ApiRoute::List), ("POST", Auth::Own, ApiRoute::Save)],
     },
     Path {
         pattern: "/api/devices/push-token",
         label: metrics::Endpoint::Devices,
-        methods: &[("PUT", Auth::Own, DeviceEndpoint::PushToken)],
+        methods: &[("PUT", Auth::Own, ApiRoute::PushToken)],
     },
     Path {
         pattern: "/api/devices/{}",
         label: metrics::Endpoint::Devices,
-        methods: &[("PATCH", Auth::Own, DeviceEndpoint::Change), ("DELETE", Auth::Own, DeviceEndpoint::Forget)],
+        methods: &[("PATCH", Auth::Own, ApiRoute::Change), ("DELETE", Auth::Own, ApiRoute::Forget)],
     },
     Path {
         pattern: "/api/logout",
         label: metrics::Endpoint::Devices,
-        methods: &[("POST", Auth::Own, DeviceEndpoint::Logout)],
+        methods: &[("POST", Auth::Own, ApiRoute::Logout)],
     },
 ];
 
-impl DeviceEndpoint {
+impl ApiRoute {
     /// Returns whether requests have a body.
-    #[must_use]
-    pub const fn has_body(self) -> bool {
+    pub(super) const fn has_body(self) -> bool {
         matches!(self, Self::Save | Self::Change | Self::PushToken)
     }
 
@@ -106,7 +105,7 @@ impl WireCode for AccountCode {
 /// A request whose caller is being looked up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UncheckedRequest {
-    endpoint: DeviceEndpoint,
+    route: ApiRoute,
     /// The device id in the path, if present and valid.
     device: Option<DeviceId>,
     body: Vec<u8>,
@@ -125,9 +124,8 @@ pub enum RequestKind {
 
 impl UncheckedRequest {
     /// Creates a request with an empty body.
-    #[must_use]
-    pub fn new(endpoint: DeviceEndpoint, request: &Request<'_>) -> Self {
-        Self { endpoint, device: request.segment.and_then(DeviceId::parse), body: Vec::new() }
+    pub(super) fn of(route: ApiRoute, request: &Request<'_>) -> Self {
+        Self { route, device: request.segment.and_then(DeviceId::parse), body: Vec::new() }
     }
 
     /// Attaches the body.
@@ -141,18 +139,18 @@ impl UncheckedRequest {
     /// # Errors
     /// A response with status 403, 400 or 404, checked in that order.
     pub fn check(&self, bearer: &Bearer) -> Result<AccountQuestion, Response> {
-        if !self.endpoint.permits(bearer) {
+        if !self.route.permits(bearer) {
             let detail =
                 "this API key does not permit this request; use a user token, or a key with the required scope";
             return Err(Refusal::new(AccountCode::Forbidden, detail).response(Vec::new()));
         }
         let user = bearer.user;
         let device = || self.device.ok_or_else(no_device);
-        match self.endpoint {
-            DeviceEndpoint::List | DeviceEndpoint::Socket => Ok(AccountQuestion::Devices(user)),
-            DeviceEndpoint::Logout => Ok(AccountQuestion::Revoke(bearer.credential)),
-            DeviceEndpoint::Forget => Ok(AccountQuestion::ForgetDevice { user, device: device()? }),
-            DeviceEndpoint::Save => {
+        match self.route {
+            ApiRoute::List | ApiRoute::Socket => Ok(AccountQuestion::Devices(user)),
+            ApiRoute::Logout => Ok(AccountQuestion::Revoke(bearer.credential)),
+            ApiRoute::Forget => Ok(AccountQuestion::ForgetDevice { user, device: device()? }),
+            ApiRoute::Save => {
                 let (device, kind, name) = self.read(
                     "required fields: id (UUID), type (desktop or mobile), name (up to 256 bytes)",
                     |body| {
@@ -162,7 +160,7 @@ impl UncheckedRequest {
                 )?;
                 Ok(AccountQuestion::SaveDevice { user, device, kind, name })
             }
-            DeviceEndpoint::Change => {
+            ApiRoute::Change => {
                 let (name, relay_enabled) =
                     self.read("optional fields: name (up to 256 bytes), relayEnabled (boolean)", |body| {
                         let name = if body.optional("name").is_some() { Some(parse_device_name(body)?) } else { None };
@@ -176,7 +174,7 @@ impl UncheckedRequest {
                     })?;
                 Ok(AccountQuestion::ChangeDevice { user, device: device()?, name, relay_enabled })
             }
-            DeviceEndpoint::PushToken => {
+            ApiRoute::PushToken => {
                 let (device, token) = self.read(
                     "required fields: deviceId (UUID), platform (ios or android), token (up to 4 KiB)",
                     |body| {
@@ -307,7 +305,7 @@ mod tests {
     };
 
     fn status(endpoint: DeviceEndpoint, bearer: &Bearer, body: &str) -> u16 {
-        let request = UncheckedRequest { endpoint, device: DeviceId::parse(DEVICE), body: body.into() };
+        let request = UncheckedRequest { route: endpoint.into(), device: DeviceId::parse(DEVICE), body: body.into() };
         request.check(bearer).map_or_else(|refused| refused.status, |_| 200)
     }
 
@@ -324,7 +322,7 @@ mod tests {
         ] {
             assert_eq!(status(endpoint, &key, "x"), of_key, "{endpoint:?}");
         }
-        let nobodys = UncheckedRequest { endpoint: DeviceEndpoint::Change, device: None, body: b"x".to_vec() };
+        let nobodys = UncheckedRequest { route: ApiRoute::Change, device: None, body: b"x".to_vec() };
         assert_eq!(nobodys.check(&USER).unwrap_err().status, 400);
         assert_eq!(nobodys.with_body(b"{}".to_vec()).check(&USER).unwrap_err().status, 404);
     }

@@ -29,7 +29,7 @@ pub mod timeline;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
@@ -42,7 +42,7 @@ use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRefusal};
 use crate::protocol::by_conn::ByConn;
 use crate::protocol::inflow::{Inflow, InflowLimits};
-use crate::protocol::leased::{LEASE_LOST, Leasable};
+use crate::protocol::leased::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
@@ -59,7 +59,7 @@ use crate::store::push::{Push, PushContent};
 use crate::wire::json::{MemberSpan, ObjectWriter};
 use crate::wire::url::Target;
 
-use api::{DeviceEndpoint, UncheckedRequest};
+use api::{ApiRoute, DeviceEndpoint, UncheckedRequest};
 use context::OwnerContext;
 use error::DeviceClose;
 use frame::Sender;
@@ -79,6 +79,26 @@ const PACE: InflowLimits = InflowLimits { work_per_iteration: 8192, large_bytes:
 struct DeviceLogin {
     question: AccountQuestion,
     jwt: JwtDetails,
+}
+
+impl DeviceLogin {
+    /// Returns the query for a request's user token or API key, if it has one.
+    fn of_token(route: ApiRoute, request: &Request<'_>) -> Option<Self> {
+        // Browsers cannot set headers on a WebSocket.
+        let query = (route == ApiRoute::Socket).then(|| request.target.first("access_token")).flatten();
+        let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
+        let token = presented(request.head.field("authorization"), query.as_deref())?;
+        Some(Self { question: AccountQuestion::Bearer(SecretHash::of(token)), jwt: JwtDetails::default() })
+    }
+
+    /// Returns the query for the account that a JWT names, if any.
+    fn of_jwt(principal: &Principal) -> Option<Self> {
+        let account = principal.account.as_ref()?;
+        let credential = CredentialId(uuid::Uuid::from_bytes(account.token_id));
+        let question =
+            AccountQuestion::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
+        Some(Self { question, jwt: JwtDetails { issued_ms: account.issued_ms, id: account.jwt_id.clone() } })
+    }
 }
 
 /// The device relay of one core.
@@ -308,37 +328,6 @@ impl Devices {
         self.questions.ask_with(out.now(), pending, login.question, login.jwt);
     }
 
-    /// Handles a request. `login` is the database query that identifies its caller.
-    fn serve(
-        &mut self,
-        out: &mut dyn Post<DeviceMail>,
-        conn: ConnId,
-        endpoint: DeviceEndpoint,
-        request: &Request<'_>,
-        login: DeviceLogin,
-    ) -> Verdict {
-        if endpoint == DeviceEndpoint::Socket {
-            return self.upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
-        }
-        let unchecked = UncheckedRequest::new(endpoint, request);
-        if !endpoint.has_body() {
-            self.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, unchecked));
-            return Verdict::Later;
-        }
-        let bytes_max = DEVICE_BODY_BYTES_MAX;
-        match BodyKind::of(request.head, bytes_max) {
-            Ok(BodyKind::Single) => {
-                self.bodies.insert(conn, (login, unchecked));
-                Verdict::ReadBody { tag: 0, bytes_max }
-            }
-            Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
-                let rule = "send an uncompressed body with Content-Type: application/json";
-                Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
-            }
-            Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
-        }
-    }
-
     fn upgrade(
         &mut self,
         out: &mut dyn Outbox,
@@ -377,7 +366,7 @@ impl Protocol for Devices {
     type Endpoint = DeviceEndpoint;
 
     fn paths(&self) -> &'static [Path<DeviceEndpoint>] {
-        api::PATHS
+        &api::released::PATHS
     }
 
     fn on_request(
@@ -387,14 +376,7 @@ impl Protocol for Devices {
         endpoint: DeviceEndpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        // Browsers cannot set headers on a WebSocket.
-        let query = (endpoint == DeviceEndpoint::Socket).then(|| request.target.first("access_token")).flatten();
-        let query = query.and_then(Result::ok).filter(|token: &Cow<'_, str>| !token.is_empty());
-        let Some(token) = presented(request.head.field("authorization"), query.as_deref()) else {
-            return Verdict::Respond(api::unauthorized());
-        };
-        let question = AccountQuestion::Bearer(SecretHash::of(token));
-        self.serve(out, conn, endpoint, request, DeviceLogin { question, jwt: JwtDetails::default() })
+        self.serve(out, conn, endpoint.into(), request, None)
     }
 
     fn on_scoped_request(
@@ -405,12 +387,7 @@ impl Protocol for Devices {
         request: &Request<'_>,
         principal: &Arc<Principal>,
     ) -> Verdict {
-        let Some(account) = &principal.account else { return Verdict::Respond(api::unauthorized()) };
-        let credential = CredentialId(uuid::Uuid::from_bytes(account.token_id));
-        let question =
-            AccountQuestion::SignIn { account: account.name.clone(), credential, expires_ms: account.expires_ms };
-        let jwt = JwtDetails { issued_ms: account.issued_ms, id: account.jwt_id.clone() };
-        self.serve(out, conn, endpoint, request, DeviceLogin { question, jwt })
+        self.serve(out, conn, endpoint.into(), request, Some(principal))
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -531,8 +508,45 @@ impl Protocol for Devices {
 }
 
 impl Leasable for Devices {
-    const PATHS: &'static [Path<DeviceEndpoint>] = api::PATHS;
+    type Route = ApiRoute;
     const GROUP: Group = DEVICES.group;
+
+    fn routes() -> &'static LeasedRoutes<ApiRoute> {
+        static ROUTES: LazyLock<LeasedRoutes<ApiRoute>> = LazyLock::new(|| LeasedRoutes::new(api::ROUTES));
+        &ROUTES
+    }
+
+    fn serve(
+        &mut self,
+        out: &mut dyn Post<DeviceMail>,
+        conn: ConnId,
+        route: ApiRoute,
+        request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
+    ) -> Verdict {
+        let login = principal.map_or_else(|| DeviceLogin::of_token(route, request), |who| DeviceLogin::of_jwt(who));
+        let Some(login) = login else { return Verdict::Respond(api::unauthorized()) };
+        if route == ApiRoute::Socket {
+            return self.upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
+        }
+        let unchecked = UncheckedRequest::of(route, request);
+        if !route.has_body() {
+            self.ask(out.out(), conn, login, PendingQuestion::RequestBearer(conn, unchecked));
+            return Verdict::Later;
+        }
+        let bytes_max = DEVICE_BODY_BYTES_MAX;
+        match BodyKind::of(request.head, bytes_max) {
+            Ok(BodyKind::Single) => {
+                self.bodies.insert(conn, (login, unchecked));
+                Verdict::ReadBody { tag: 0, bytes_max }
+            }
+            Ok(BodyKind::Lines) | Err(BodyRefusal::Unsupported(_)) => {
+                let rule = "send an uncompressed body with Content-Type: application/json";
+                Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
+            }
+            Err(BodyRefusal::TooLarge) => Verdict::Respond(refusal::fault_response(HttpFault::BodyTooLarge(bytes_max))),
+        }
+    }
 
     fn refused(refused: Refused) -> Response {
         refusal::refused_response(refused)

@@ -83,7 +83,6 @@ use self::core::accept::SocketHandover;
 use self::core::{Core, CoreParts};
 use self::mailbox::{Inbox, Mailbox};
 use self::process::Process;
-use self::service::extra::AnyMail;
 use self::service::{CoreId, Mail, Service, Undone};
 use self::socket::ring::SendRing;
 use crate::base::listen_address::ListenAddress;
@@ -229,7 +228,7 @@ pub struct Bound<M> {
 struct CoreIo<M> {
     poll: Poll,
     listeners: Vec<TcpListener>,
-    mailbox: Mailbox<AnyMail<M>>,
+    mailbox: Mailbox<M>,
 }
 
 impl<M: Mail> Bound<M> {

@@ -10,9 +10,10 @@
 //! The module documentation in `protocol/mod.rs` lists the rules of this interface and the tests that check them. For a
 //! small example, see `Demo` in `tests/engine/service.rs`.
 
-pub(crate) mod extra;
+mod lane;
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,10 +23,11 @@ use crate::base::slab::slab_key;
 use crate::base::time::{Deadline, Now};
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, Room};
-use crate::ops::metrics::{Endpoint, FeatureMetrics};
+use crate::ops::metrics::{Endpoint, FeatureMetrics, RouteLabel};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::answer::Fields;
-use extra::{ExtraLane, ExtraMail};
+
+pub(crate) use lane::SendLane;
 
 pub use crate::ops::metrics::{ConnectionKind, Ending};
 pub use crate::wire::http1::answer::Response;
@@ -72,6 +74,11 @@ pub trait Service {
     /// cannot be parsed.
     fn terms(&self, head: Option<&RequestHead<'_>>) -> Terms;
 
+    /// Returns the metric label of a request for which [`Service::terms`] gave [`Endpoint::Other`], if it has one.
+    fn route_label(&self, _head: &RequestHead<'_>) -> Option<RouteLabel> {
+        None
+    }
+
     /// Handles a request whose headers have arrived.
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict;
 
@@ -111,9 +118,6 @@ pub trait Service {
     /// Handles a message from a core or another thread. If the service queues the message for later, it must report the
     /// queued bytes with [`Outbox::tell_undone`].
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
-
-    /// Handles a message that was sent with [`Post::mail_extra`].
-    fn on_extra_mail(&mut self, _out: &mut dyn Post<Self::Mail>, _from: CoreId, _mail: ExtraMail) {}
 
     /// Does a limited amount of queued work, such as fan-out or replay. The engine calls this once per event loop
     /// iteration, after reading input and before writing to sockets. If work remains, the next iteration starts without
@@ -177,6 +181,9 @@ pub trait Service {
     /// Sends a closing message to a limited number of streams and WebSockets, after the cores have stopped exchanging
     /// messages in a shutdown. The engine repeats the call until it returns [`Work::Idle`]. Queued data is still sent.
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
+
+    /// Is never called, and remains for compatibility. [`Service::on_mail`] handles all messages.
+    fn on_extra_mail(&mut self, _out: &mut dyn Post<Self::Mail>, _from: CoreId, _mail: Infallible) {}
 }
 
 /// A client's identity, as declared by the client.
@@ -683,12 +690,9 @@ pub trait Post<M> {
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M);
     /// Sends a reply to a core's fan-out queue, even after shutdown has closed the queue.
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M);
-    /// Sends a message of a crate-private type, in order with the other messages in its queue. Only the engine can
-    /// carry such a message, so the default implementation logs an error.
-    fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        tracing::error!(?to, ?lane, ?mail, "an inter-core message was dropped, because this Post cannot carry it");
-    }
     /// Returns which of the group's publishers may send to a core, given the unprocessed messages in its ingest queue.
     /// As with [`Outbox::admits`], the engine wakes this core when there may be more capacity.
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits;
+    /// Cannot be called, and remains for compatibility.
+    fn mail_extra(&mut self, _to: CoreId, _lane: Infallible, _mail: Infallible) {}
 }

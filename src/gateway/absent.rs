@@ -1,15 +1,15 @@
 //! Placeholders for disabled protocols, which have no paths and so receive no connections and send no messages.
+//!
+//! They serve programs that assemble their own gateway. The server uses `Leased::Disabled` instead.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
-use crate::engine::service::extra::ExtraMail;
 use crate::engine::service::{
     ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, Post, Response, Verdict, Who, Work,
 };
 use crate::limits::Limits;
-use crate::protocol::extra::ExtraEndpoint;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
@@ -110,30 +110,6 @@ impl<P: Protocol> Protocol for Option<P> {
         match self {
             Some(protocol) => protocol.on_scoped_request(out, conn, endpoint, request, principal),
             None => Verdict::Respond(self.refusal(Refused::Method)),
-        }
-    }
-
-    fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
-        self.as_ref().map_or(&[], P::extra_paths)
-    }
-
-    fn on_extra_request(
-        &mut self,
-        out: &mut dyn Post<P::Mail>,
-        conn: ConnId,
-        endpoint: ExtraEndpoint,
-        request: &Request<'_>,
-        principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        match self {
-            Some(protocol) => protocol.on_extra_request(out, conn, endpoint, request, principal),
-            None => Verdict::Respond(self.refusal(Refused::Method)),
-        }
-    }
-
-    fn on_extra_mail(&mut self, out: &mut dyn Post<P::Mail>, from: CoreId, mail: ExtraMail) {
-        if let Some(protocol) = self {
-            protocol.on_extra_mail(out, from, mail);
         }
     }
 

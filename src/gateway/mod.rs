@@ -18,7 +18,7 @@ pub(crate) mod guard;
 mod live;
 mod page;
 mod protocols;
-mod routes;
+pub(crate) mod routes;
 pub mod watch;
 
 use std::borrow::Cow;
@@ -29,7 +29,6 @@ use crossbeam_channel::Receiver;
 use tracing::info;
 
 use crate::base::time::Deadline;
-use crate::engine::service::extra::ExtraMail;
 use crate::engine::service::{
     ConnId, ConnName, CoreId, Ending, Flow, HttpFault, LateInput, Message, Outbox, Post, Response, Service, Terms,
     Verdict, Who, Work,
@@ -38,7 +37,7 @@ use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
 use crate::ops::auth::Access;
 use crate::ops::hosts::Hosts;
-use crate::ops::metrics::{self, Metrics};
+use crate::ops::metrics::{self, Metrics, RouteLabel};
 use crate::ops::origins::Origins;
 use crate::protocol::principal::Principal;
 use crate::protocol::routes::{Auth, Match, Route};
@@ -226,6 +225,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         Terms { fields, endpoint: label.unwrap_or(metrics::Endpoint::Other) }
     }
 
+    fn route_label(&self, head: &RequestHead<'_>) -> Option<RouteLabel> {
+        let path = Target::parse(head.target).path;
+        self.protocols.label(path).and_then(|_| routes::route_label(path))
+    }
+
     fn on_request(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         self.handle_request(out, conn, head)
     }
@@ -274,10 +278,6 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
 
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail) {
         self.protocols.on_mail(out, from, mail);
-    }
-
-    fn on_extra_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: ExtraMail) {
-        self.protocols.on_extra_mail(out, from, mail);
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {

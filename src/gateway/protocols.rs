@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
-use crate::engine::service::extra::{ExtraLane, ExtraMail};
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, Outbox, Post, Response, Verdict,
     Who, Work,
@@ -14,7 +13,6 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::ops::metrics;
 use crate::protocol::by_conn::ByConn;
-use crate::protocol::extra::ExtraEndpoint;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal::access_response;
 use crate::protocol::routes::{self, Match};
@@ -54,15 +52,8 @@ impl<A: Mail, B: Mail, C: Mail> Mail for OneOf<A, B, C> {
 }
 
 pub(super) type MailOf<A, B, C> = OneOf<<A as Protocol>::Mail, <B as Protocol>::Mail, <C as Protocol>::Mail>;
-pub(super) type EndpointOf<A, B, C> = OneOf<EndpointIn<A>, EndpointIn<B>, EndpointIn<C>>;
-type EndpointIn<P> = AnyEndpoint<<P as Protocol>::Endpoint>;
-
-/// An endpoint from [`Protocol::paths`] (`Released`) or [`Protocol::extra_paths`] (`Extra`).
-#[derive(Debug, Clone, Copy)]
-pub(super) enum AnyEndpoint<E> {
-    Released(E),
-    Extra(ExtraEndpoint),
-}
+pub(super) type EndpointOf<A, B, C> =
+    OneOf<<A as Protocol>::Endpoint, <B as Protocol>::Endpoint, <C as Protocol>::Endpoint>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProtocolSlot {
@@ -111,10 +102,6 @@ impl<M, W> Post<M> for WrappingPost<'_, M, W> {
         self.post.mail_fanout_reserved(to, (self.wrap)(mail));
     }
 
-    fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        self.post.mail_extra(to, lane, mail);
-    }
-
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
         self.post.ingest_room(to, group)
     }
@@ -143,23 +130,25 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
 
     /// Looks up a path and a method in the route tables of all protocols.
     pub(super) fn find<'a>(&self, path: &'a str, method: &str) -> Option<Match<'a, EndpointOf<A, B, C>>> {
-        let first = find(&self.first, path, method).map(|found| found.map(OneOf::First));
+        let first = routes::find(self.first.paths(), path, method).map(|found| found.map(OneOf::First));
         first
-            .or_else(|| find(&self.second, path, method).map(|found| found.map(OneOf::Second)))
-            .or_else(|| find(&self.third, path, method).map(|found| found.map(OneOf::Third)))
+            .or_else(|| routes::find(self.second.paths(), path, method).map(|found| found.map(OneOf::Second)))
+            .or_else(|| routes::find(self.third.paths(), path, method).map(|found| found.map(OneOf::Third)))
     }
 
     /// Returns the metric label of a path, or `None` if no protocol serves it.
     pub(super) fn label(&self, path: &str) -> Option<metrics::Endpoint> {
-        label(&self.first, path).or_else(|| label(&self.second, path)).or_else(|| label(&self.third, path))
+        routes::label(self.first.paths(), path)
+            .or_else(|| routes::label(self.second.paths(), path))
+            .or_else(|| routes::label(self.third.paths(), path))
     }
 
     /// Returns the protocol that serves a path.
     fn serving(&self, path: &str) -> Option<ProtocolSlot> {
-        let first = label(&self.first, path).map(|_| ProtocolSlot::First);
+        let first = routes::label(self.first.paths(), path).map(|_| ProtocolSlot::First);
         first
-            .or_else(|| label(&self.second, path).map(|_| ProtocolSlot::Second))
-            .or_else(|| label(&self.third, path).map(|_| ProtocolSlot::Third))
+            .or_else(|| routes::label(self.second.paths(), path).map(|_| ProtocolSlot::Second))
+            .or_else(|| routes::label(self.third.paths(), path).map(|_| ProtocolSlot::Third))
     }
 
     /// Builds an error response in the format of the protocol that serves `path`, if any.
@@ -219,40 +208,20 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
         request: &Request<'_>,
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
+        macro_rules! serve {
+            ($protocol:ident, $slot:ident, $endpoint:ident) => {{
+                self.slot_of.insert(conn, ProtocolSlot::$slot);
+                let out = &mut WrappingPost { post: out, wrap: OneOf::$slot };
+                match principal {
+                    Some(principal) => self.$protocol.on_scoped_request(out, conn, $endpoint, request, principal),
+                    None => self.$protocol.on_request(out, conn, $endpoint, request),
+                }
+            }};
+        }
         match endpoint {
-            OneOf::First(endpoint) => {
-                self.slot_of.insert(conn, ProtocolSlot::First);
-                dispatch(
-                    &mut self.first,
-                    &mut WrappingPost { post: out, wrap: OneOf::First },
-                    conn,
-                    endpoint,
-                    request,
-                    principal,
-                )
-            }
-            OneOf::Second(endpoint) => {
-                self.slot_of.insert(conn, ProtocolSlot::Second);
-                dispatch(
-                    &mut self.second,
-                    &mut WrappingPost { post: out, wrap: OneOf::Second },
-                    conn,
-                    endpoint,
-                    request,
-                    principal,
-                )
-            }
-            OneOf::Third(endpoint) => {
-                self.slot_of.insert(conn, ProtocolSlot::Third);
-                dispatch(
-                    &mut self.third,
-                    &mut WrappingPost { post: out, wrap: OneOf::Third },
-                    conn,
-                    endpoint,
-                    request,
-                    principal,
-                )
-            }
+            OneOf::First(endpoint) => serve!(first, First, endpoint),
+            OneOf::Second(endpoint) => serve!(second, Second, endpoint),
+            OneOf::Third(endpoint) => serve!(third, Third, endpoint),
         }
     }
 
@@ -308,16 +277,6 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
             OneOf::Second(mail) => call!(self.second.on_mail(out as OneOf::Second, from, mail)),
             OneOf::Third(mail) => call!(self.third.on_mail(out as OneOf::Third, from, mail)),
         }
-    }
-
-    /// Passes an extra message to the protocol that has its backpressure group.
-    pub(super) fn on_extra_mail(&mut self, out: &mut dyn Post<MailOf<A, B, C>>, from: CoreId, mail: ExtraMail) {
-        let which = match mail.group() {
-            group if group == self.first.group() => ProtocolSlot::First,
-            group if group == self.second.group() => ProtocolSlot::Second,
-            _ => ProtocolSlot::Third,
-        };
-        call!(self[which].on_extra_mail(out, from, mail));
     }
 
     // Callbacks for all protocols.
@@ -408,31 +367,5 @@ impl<A: Protocol, B: Protocol, C: Protocol> Watchable<MailOf<A, B, C>> for Proto
         if let Some(&which) = self.slot_of.get(conn) {
             call!(self[which].dismiss(out, conn));
         }
-    }
-}
-
-fn find<'a, P: Protocol>(protocol: &P, path: &'a str, method: &str) -> Option<Match<'a, EndpointIn<P>>> {
-    let released = routes::find(protocol.paths(), path, method).map(|found| found.map(AnyEndpoint::Released));
-    released.or_else(|| routes::find(protocol.extra_paths(), path, method).map(|found| found.map(AnyEndpoint::Extra)))
-}
-
-fn label<P: Protocol>(protocol: &P, path: &str) -> Option<metrics::Endpoint> {
-    routes::label(protocol.paths(), path).or_else(|| routes::label(protocol.extra_paths(), path))
-}
-
-fn dispatch<P: Protocol>(
-    protocol: &mut P,
-    out: &mut dyn Post<P::Mail>,
-    conn: ConnId,
-    endpoint: EndpointIn<P>,
-    request: &Request<'_>,
-    principal: Option<&Arc<Principal>>,
-) -> Verdict {
-    match (endpoint, principal) {
-        (AnyEndpoint::Released(endpoint), Some(principal)) => {
-            protocol.on_scoped_request(out, conn, endpoint, request, principal)
-        }
-        (AnyEndpoint::Released(endpoint), None) => protocol.on_request(out, conn, endpoint, request),
-        (AnyEndpoint::Extra(endpoint), _) => protocol.on_extra_request(out, conn, endpoint, request, principal),
     }
 }

@@ -47,6 +47,7 @@ pub use exposition::Format;
 pub(crate) use features::FeatureMetrics;
 pub(crate) use features::refusals::TokenRefusal;
 pub(crate) use features::roles::LeaseRole;
+pub(crate) use features::routes::RouteLabel;
 pub use labels::{
     AdminAction, AdminLabels, AdminOutcome, CommandOutcome, ConnectionKind, Ending, Endpoint, EvictionCause, Label,
     LaggingOver, PushOutcome, RejectionCode, ReloadOutcome, RequestLabels, StatusClass,

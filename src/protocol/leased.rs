@@ -9,14 +9,12 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 
 use super::by_conn::ByConn;
-use super::extra::ExtraEndpoint;
 use super::principal::{Principal, TokenLapse};
 use super::refusal::come_back_later;
-use super::routes::{Auth, Path};
+use super::routes::{self, Auth, Path};
 use super::{AccessRefusal, Protocol, Refused, Request};
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::{Deadline, Now};
-use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, Flow, Group, LateInput, Mail, Message, Outbox, Post, Response, Undone, Verdict,
     Who, Work,
@@ -30,17 +28,47 @@ use crate::wire::json::ObjectWriter;
 pub(crate) const LEASE_LOST: &str = "the relay lost its lease, and the request may or may not have been applied; retry";
 const STANDBY: &str = "this relay is a standby; retry, or send the request to the active relay";
 
-/// The health check that tells a load balancer which relay is active.
-const ROLE_PATHS: &[Path<ExtraEndpoint>] = &[Path {
-    pattern: "/healthz/active",
-    label: metrics::Endpoint::Health,
-    methods: &[("GET", Auth::Open, ExtraEndpoint::Role), ("HEAD", Auth::Open, ExtraEndpoint::Role)],
-}];
+/// A route of a protocol that can have a standby.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum LeasedRoute<R> {
+    /// `GET /healthz/active`, which tells a load balancer which relay is active.
+    Role,
+    Protocol(R),
+}
 
-/// A protocol that can have a standby. It has no extra paths. The items without `self` let a standby answer for it.
-pub(crate) trait Leasable: Protocol<Mail: Sync> {
-    const PATHS: &'static [Path<Self::Endpoint>];
+/// The routes of a protocol, after the one row that exists only with failover.
+pub(crate) struct LeasedRoutes<R: 'static>(Vec<Path<LeasedRoute<R>>>);
+
+impl<R: Copy> LeasedRoutes<R> {
+    /// Copies a protocol's route table. The copy is never freed, so keep it in a `static`.
+    pub(crate) fn new(table: &[Path<R>]) -> Self {
+        let methods = &[("GET", Auth::Open, LeasedRoute::Role), ("HEAD", Auth::Open, LeasedRoute::Role)];
+        let mut paths = vec![Path { pattern: "/healthz/active", label: metrics::Endpoint::Health, methods }];
+        paths.extend(routes::convert(table, |route| Some(LeasedRoute::Protocol(route))));
+        Self(paths)
+    }
+}
+
+/// A protocol that can be disabled or have a standby. The items without `self` let a standby answer for it.
+///
+/// The server routes requests with [`Leasable::routes`] and [`Leasable::serve`]. The protocol's own
+/// [`Protocol::Endpoint`] is a released enum, which cannot gain routes.
+pub(crate) trait Leasable: Protocol {
+    type Route: Copy + 'static;
     const GROUP: Group;
+
+    fn routes() -> &'static LeasedRoutes<Self::Route>;
+
+    /// Handles an authenticated request. `principal` is set if the request has a scoped token, whose grants the
+    /// protocol must enforce.
+    fn serve(
+        &mut self,
+        out: &mut dyn Post<Self::Mail>,
+        conn: ConnId,
+        route: Self::Route,
+        request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
+    ) -> Verdict;
 
     /// Does what [`Protocol::refusal`] does.
     fn refused(refused: Refused) -> Response;
@@ -64,17 +92,12 @@ pub(crate) struct TermOffer<P> {
     pub(crate) _in_use: Sender<()>,
 }
 
-/// A message that is valid only within one term.
+/// A message of a protocol that can have a standby.
+#[derive(Debug)]
 pub(crate) struct TermMail<M> {
-    term: u64,
-    mail: AnyMail<M>,
-}
-
-impl<M: Mail + Sync> TermMail<M> {
-    /// Wraps a background thread's message for the term with this id.
-    pub(crate) fn wrap(term: u64, mail: M) -> ExtraMail {
-        ExtraMail::new(Self { term, mail: AnyMail::Released(mail) })
-    }
+    /// The id of the only term that may receive the message. `None` addresses whichever protocol is running.
+    pub(crate) term: Option<u64>,
+    pub(crate) mail: M,
 }
 
 impl<M: Mail> Mail for TermMail<M> {
@@ -89,17 +112,11 @@ impl<M: Mail> Mail for TermMail<M> {
 
 /// Adds the term's id to the messages that a protocol sends.
 struct TermPost<'a, M> {
-    post: &'a mut dyn Post<M>,
-    term: u64,
+    post: &'a mut dyn Post<TermMail<M>>,
+    term: Option<u64>,
 }
 
-impl<M: Mail + Sync> TermPost<'_, M> {
-    fn send(&mut self, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
-        self.post.mail_extra(to, lane, ExtraMail::new(TermMail { term: self.term, mail }));
-    }
-}
-
-impl<M: Mail + Sync> Post<M> for TermPost<'_, M> {
+impl<M> Post<M> for TermPost<'_, M> {
     fn outbox(&mut self) -> &mut dyn Outbox {
         self.post.outbox()
     }
@@ -109,23 +126,19 @@ impl<M: Mail + Sync> Post<M> for TermPost<'_, M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::Ingest, AnyMail::Released(mail));
+        self.post.mail_ingest(to, TermMail { term: self.term, mail });
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::Fanout, AnyMail::Released(mail));
+        self.post.mail_fanout(to, TermMail { term: self.term, mail });
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::IngestReserved, AnyMail::Released(mail));
+        self.post.mail_ingest_reserved(to, TermMail { term: self.term, mail });
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::FanoutReserved, AnyMail::Released(mail));
-    }
-
-    fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        self.send(to, lane, AnyMail::Extra(mail));
+        self.post.mail_fanout_reserved(to, TermMail { term: self.term, mail });
     }
 
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {
@@ -167,11 +180,14 @@ impl<P: Leasable> LeaseFollower<P> {
     }
 }
 
-/// A protocol that runs either always or only while the relay holds the lease.
+/// A protocol that runs never, always, or only while the relay holds the lease.
 pub(crate) enum Leased<P> {
+    Disabled,
     Always(P),
     WhileActive(Box<LeaseFollower<P>>),
 }
+
+type LeasedPost<'a, P> = &'a mut dyn Post<TermMail<<P as Protocol>::Mail>>;
 
 impl<P: Leasable> Leased<P> {
     /// Returns a standby that runs the protocols that it receives from `offers`.
@@ -183,28 +199,46 @@ impl<P: Leasable> Leased<P> {
 
     fn protocol(&self) -> Option<&P> {
         match self {
+            Self::Disabled => None,
             Self::Always(protocol) => Some(protocol),
             Self::WhileActive(follower) => follower.current.as_ref().map(|offer| &offer.protocol),
         }
     }
 
-    /// Calls the protocol. Returns `None` on a standby.
+    /// Calls the protocol. Returns `None` if it is not running.
     fn call<R>(
         &mut self,
-        out: &mut dyn Post<P::Mail>,
+        out: LeasedPost<'_, P>,
         callback: impl FnOnce(&mut P, &mut dyn Post<P::Mail>) -> R,
     ) -> Option<R> {
         match self {
-            Self::Always(protocol) => Some(callback(protocol, out)),
+            Self::Disabled => None,
+            Self::Always(protocol) => Some(callback(protocol, &mut TermPost { post: out, term: None })),
             Self::WhileActive(follower) => {
                 let offer = follower.active(out.out().now())?;
-                Some(callback(&mut offer.protocol, &mut TermPost { post: out, term: offer.term.id() }))
+                Some(callback(&mut offer.protocol, &mut TermPost { post: out, term: Some(offer.term.id()) }))
             }
         }
     }
 
     /// Returns the protocol's verdict on a request, or the standby's.
-    fn finish_request(&mut self, conn: ConnId, verdict: Option<Verdict>) -> Verdict {
+    fn serve(
+        &mut self,
+        out: LeasedPost<'_, P>,
+        conn: ConnId,
+        route: LeasedRoute<P::Route>,
+        request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
+    ) -> Verdict {
+        let verdict = match route {
+            LeasedRoute::Role => Some(Verdict::Respond(match self.call(out, |_, _| ()) {
+                Some(()) => json_response(200, Vec::new(), &br#"{"role":"active"}"#[..]),
+                None => json_response(503, come_back_later(), &br#"{"role":"standby"}"#[..]),
+            })),
+            LeasedRoute::Protocol(route) => {
+                self.call(out, |protocol, out| protocol.serve(out, conn, route, request, principal))
+            }
+        };
         if let (Self::WhileActive(follower), Some(Verdict::ReadBody { .. })) = (self, &verdict) {
             follower.bodies.insert(conn, ());
         }
@@ -212,12 +246,17 @@ impl<P: Leasable> Leased<P> {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default method would silently hide the protocol's own")]
 impl<P: Leasable> Protocol for Leased<P> {
-    type Mail = P::Mail;
-    type Endpoint = P::Endpoint;
+    type Mail = TermMail<P::Mail>;
+    type Endpoint = LeasedRoute<P::Route>;
 
-    fn paths(&self) -> &'static [Path<P::Endpoint>] {
-        P::PATHS
+    fn paths(&self) -> &'static [Path<Self::Endpoint>] {
+        match self {
+            Self::Disabled => &[],
+            Self::Always(_) => &P::routes().0[1..],
+            Self::WhileActive(_) => &P::routes().0,
+        }
     }
 
     fn group(&self) -> Group {
@@ -232,51 +271,30 @@ impl<P: Leasable> Protocol for Leased<P> {
         P::access_refused(refused)
     }
 
-    fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
-        if matches!(self, Self::WhileActive(_)) { ROLE_PATHS } else { &[] }
-    }
-
-    fn on_extra_request(
-        &mut self,
-        out: &mut dyn Post<P::Mail>,
-        _conn: ConnId,
-        _endpoint: ExtraEndpoint,
-        _request: &Request<'_>,
-        _principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        Verdict::Respond(match self.call(out, |_, _| ()) {
-            Some(()) => json_response(200, Vec::new(), &br#"{"role":"active"}"#[..]),
-            None => json_response(503, come_back_later(), &br#"{"role":"standby"}"#[..]),
-        })
-    }
-
     fn on_request(
         &mut self,
-        out: &mut dyn Post<P::Mail>,
+        out: LeasedPost<'_, P>,
         conn: ConnId,
-        endpoint: P::Endpoint,
+        route: Self::Endpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        let verdict = self.call(out, |protocol, out| protocol.on_request(out, conn, endpoint, request));
-        self.finish_request(conn, verdict)
+        self.serve(out, conn, route, request, None)
     }
 
     fn on_scoped_request(
         &mut self,
-        out: &mut dyn Post<P::Mail>,
+        out: LeasedPost<'_, P>,
         conn: ConnId,
-        endpoint: P::Endpoint,
+        route: Self::Endpoint,
         request: &Request<'_>,
         principal: &Arc<Principal>,
     ) -> Verdict {
-        let verdict =
-            self.call(out, |protocol, out| protocol.on_scoped_request(out, conn, endpoint, request, principal));
-        self.finish_request(conn, verdict)
+        self.serve(out, conn, route, request, Some(principal))
     }
 
-    fn on_body(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, tag: u32, body: Vec<u8>) {
+    fn on_body(&mut self, out: LeasedPost<'_, P>, conn: ConnId, tag: u32, body: Vec<u8>) {
         let is_expected = match self {
-            Self::Always(_) => true,
+            Self::Disabled | Self::Always(_) => true,
             Self::WhileActive(follower) => follower.bodies.remove(conn).is_some(),
         };
         if !is_expected || self.call(out, |protocol, out| protocol.on_body(out, conn, tag, body)).is_none() {
@@ -284,30 +302,21 @@ impl<P: Leasable> Protocol for Leased<P> {
         }
     }
 
-    fn on_message(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, message: Message<'_>) -> Flow {
+    fn on_message(&mut self, out: LeasedPost<'_, P>, conn: ConnId, message: Message<'_>) -> Flow {
         // If the term has just ended, this iteration's `on_turn` closes the connection.
         self.call(out, |protocol, out| protocol.on_message(out, conn, message)).unwrap_or(Flow::Continue)
     }
 
-    fn on_mail(&mut self, out: &mut dyn Post<P::Mail>, from: CoreId, mail: P::Mail) {
+    fn on_mail(&mut self, out: LeasedPost<'_, P>, from: CoreId, TermMail { term, mail }: Self::Mail) {
+        if let (Self::WhileActive(follower), Some(term)) = (&mut *self, term)
+            && follower.active(out.out().now()).is_none_or(|offer| offer.term.id() != term)
+        {
+            return;
+        }
         self.call(out, |protocol, out| protocol.on_mail(out, from, mail));
     }
 
-    fn on_extra_mail(&mut self, out: &mut dyn Post<P::Mail>, from: CoreId, mail: ExtraMail) {
-        let follower = match self {
-            Self::Always(protocol) => return protocol.on_extra_mail(out, from, mail),
-            Self::WhileActive(follower) => follower,
-        };
-        let Some(TermMail { term, mail }) = mail.open() else { return };
-        let Some(offer) = follower.active(out.out().now()).filter(|offer| offer.term.id() == term) else { return };
-        let out = &mut TermPost { post: out, term };
-        match mail {
-            AnyMail::Released(mail) => offer.protocol.on_mail(out, from, mail),
-            AnyMail::Extra(mail) => offer.protocol.on_extra_mail(out, from, mail),
-        }
-    }
-
-    fn on_turn(&mut self, out: &mut dyn Post<P::Mail>) -> Work {
+    fn on_turn(&mut self, out: LeasedPost<'_, P>) -> Work {
         let work = self.call(out, P::on_turn);
         if let (Self::WhileActive(follower), None) = (self, work) {
             follower.end_lapsed_term(out.outbox());
@@ -317,6 +326,7 @@ impl<P: Leasable> Protocol for Leased<P> {
 
     fn next_deadline(&self) -> Option<Deadline> {
         match self {
+            Self::Disabled => None,
             Self::Always(protocol) => protocol.next_deadline(),
             // The core ends the term itself, because the lease thread may be waiting for the database.
             Self::WhileActive(follower) => follower.current.as_ref().and_then(|offer| {
@@ -328,6 +338,7 @@ impl<P: Leasable> Protocol for Leased<P> {
 
     fn on_reload(&mut self, limits: &Limits, control: bool) {
         match self {
+            Self::Disabled => {}
             Self::Always(protocol) => protocol.on_reload(limits, control),
             Self::WhileActive(follower) => {
                 follower.reloaded = Some((limits.clone(), control));
@@ -336,7 +347,7 @@ impl<P: Leasable> Protocol for Leased<P> {
         }
     }
 
-    fn on_drain(&mut self, out: &mut dyn Post<P::Mail>) {
+    fn on_drain(&mut self, out: LeasedPost<'_, P>) {
         let is_running = self.call(out, P::on_drain).is_some();
         if let Self::WhileActive(follower) = self {
             follower.is_draining = true;
@@ -345,7 +356,7 @@ impl<P: Leasable> Protocol for Leased<P> {
         }
     }
 
-    fn on_goodbye(&mut self, out: &mut dyn Post<P::Mail>) -> Work {
+    fn on_goodbye(&mut self, out: LeasedPost<'_, P>) -> Work {
         let work = self.call(out, P::on_goodbye).unwrap_or(Work::Idle);
         if let (Self::WhileActive(follower), Work::Idle) = (self, work) {
             follower.end_lapsed_term(out.outbox());
@@ -355,34 +366,34 @@ impl<P: Leasable> Protocol for Leased<P> {
         work
     }
 
-    fn on_closing(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+    fn on_closing(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
         if let Self::WhileActive(follower) = self {
             follower.bodies.remove(conn);
         }
         self.call(out, |protocol, out| protocol.on_closing(out, conn));
     }
 
-    fn on_gone(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, ending: Ending) {
+    fn on_gone(&mut self, out: LeasedPost<'_, P>, conn: ConnId, ending: Ending) {
         self.call(out, |protocol, out| protocol.on_gone(out, conn, ending));
     }
 
-    fn on_drained(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+    fn on_drained(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
         self.call(out, |protocol, out| protocol.on_drained(out, conn));
     }
 
-    fn on_overflow(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+    fn on_overflow(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
         self.call(out, |protocol, out| protocol.on_overflow(out, conn));
     }
 
-    fn on_alarm(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+    fn on_alarm(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
         self.call(out, |protocol, out| protocol.on_alarm(out, conn));
     }
 
-    fn on_token_lapse(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, lapse: TokenLapse) {
+    fn on_token_lapse(&mut self, out: LeasedPost<'_, P>, conn: ConnId, lapse: TokenLapse) {
         self.call(out, |protocol, out| protocol.on_token_lapse(out, conn, lapse));
     }
 
-    fn dismiss(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) {
+    fn dismiss(&mut self, out: LeasedPost<'_, P>, conn: ConnId) {
         self.call(out, |protocol, out| protocol.dismiss(out, conn));
     }
 
@@ -392,6 +403,14 @@ impl<P: Leasable> Protocol for Leased<P> {
 
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
         self.protocol().into_iter().for_each(|protocol| protocol.describe(conn, members, in_full));
+    }
+
+    fn sessions(&self, count_max: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool) {
+        self.protocol().into_iter().for_each(|protocol| protocol.sessions(count_max, take));
+    }
+
+    fn session(&self, name: &str) -> Option<Vec<u8>> {
+        self.protocol()?.session(name)
     }
 
     fn hears_late(&self, input: LateInput<'_>) -> bool {
@@ -411,4 +430,6 @@ impl<P: Leasable> Protocol for Leased<P> {
             protocol.on_end();
         }
     }
+
+    super::released::unused_methods!();
 }

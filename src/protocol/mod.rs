@@ -21,16 +21,17 @@
 //! | [`leased`] | Running a protocol only while the relay holds a lease |
 //! | [`principal`] | The grants of a scoped token |
 //! | [`moment`] | One reading of both clocks |
-//! | [`extra`] | Endpoints that the released types cannot hold |
+//! | [`released`] | Adapters for released items that the server does not use |
 //!
 //! # Adding a protocol
 //!
-//! 1. Implement [`Protocol`].
+//! 1. Implement [`Protocol`] for a crate-private type, with crate-private enums for its messages and endpoints.
 //! 2. Add a row for the protocol to the table in [`shares`], which gives each protocol its own output buffers and
 //!    backpressure.
-//! 3. In `server.rs`, pass the protocol to `Protocols::new`. Its three places are taken, so first add one to
-//!    `Protocols` and `OneOf`.
-//! 4. Add the protocol's endpoint labels to `ops/metrics/labels.rs`.
+//! 3. In `server.rs`, pass the protocol to `Protocols::new`. Its three places are taken, and the type is released and
+//!    cannot grow. A fourth protocol needs a crate-private type that puts two protocols in one place.
+//! 4. Give the protocol's routes the label `Endpoint::Other`. Add their own labels to `RouteLabel` in
+//!    `ops/metrics/features.rs`, and their patterns to `ROUTE_LABELS` in `gateway/routes.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
 //! `tests/engine/three/protocols.rs` (two protocols in one process).
@@ -326,7 +327,6 @@ pub(crate) mod barrier;
 pub(crate) mod binding;
 pub(crate) mod body;
 pub(crate) mod by_conn;
-pub(crate) mod extra;
 pub(crate) mod gather;
 pub(crate) mod inflow;
 pub(crate) mod leased;
@@ -335,6 +335,7 @@ pub(crate) mod owners;
 pub(crate) mod paging;
 pub mod principal;
 pub mod refusal;
+pub(crate) mod released;
 pub mod routes;
 pub(crate) mod run_group;
 pub mod shares;
@@ -347,7 +348,6 @@ use std::sync::Arc;
 use crate::engine::service::Service;
 
 use crate::base::time::Deadline;
-use crate::engine::service::extra::ExtraMail;
 use crate::engine::service::{
     ConnId, CoreId, Ending, Flow, Group, HttpFault, LateInput, Mail, Message, Post, Response, Verdict, WebSocketClose,
     Who, Work,
@@ -358,7 +358,6 @@ use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 use crate::wire::websocket::close::CloseCode;
 
-use extra::ExtraEndpoint;
 use principal::{Principal, TokenLapse};
 use routes::Path;
 
@@ -398,24 +397,6 @@ pub trait Protocol {
         Verdict::Respond(self.access_refusal(AccessRefusal::NotGranted(
             "this path does not accept scoped tokens or JWTs; use AEP_TOKEN",
         )))
-    }
-
-    /// Returns the routes whose endpoints are [`ExtraEndpoint`] values. The gateway searches [`Protocol::paths`] first.
-    fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
-        &[]
-    }
-
-    /// Handles an authenticated request for one of the [`Protocol::extra_paths`]. `principal` is set if the request
-    /// carries a scoped token, whose grants the protocol must enforce.
-    fn on_extra_request(
-        &mut self,
-        _out: &mut dyn Post<Self::Mail>,
-        _conn: ConnId,
-        _endpoint: ExtraEndpoint,
-        _request: &Request<'_>,
-        _principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        Verdict::Respond(self.refusal(Refused::Method))
     }
 
     /// Builds the response for an [`AccessRefusal`] in the protocol's error format.
@@ -473,8 +454,6 @@ pub trait Protocol {
     fn group(&self) -> Group;
     /// Handles a message from a core or a background thread ([`Service::on_mail`]).
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail);
-    /// Handles a message of this protocol's group that was sent with [`Post::mail_extra`].
-    fn on_extra_mail(&mut self, _out: &mut dyn Post<Self::Mail>, _from: CoreId, _mail: ExtraMail) {}
     /// Does a limited amount of queued work ([`Service::on_turn`]).
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
     /// Returns the earliest timer that belongs to no connection ([`Service::next_deadline`]).
@@ -507,6 +486,8 @@ pub trait Protocol {
     }
     /// Sends closing messages at the end of a shutdown ([`Service::on_goodbye`]).
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work;
+
+    released::unused_methods!();
 }
 
 /// A routed HTTP request.

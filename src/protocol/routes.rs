@@ -49,18 +49,18 @@ pub enum Route<E> {
     NotAllowed(String),
 }
 
-impl<E: Copy> Path<E> {
-    /// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
-    fn segment<'a>(&self, path: &'a str) -> Option<Option<&'a str>> {
-        // Search for one byte, because searching for `{}` costs more than the rest of the lookup.
-        let Some((before, after)) = self.pattern.split_once('{') else {
-            return (self.pattern == path).then_some(None);
-        };
-        let after = after.strip_prefix('}')?;
-        let segment = path.strip_prefix(before)?.strip_suffix(after)?;
-        (!segment.is_empty() && !segment.contains('/')).then_some(Some(segment))
-    }
+/// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
+pub(crate) fn segment<'a>(pattern: &str, path: &'a str) -> Option<Option<&'a str>> {
+    // Search for one byte, because searching for `{}` costs more than the rest of the lookup.
+    let Some((before, after)) = pattern.split_once('{') else {
+        return (pattern == path).then_some(None);
+    };
+    let after = after.strip_prefix('}')?;
+    let segment = path.strip_prefix(before)?.strip_suffix(after)?;
+    (!segment.is_empty() && !segment.contains('/')).then_some(Some(segment))
+}
 
+impl<E: Copy> Path<E> {
     fn route(&self, method: &str) -> Route<E> {
         if method == "OPTIONS" {
             return Route::Preflight(self.allow());
@@ -78,13 +78,23 @@ impl<E: Copy> Path<E> {
 /// Looks up a path and a method. Returns `None` for an unknown path.
 #[must_use]
 pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str) -> Option<Match<'a, E>> {
-    paths.iter().find_map(|known| Some(Match { segment: known.segment(path)?, route: known.route(method) }))
+    paths.iter().find_map(|known| Some(Match { segment: segment(known.pattern, path)?, route: known.route(method) }))
 }
 
 /// Returns a path's metric label, or `None` for an unknown path.
 #[must_use]
 pub fn label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<metrics::Endpoint> {
-    paths.iter().find(|known| known.segment(path).is_some()).map(|known| known.label)
+    paths.iter().find(|known| segment(known.pattern, path).is_some()).map(|known| known.label)
+}
+
+/// Copies a route table with another endpoint type, leaving out the routes for which `convert` returns `None`. The copy
+/// is never freed, so keep it in a `static`.
+pub(crate) fn convert<E: Copy, F>(paths: &[Path<E>], convert: impl Fn(E) -> Option<F>) -> Vec<Path<F>> {
+    let rows = paths.iter().map(|&Path { pattern, label, methods }| {
+        let methods = methods.iter().filter_map(|&(name, auth, endpoint)| Some((name, auth, convert(endpoint)?)));
+        Path { pattern, label, methods: methods.collect::<Vec<_>>().leak() }
+    });
+    rows.filter(|row| !row.methods.is_empty()).collect()
 }
 
 impl<'a, E> Match<'a, E> {

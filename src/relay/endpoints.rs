@@ -11,7 +11,6 @@ use crate::limits::{FRAGMENTS_MAX, Limits, PEER_SILENCE_MAX, PING_INTERVAL};
 use crate::ops::metrics;
 use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRefusal};
-use crate::protocol::extra::ExtraEndpoint;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::{Auth, Path};
@@ -39,9 +38,11 @@ pub enum ActivityEndpoint {
     Socket,
     /// `GET /connections`
     Connections,
+    /// `GET /history`
+    History,
 }
 
-pub(super) const PATHS: &[Path<ActivityEndpoint>] = &[
+pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
     Path {
         pattern: "/events",
         label: metrics::Endpoint::Events,
@@ -74,19 +75,20 @@ pub(super) const PATHS: &[Path<ActivityEndpoint>] = &[
         label: metrics::Endpoint::Connections,
         methods: &[("GET", Auth::Token, ActivityEndpoint::Connections)],
     },
+    Path {
+        pattern: "/history",
+        label: metrics::Endpoint::Other,
+        methods: &[("GET", Auth::Token, ActivityEndpoint::History)],
+    },
 ];
-
-pub(super) const EXTRA_PATHS: &[Path<ExtraEndpoint>] = &[Path {
-    pattern: "/history",
-    label: metrics::Endpoint::Other,
-    methods: &[("GET", Auth::Token, ExtraEndpoint::History)],
-}];
 
 /// Refuses a scoped token that lacks the grant for an endpoint. Published events are checked later, one by one.
 pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -> Option<AccessRefusal> {
     let grants = ActivityGrants::of(principal);
     match endpoint {
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
+        // The grants that it needs depend on the query, so `HistoryRequest::parse` checks them.
+        ActivityEndpoint::History => None,
         ActivityEndpoint::Stream => grants.read.is_empty().then_some(AccessRefusal::NotGranted(NO_READ)),
         ActivityEndpoint::Socket => grants
             .is_empty()

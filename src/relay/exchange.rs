@@ -15,6 +15,8 @@ use crate::protocol::shares::ACTIVITY;
 use crate::relay::Relay;
 use crate::relay::frames::message;
 use crate::relay::ingest::session_cap::{CapStep, DeferredReply, OwedEvictions};
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::page::PageRequester;
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::reader::fanout::FanoutProgress;
 
@@ -107,17 +109,19 @@ impl Relay {
                 None => {}
             },
             RelayMail::Registered { sub, arrival } => {
-                self.reader.on_registered(out.out().now(), from, sub, arrival);
+                self.reader.on_registered(from, sub, arrival);
                 self.confirm_subscriptions(out.outbox());
             }
-            RelayMail::Page(page) if page.sub.is_history() => {
-                if let Some(cursor) = page.next {
-                    self.histories.on_page(out.outbox(), &mut self.sent, from, page.sub, cursor);
+            RelayMail::Page(page) => match page.requester {
+                PageRequester::Subscription(sub) => {
+                    self.reader.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, sub, *page);
                 }
-            }
-            RelayMail::Page(page) => {
-                self.reader.on_page(out.outbox(), &mut self.sent, &mut self.replay_parser, from, *page);
-            }
+                PageRequester::History(number) => {
+                    if let Some(cursor) = page.next {
+                        self.histories.on_page(out.outbox(), &mut self.sent, from, number, cursor);
+                    }
+                }
+            },
             RelayMail::Handover { token, target, command } => {
                 let taken = !command.is_empty() && self.reader.push_command(out.outbox(), target, &command.event(0));
                 self.sent.push_back((from, RelayMail::Owner(OwnerInput::HandedOver { token, taken })));
@@ -137,13 +141,21 @@ impl Relay {
             RelayMail::EvictAnswered { cause: EvictionCause::Sessions, done } => {
                 self.session_cap.evicted(&self.shared, done);
             }
-            RelayMail::Cluster(mail) => self.on_cluster_mail(out.outbox(), *mail),
+            RelayMail::Cluster(notice) => self.on_notice(out.outbox(), from, *notice),
             RelayMail::Gather(ask) => self.lists.on_request(from, ask),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {
                     self.send_reply(out.outbox(), answer);
                 }
             }
+        }
+    }
+
+    fn on_notice(&mut self, out: &mut dyn Outbox, from: CoreId, notice: RelayNotice) {
+        match notice {
+            RelayNotice::Cluster(mail) => self.on_cluster_mail(out, mail),
+            RelayNotice::ClaimsLapsed(offer) => self.restore_claims(offer.to.1, offer.sessions),
+            RelayNotice::Arrival(arrival) => self.reader.on_arrival(out.now(), from, arrival),
         }
     }
 

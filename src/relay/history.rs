@@ -16,8 +16,8 @@ use crate::relay::event::Capture;
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing};
-use crate::relay::mail::page::{Cursor, HistorySource, PageMemory, PageRequest, ReplayPhase};
-use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::mail::page::{Cursor, HistorySource, PageMemory, PageRequest, PageRequester, ReplayPhase};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::stream::{self, SubscriptionLimits};
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{self, ObjectWriter};
@@ -142,7 +142,7 @@ struct RunningRequest {
 #[derive(Debug, Default)]
 pub(super) struct HistoryRequests {
     waiting: VecDeque<(ConnId, HistoryRequest)>,
-    /// The running requests, by the number in their queries' [`SubRef`].
+    /// The running requests, by the number in their [`PageRequester`].
     running: BTreeMap<u32, RunningRequest>,
     next_number: u32,
 }
@@ -169,8 +169,8 @@ impl HistoryRequests {
     }
 
     /// Drops the request that a failed query belongs to, and returns its connection.
-    pub(super) fn abandon(&mut self, query: SubRef) -> Option<ConnId> {
-        self.running.remove(&query.generation).map(|running| running.conn)
+    pub(super) fn abandon(&mut self, number: u32) -> Option<ConnId> {
+        self.running.remove(&number).map(|running| running.conn)
     }
 
     /// Sends the queries of as many waiting requests as may run.
@@ -193,7 +193,7 @@ impl HistoryRequests {
                 let phase = ReplayPhase::History(Box::new(request.query(owner, owners, timeline.offset())));
                 let cursor =
                     Cursor { snapshot: 0, announce: false, live: false, phase, source: HistorySource::Undecided };
-                send(sent, owner, SubRef::history(self.next_number), &request, cursor);
+                send(sent, owner, self.next_number, &request, cursor);
             }
             let parts = owners.every_core().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
@@ -207,24 +207,25 @@ impl HistoryRequests {
         out: &mut dyn Outbox,
         sent: &mut RelayMailQueue,
         owner: CoreId,
-        sub: SubRef,
+        number: u32,
         cursor: Cursor,
     ) {
-        let Some(running) = self.running.get_mut(&sub.generation) else { return };
+        let Some(running) = self.running.get_mut(&number) else { return };
         match cursor.phase {
             ReplayPhase::History(query) if query.found.is_finished => running.parts[usize::from(owner.0)] = Some(query),
-            _ => return send(sent, owner, sub, &running.request, cursor),
+            _ => return send(sent, owner, number, &running.request, cursor),
         }
         if running.parts.iter().all(Option::is_some)
-            && let Some(running) = self.running.remove(&sub.generation)
+            && let Some(running) = self.running.remove(&number)
         {
             out.respond(running.conn, response(running));
         }
     }
 }
 
-fn send(sent: &mut RelayMailQueue, owner: CoreId, sub: SubRef, request: &HistoryRequest, cursor: Cursor) {
-    let request = PageRequest { sub, filter: Arc::clone(&request.filter), cursor, memory: PageMemory::default() };
+fn send(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &HistoryRequest, cursor: Cursor) {
+    let requester = PageRequester::History(number);
+    let request = PageRequest { requester, filter: Arc::clone(&request.filter), cursor, memory: PageMemory::default() };
     sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(Box::new(request)))));
 }
 

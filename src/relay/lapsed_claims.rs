@@ -57,7 +57,7 @@ impl ClientTag {
 
 /// Sessions to restore to a connection of this process, oldest claim first.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ClaimOffer {
+pub struct ClaimOffer {
     pub(crate) to: (CoreId, ConnId),
     pub(crate) sessions: Vec<Arc<str>>,
 }

@@ -41,7 +41,6 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use crate::base::time::Deadline;
-use crate::engine::service::extra::ExtraMail;
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, Flow, Group, Message, Outbox, Post, Response, Verdict, WebSocketClose,
     WebSocketRules, Who, Work,
@@ -51,7 +50,6 @@ use crate::ops::metrics::CoreMetrics;
 use crate::protocol::binding::Binding;
 use crate::protocol::body::BodyKind;
 use crate::protocol::by_conn::ByConn;
-use crate::protocol::extra::ExtraEndpoint;
 use crate::protocol::inflow::{Inflow, InflowLimits};
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal;
@@ -227,6 +225,15 @@ impl Relay {
                 self.lists.ask(conn, ListRequest::Connections, None);
                 Verdict::Later
             }
+            ActivityEndpoint::History => {
+                match HistoryRequest::parse(request.target, SubscriptionLimits::of(&self.shared.limits), principal) {
+                    Ok(request) => {
+                        self.request_history(conn, request);
+                        Verdict::Later
+                    }
+                    Err(response) => Verdict::Respond(response),
+                }
+            }
         }
     }
 }
@@ -278,7 +285,7 @@ impl Relay {
     /// Withdraws the claims of disconnected clients, and enforces the session limit.
     fn end_claims_and_evict(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some(conn) = self.reader.take_disconnected() {
-            self.on_client_disconnected(out, conn);
+            self.on_client_disconnected(out.out(), conn);
             self.parties.on_disconnecting(conn);
         }
         // A withdrawal must not overtake the event that made the claim.
@@ -343,33 +350,6 @@ impl Protocol for Relay {
         }
         self.principals.insert(conn, Arc::clone(principal));
         self.serve(out, conn, endpoint, request, Some(principal))
-    }
-
-    fn extra_paths(&self) -> &'static [Path<ExtraEndpoint>] {
-        endpoints::EXTRA_PATHS
-    }
-
-    /// Handles `GET /history`, the relay's only extra path.
-    fn on_extra_request(
-        &mut self,
-        _out: &mut dyn Post<RelayMail>,
-        conn: ConnId,
-        _endpoint: ExtraEndpoint,
-        request: &Request<'_>,
-        principal: Option<&Arc<Principal>>,
-    ) -> Verdict {
-        self.principals.remove(conn);
-        match HistoryRequest::parse(
-            request.target,
-            SubscriptionLimits::of(&self.shared.limits),
-            principal.map(Arc::as_ref),
-        ) {
-            Ok(request) => {
-                self.request_history(conn, request);
-                Verdict::Later
-            }
-            Err(response) => Verdict::Respond(response),
-        }
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -460,7 +440,7 @@ impl Protocol for Relay {
         self.lists.forget(conn);
         self.histories.forget(conn);
         self.reader.remove_consumer(out.outbox(), &mut self.sent, conn);
-        self.on_client_disconnected(out, conn);
+        self.on_client_disconnected(out.out(), conn);
         self.parties.on_gone(conn);
         if self.throttled.remove(&conn).is_some() {
             self.report_unpublished(conn);
@@ -482,12 +462,6 @@ impl Protocol for Relay {
     fn on_mail(&mut self, out: &mut dyn Post<RelayMail>, from: CoreId, mail: RelayMail) {
         self.receive(out, from, mail);
         self.report_backlog(out.outbox());
-    }
-
-    fn on_extra_mail(&mut self, out: &mut dyn Post<RelayMail>, _from: CoreId, mail: ExtraMail) {
-        if let Some(mail) = mail.open() {
-            self.on_claim_mail(out, mail);
-        }
     }
 
     /// Runs the phases of one event loop iteration. They follow the path of an event, so that a small event whose owner

@@ -9,12 +9,11 @@ use super::AllMail;
 #[cfg(feature = "cluster")]
 use crate::cluster::ClusterThread;
 use crate::engine::Poster;
-use crate::engine::service::extra::ExtraLane;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::CoreMetrics;
 use crate::ops::vitals::Vitals;
-use crate::relay::{Relay, RelayMail};
+use crate::relay::Relay;
 
 /// The cluster thread, if there is one. For a lone relay, the methods do nothing.
 #[derive(Default)]
@@ -47,15 +46,13 @@ pub(super) fn join(
 ) -> Result<ClusterMembership, String> {
     #[cfg(feature = "cluster")]
     if let Some(settings) = config.cluster.clone() {
-        let extra_poster = poster.clone();
-        let post_extra = move |core, mail| extra_poster.send_extra(core, ExtraLane::Fanout, mail);
-        let post = move |core, mail| poster.send_fanout(core, OneOf::First(RelayMail::Cluster(Box::new(mail))));
+        let post = move |core, mail| poster.send_fanout(core, OneOf::First(mail));
         let publish_bytes = config.limits.cluster_publish_bytes_max;
         let thread = ClusterThread::start(
             settings,
             publish_bytes,
             relays,
-            (Box::new(post), Box::new(post_extra)),
+            Box::new(post),
             metrics,
             Arc::clone(vitals),
             stop_requested,

@@ -13,6 +13,7 @@ use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
+use crate::protocol::leased::TermMail;
 use crate::store::StoreError;
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::question::AccountsTold;
@@ -72,7 +73,7 @@ impl OpenDevices {
                 AccountsTold::Answer(core, ..) => *core,
                 AccountsTold::Revoked(user, _) => owners.owner_of(user.0.as_bytes()),
             };
-            poster.send_fanout(core, OneOf::Third(api::mail_of(message)));
+            poster.send_fanout(core, OneOf::Third(TermMail { term: None, mail: api::mail_of(message) }));
         };
         let handle = accounts.handle();
         accounts.start(&address.to_string(), metrics, send)?;

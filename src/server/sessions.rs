@@ -12,7 +12,7 @@ use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::protocol::leased::Leased;
+use crate::protocol::leased::{Leased, TermMail};
 use crate::protocol::moment::Moment;
 use crate::sessions::Sessions;
 use crate::sessions::event::TypeRule;
@@ -54,7 +54,9 @@ impl SessionCores {
         poster: Poster<AllMail>,
         metrics: Arc<CoreMetrics>,
     ) -> Result<(Vec<Leased<Sessions>>, JoinHandle<()>), StoreError> {
-        let answer = move |core, answer| poster.send_fanout(core, OneOf::Second(SessionMail::Store(answer)));
+        let answer = move |core, answer| {
+            poster.send_fanout(core, OneOf::Second(TermMail { term: None, mail: SessionMail::Store(answer) }))
+        };
         // The dead letter commands read the address from the lock file.
         let scheme = if self.tls && matches!(address, ListenAddress::Inet(_)) { "https://" } else { "" };
         let thread = self.store.start(&format!("{scheme}{address}"), metrics, answer)?;

@@ -3,6 +3,8 @@
 //! The gateway has checked the path, method and token. This module checks tenant grants, query parameters, and the
 //! body's type, encoding and size.
 
+pub(super) mod released;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +21,8 @@ use super::admin::lists::AdminList;
 use super::error;
 use super::mail::SessionName;
 
+pub use released::SessionEndpoint;
+
 /// The maximum length of a session, tenant or worker name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 /// The name of the default session.
@@ -28,7 +32,7 @@ const HEARTBEATS_MS: [u64; 2] = [1000, 60_000];
 
 /// A route of the session transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionEndpoint {
+pub(crate) enum SessionRoute {
     /// `GET /aep/events`
     Stream,
     /// `POST /aep/events`
@@ -45,25 +49,22 @@ pub enum SessionEndpoint {
     Unsubscribe,
 }
 
-pub(super) const PATHS: &[Path<SessionEndpoint>] = &[
+pub(crate) const ROUTES: &[Path<SessionRoute>] = &[
     Path {
         pattern: "/aep/events",
         label: metrics::Endpoint::SessionEvents,
-        methods: &[("GET", Auth::Token, SessionEndpoint::Stream), ("POST", Auth::Token, SessionEndpoint::Publish)],
+        methods: &[("GET", Auth::Token, SessionRoute::Stream), ("POST", Auth::Token, SessionRoute::Publish)],
     },
-    list("/aep/api/stats", &[("GET", Auth::Token, SessionEndpoint::Stats)]),
-    list("/aep/api/pending", &[("GET", Auth::Token, SessionEndpoint::List(AdminList::Pending))]),
-    list("/aep/api/subscriptions", &[("GET", Auth::Token, SessionEndpoint::List(AdminList::Subscriptions))]),
-    list("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionEndpoint::Unsubscribe)]),
-    list("/aep/api/dlq", &[("GET", Auth::Token, SessionEndpoint::List(AdminList::DeadLetters))]),
-    list("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionEndpoint::Redrive)]),
-    list("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionEndpoint::Drop)]),
+    list("/aep/api/stats", &[("GET", Auth::Token, SessionRoute::Stats)]),
+    list("/aep/api/pending", &[("GET", Auth::Token, SessionRoute::List(AdminList::Pending))]),
+    list("/aep/api/subscriptions", &[("GET", Auth::Token, SessionRoute::List(AdminList::Subscriptions))]),
+    list("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Unsubscribe)]),
+    list("/aep/api/dlq", &[("GET", Auth::Token, SessionRoute::List(AdminList::DeadLetters))]),
+    list("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionRoute::Redrive)]),
+    list("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Drop)]),
 ];
 
-const fn list(
-    pattern: &'static str,
-    methods: &'static [(&'static str, Auth, SessionEndpoint)],
-) -> Path<SessionEndpoint> {
+const fn list(pattern: &'static str, methods: &'static [(&'static str, Auth, SessionRoute)]) -> Path<SessionRoute> {
     Path { pattern, label: metrics::Endpoint::SessionAdmin, methods }
 }
 
@@ -87,15 +88,15 @@ pub(super) fn name_in(target: Target<'_>, parameter: &'static str) -> Result<Opt
 
 /// Returns the tenant that a request with a scoped token is confined to, or `None` if it may use all tenants.
 pub(super) fn granted_tenant<'a>(
-    endpoint: SessionEndpoint,
+    route: SessionRoute,
     target: Target<'_>,
     principal: &'a Principal,
 ) -> Result<Option<&'a str>, AccessRefusal> {
     // A tenant's dead letters hold only events that its clients could have subscribed to.
-    let needs_inspect = match endpoint {
-        SessionEndpoint::List(list) => list != AdminList::DeadLetters,
-        SessionEndpoint::Stats | SessionEndpoint::Unsubscribe => true,
-        SessionEndpoint::Stream | SessionEndpoint::Publish | SessionEndpoint::Redrive | SessionEndpoint::Drop => false,
+    let needs_inspect = match route {
+        SessionRoute::List(list) => list != AdminList::DeadLetters,
+        SessionRoute::Stats | SessionRoute::Unsubscribe => true,
+        SessionRoute::Stream | SessionRoute::Publish | SessionRoute::Redrive | SessionRoute::Drop => false,
     };
     if needs_inspect && !principal.inspect {
         return Err(AccessRefusal::NO_INSPECT);

@@ -9,13 +9,16 @@
 //! A stream's switch from replay to live relies on the fan-out lane being FIFO: events sent live before the last page
 //! are in a page, and later ones arrive after it.
 
+pub(super) mod notice;
+mod released;
+
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::slab::slab_key;
-use crate::engine::service::{ConnId, CoreId, Group, Mail};
+use crate::engine::service::{ConnId, CoreId, Group, Mail, SendLane};
 use crate::protocol::shares::SESSIONS;
 use crate::store::StoreAnswer;
 
@@ -46,7 +49,7 @@ pub struct SessionName {
     pub tenant: Option<Arc<str>>,
 }
 
-/// An inter-core message of the session transport.
+/// An inter-core message of the session transport. This enum is released, so new messages go in `SessionNotice`.
 #[derive(Debug)]
 pub enum SessionMail {
     /// Core → owner: events of a POST.
@@ -145,28 +148,6 @@ pub enum SessionMail {
         /// What to do with it.
         order: StreamOrder,
     },
-}
-
-/// Core → owner: extra information about a stream, sent on the same lane just before the message that it belongs to.
-#[derive(Debug)]
-pub(super) enum StreamNotice {
-    /// The stream's `worker_id`. Precedes [`SessionMail::Attach`].
-    Named { conn: ConnId, name: Arc<str> },
-    /// The relay itself is closing the stream. Precedes [`SessionMail::Detach`].
-    Dismissed { conn: ConnId, session: SessionRef },
-}
-
-impl Mail for StreamNotice {
-    fn weight(&self) -> usize {
-        match self {
-            Self::Named { name, .. } => size_of::<Self>() + name.len(),
-            Self::Dismissed { .. } => size_of::<Self>(),
-        }
-    }
-
-    fn group(&self) -> Group {
-        SESSIONS.group
-    }
 }
 
 /// An instruction for one stream.
@@ -297,6 +278,31 @@ pub struct LogPage {
     pub next: Option<LogPlace>,
 }
 
+impl SessionMail {
+    pub(super) fn lane(&self) -> SendLane {
+        if let Some(notice) = self.notice() {
+            return notice.lane();
+        }
+        match self {
+            Self::Post(_) => SendLane::Ingest,
+            Self::Attach(_) | Self::ReadOn { .. } | Self::Taken { .. } | Self::Detach { .. } => {
+                SendLane::IngestReserved
+            }
+            Self::Posted { .. } | Self::Stored { .. } | Self::Part(_) | Self::Attached { .. } | Self::Page { .. } => {
+                SendLane::FanoutReserved
+            }
+            Self::Ask(_)
+            | Self::Store(_)
+            | Self::Routed(_)
+            | Self::Live { .. }
+            | Self::Heartbeat { .. }
+            | Self::Over { .. }
+            | Self::Pause { .. }
+            | Self::Stream { .. } => SendLane::Fanout,
+        }
+    }
+}
+
 impl Mail for SessionMail {
     fn weight(&self) -> usize {
         let events =
@@ -307,7 +313,7 @@ impl Mail for SessionMail {
             Self::Page { page, .. } => page.text.len(),
             Self::Live { text, .. } => text.len(),
             Self::Stream { order: StreamOrder::Send(text), .. } => text.len(),
-            _ => 0,
+            _ => self.notice().map_or(0, notice::SessionNotice::weight),
         };
         size_of::<Self>() + payload
     }

@@ -29,17 +29,16 @@ pub mod shared;
 mod simulation;
 pub mod streams;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use tracing::warn;
 
 use crate::base::time::Deadline;
-use crate::engine::service::extra::{ExtraLane, ExtraMail};
 use crate::engine::service::{Admits, ConnId, CoreId, Ending, Group, Outbox, Post, Response, Undone, Verdict, Work};
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
 use crate::protocol::inflow::{Inflow, InflowLimits};
-use crate::protocol::leased::{LEASE_LOST, Leasable};
+use crate::protocol::leased::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
@@ -52,10 +51,11 @@ use crate::wire::json::ObjectWriter;
 
 use admin::Admin;
 use admin::lists::{AdminList, ListAsk};
-use endpoints::SessionEndpoint;
+use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
 use intake::{Overflow, PostIntake};
-use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail, StreamNotice};
+use mail::notice::SessionNotice;
+use mail::{Attach, Outbound, PostRef, RoutedEvents, SessionMail};
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
 use shared::SessionsShared;
@@ -109,12 +109,25 @@ impl Sessions {
     /// Tells a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
     fn report_dismissal(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         if let Some((owner, session)) = self.streams.session_of(conn) {
-            out.mail_extra(owner, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Dismissed { conn, session }));
+            send(out, owner, SessionNotice::Dismissed { conn, session }.into());
         }
     }
 
-    fn run_owner(&mut self, at: Moment) {
-        while let Some((from, mail, slice)) = self.for_owner.take() {
+    /// Handles a notice that has reached the front of the owner's or the clients' queue.
+    fn on_notice(&mut self, _out: &mut dyn Outbox, from: CoreId, notice: SessionNotice) {
+        match notice {
+            SessionNotice::Named { conn, name } => self.owner.name_worker(from, conn, name),
+            SessionNotice::Dismissed { conn, session } => self.owner.note_dismissed(from, conn, session),
+        }
+    }
+
+    fn run_owner(&mut self, out: &mut dyn Outbox, at: Moment) {
+        while let Some((from, mut mail, slice)) = self.for_owner.take() {
+            if let Some(notice) = mail.take_notice() {
+                slice.spend(1);
+                self.on_notice(out, from, notice);
+                continue;
+            }
             let rest = self.owner.take(at, &mut self.sent, from, mail);
             slice.spend(1 + self.owner.spent());
             if let Some(rest) = rest {
@@ -126,8 +139,12 @@ impl Sessions {
 
     /// Handles messages for this core's clients, up to this iteration's work limit.
     fn run_clients(&mut self, out: &mut dyn Outbox) {
-        while let Some((from, mail, slice)) = self.for_clients.take() {
+        while let Some((from, mut mail, slice)) = self.for_clients.take() {
             slice.spend(1);
+            if let Some(notice) = mail.take_notice() {
+                self.on_notice(out, from, notice);
+                continue;
+            }
             match mail {
                 SessionMail::Live { session, text, is_paced } => {
                     slice.spend(self.streams.hear(out, from, session, &text));
@@ -219,21 +236,7 @@ impl Sessions {
 
     fn send_messages(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
-            match mail {
-                SessionMail::Post(_) => out.mail_ingest(to, mail),
-                SessionMail::Attach(_)
-                | SessionMail::ReadOn { .. }
-                | SessionMail::Taken { .. }
-                | SessionMail::Detach { .. } => {
-                    out.mail_ingest_reserved(to, mail);
-                }
-                SessionMail::Posted { .. }
-                | SessionMail::Stored { .. }
-                | SessionMail::Part(_)
-                | SessionMail::Attached { .. }
-                | SessionMail::Page { .. } => out.mail_fanout_reserved(to, mail),
-                _ => out.mail_fanout(to, mail),
-            }
+            send(out, to, mail);
         }
     }
 
@@ -259,10 +262,10 @@ impl Sessions {
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
         if let Some(name) = worker {
-            out.mail_extra(to, ExtraLane::IngestReserved, ExtraMail::new(StreamNotice::Named { conn, name }));
+            send(out, to, SessionNotice::Named { conn, name }.into());
         }
         let attach = Attach { conn, session, heartbeat, last_event_id };
-        out.mail_ingest_reserved(to, SessionMail::Attach(Box::new(attach)));
+        send(out, to, SessionMail::Attach(Box::new(attach)));
         Ok(Verdict::Later)
     }
 
@@ -280,54 +283,10 @@ impl Sessions {
         let undone = Undone { ingest: self.for_owner.bytes(), fanout: self.for_clients.bytes() };
         out.tell_undone(SESSIONS.group, undone);
     }
+}
 
-    /// Handles a request. If `tenant` is given, the request cannot read or change the data of other tenants.
-    fn serve(
-        &mut self,
-        out: &mut dyn Post<SessionMail>,
-        conn: ConnId,
-        endpoint: SessionEndpoint,
-        request: &Request<'_>,
-        tenant: Option<&str>,
-    ) -> Verdict {
-        let verdict = match endpoint {
-            SessionEndpoint::Publish => self.publish(conn, request, tenant),
-            SessionEndpoint::Stream => self.stream(out, conn, request, tenant),
-            SessionEndpoint::Stats => Ok(match tenant {
-                None => Verdict::Respond(self.stats()),
-                Some(tenant) => {
-                    self.admin.count_for(conn, tenant, None);
-                    Verdict::Later
-                }
-            }),
-            SessionEndpoint::List(of) => ListAsk::read(of, request.target).and_then(|ask| {
-                let ask = ListAsk { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
-                if of == AdminList::DeadLetters
-                    && let Some(session) = endpoints::name_in(request.target, "session_id")?
-                {
-                    self.admin.list_session_letters(conn, &session, ask);
-                    return Ok(Verdict::Later);
-                }
-                match (of, tenant) {
-                    (AdminList::DeadLetters, Some(tenant)) => self.admin.count_for(conn, tenant, Some(ask)),
-                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
-                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
-                }
-                Ok(Verdict::Later)
-            }),
-            SessionEndpoint::Redrive => endpoints::redrives_to_all(request.target)
-                .and_then(|to_all| self.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all, tenant))
-                .map(|()| Verdict::Later),
-            SessionEndpoint::Unsubscribe => {
-                self.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
-                Ok(Verdict::Later)
-            }
-            SessionEndpoint::Drop => {
-                self.admin.drop_within(conn, request.segment.unwrap_or_default(), tenant).map(|()| Verdict::Later)
-            }
-        };
-        verdict.unwrap_or_else(Verdict::Respond)
-    }
+fn send(out: &mut dyn Post<SessionMail>, to: CoreId, mail: SessionMail) {
+    mail.lane().send(out, to, mail);
 }
 
 fn respond(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>) {
@@ -341,7 +300,7 @@ impl Protocol for Sessions {
     type Endpoint = SessionEndpoint;
 
     fn paths(&self) -> &'static [Path<SessionEndpoint>] {
-        endpoints::PATHS
+        &endpoints::released::PATHS
     }
 
     fn on_request(
@@ -351,7 +310,7 @@ impl Protocol for Sessions {
         endpoint: SessionEndpoint,
         request: &Request<'_>,
     ) -> Verdict {
-        self.serve(out, conn, endpoint, request, None)
+        self.serve(out, conn, endpoint.into(), request, None)
     }
 
     fn on_scoped_request(
@@ -362,10 +321,7 @@ impl Protocol for Sessions {
         request: &Request<'_>,
         principal: &Arc<Principal>,
     ) -> Verdict {
-        match endpoints::granted_tenant(endpoint, request.target, principal) {
-            Ok(tenant) => self.serve(out, conn, endpoint, request, tenant),
-            Err(refused) => Verdict::Respond(error::access_refused(refused)),
-        }
+        self.serve(out, conn, endpoint.into(), request, Some(principal))
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -398,29 +354,13 @@ impl Protocol for Sessions {
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<SessionMail>, from: CoreId, mail: SessionMail) {
-        match &mail {
-            SessionMail::Store(StoreAnswer::Answered { token, .. }) if *token >= admin::FIRST_TOKEN => {
-                self.for_clients.push(from, mail);
-            }
-            SessionMail::Post(_)
-            | SessionMail::Ask(_)
-            | SessionMail::Routed(_)
-            | SessionMail::Attach(_)
-            | SessionMail::ReadOn { .. }
-            | SessionMail::Taken { .. }
-            | SessionMail::Detach { .. }
-            | SessionMail::Store(_) => self.for_owner.push(from, mail),
-            _ => self.for_clients.push(from, mail),
-        }
+        let is_for_owner = match &mail {
+            SessionMail::Store(StoreAnswer::Answered { token, .. }) => *token < admin::FIRST_TOKEN,
+            SessionMail::Store(_) | SessionMail::Ask(_) | SessionMail::Routed(_) => true,
+            _ => mail.lane().is_ingest(),
+        };
+        if is_for_owner { &mut self.for_owner } else { &mut self.for_clients }.push(from, mail);
         self.report_backlog(out.outbox());
-    }
-
-    fn on_extra_mail(&mut self, _out: &mut dyn Post<SessionMail>, from: CoreId, mail: ExtraMail) {
-        match mail.open() {
-            Some(StreamNotice::Named { conn, name }) => self.owner.name_worker(from, conn, name),
-            Some(StreamNotice::Dismissed { conn, session }) => self.owner.note_dismissed(from, conn, session),
-            None => {}
-        }
     }
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, lapse: TokenLapse) {
@@ -452,7 +392,7 @@ impl Protocol for Sessions {
         }
         let waits = self.hand_over(out);
         self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
-        self.run_owner(at);
+        self.run_owner(out.outbox(), at);
         self.advance_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);
         self.admin.go_on(&mut self.sent);
@@ -508,8 +448,65 @@ impl Protocol for Sessions {
 }
 
 impl Leasable for Sessions {
-    const PATHS: &'static [Path<SessionEndpoint>] = endpoints::PATHS;
+    type Route = SessionRoute;
     const GROUP: Group = SESSIONS.group;
+
+    fn routes() -> &'static LeasedRoutes<SessionRoute> {
+        static ROUTES: LazyLock<LeasedRoutes<SessionRoute>> = LazyLock::new(|| LeasedRoutes::new(endpoints::ROUTES));
+        &ROUTES
+    }
+
+    fn serve(
+        &mut self,
+        out: &mut dyn Post<SessionMail>,
+        conn: ConnId,
+        route: SessionRoute,
+        request: &Request<'_>,
+        principal: Option<&Arc<Principal>>,
+    ) -> Verdict {
+        // With a tenant, the request cannot read or change the data of other tenants.
+        let tenant = match principal.map_or(Ok(None), |who| endpoints::granted_tenant(route, request.target, who)) {
+            Ok(tenant) => tenant,
+            Err(refused) => return Verdict::Respond(error::access_refused(refused)),
+        };
+        let verdict = match route {
+            SessionRoute::Publish => self.publish(conn, request, tenant),
+            SessionRoute::Stream => self.stream(out, conn, request, tenant),
+            SessionRoute::Stats => Ok(match tenant {
+                None => Verdict::Respond(self.stats()),
+                Some(tenant) => {
+                    self.admin.count_for(conn, tenant, None);
+                    Verdict::Later
+                }
+            }),
+            SessionRoute::List(of) => ListAsk::read(of, request.target).and_then(|ask| {
+                let ask = ListAsk { tenant: tenant.map(str::to_owned).or(ask.tenant), ..ask };
+                if of == AdminList::DeadLetters
+                    && let Some(session) = endpoints::name_in(request.target, "session_id")?
+                {
+                    self.admin.list_session_letters(conn, &session, ask);
+                    return Ok(Verdict::Later);
+                }
+                match (of, tenant) {
+                    (AdminList::DeadLetters, Some(tenant)) => self.admin.count_for(conn, tenant, Some(ask)),
+                    (AdminList::DeadLetters, None) => self.admin.list_dead_letters(conn, ask),
+                    (AdminList::Pending | AdminList::Subscriptions, _) => self.admin.list(conn, ask),
+                }
+                Ok(Verdict::Later)
+            }),
+            SessionRoute::Redrive => endpoints::redrives_to_all(request.target)
+                .and_then(|to_all| self.admin.redrive_to(conn, request.segment.unwrap_or_default(), to_all, tenant))
+                .map(|()| Verdict::Later),
+            SessionRoute::Unsubscribe => {
+                self.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
+                Ok(Verdict::Later)
+            }
+            SessionRoute::Drop => {
+                self.admin.drop_within(conn, request.segment.unwrap_or_default(), tenant).map(|()| Verdict::Later)
+            }
+        };
+        verdict.unwrap_or_else(Verdict::Respond)
+    }
 
     fn refused(refused: Refused) -> Response {
         error::refused(refused)

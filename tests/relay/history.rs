@@ -148,3 +148,17 @@ fn more_requests_than_a_core_runs_at_once_are_all_answered() {
         assert_eq!(http.response().json()["sessions"][0]["events"], 1000);
     }
 }
+
+#[test]
+fn history_responses_have_their_own_metric_label() {
+    let relay = relay(&[]);
+    assert_eq!(relay.get("/history").status, 200);
+    assert_eq!(relay.get("/history?limit=x").status, 400);
+    // The gateway refuses this one before the protocol sees it.
+    assert_eq!(relay.request("PUT", "/history", &[], b"").status, 405);
+    assert_eq!(relay.get("/history/other").status, 404);
+    let count = |labels: &str| relay.metric("requests", labels);
+    assert_eq!(count(r#"endpoint="history",status="2xx""#), 1);
+    assert_eq!(count(r#"endpoint="history",status="4xx""#), 2);
+    assert_eq!(count(r#"endpoint="other""#), 1);
+}

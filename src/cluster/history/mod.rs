@@ -180,7 +180,7 @@ impl HistoryCache {
         loaded.used = Instant::now();
         if matches!(job.request.page.cursor.phase, ReplayPhase::History(_)) {
             let page = read_history(&loaded.history, &mut self.parser, &self.context.shared, *job.request.page);
-            return (self.context.post)(job.owner, ClusterMail::ColdPage(job.request.reader, page));
+            return self.context.post(job.owner, ClusterMail::ColdPage(job.request.reader, page));
         }
         let Some(source) = choose_source(&job, &loaded.history) else { return self.fail(&job) };
         job.request.page.cursor.source = source;
@@ -189,7 +189,7 @@ impl HistoryCache {
             if is_absent && !job.is_catching_up() && (loaded.history.complete_from > 1 || job.base > 0) {
                 job.request.page.cursor.source = HistorySource::Discarded;
             }
-            return (self.context.post)(job.owner, ClusterMail::ColdMiss(job.request));
+            return self.context.post(job.owner, ClusterMail::ColdMiss(job.request));
         }
         let SessionHistory { directory, uncertain_after, .. } = &mut loaded.history;
         let (parser, shared, request) = (&mut self.parser, &self.context.shared, *job.request.page);
@@ -208,11 +208,11 @@ impl HistoryCache {
             asked.push_front(Asked { session: job.request.session, position: position.max(*uncertain_after) });
             cursor.source = HistorySource::Memory;
         }
-        (self.context.post)(job.owner, ClusterMail::ColdPage(job.request.reader, page));
+        self.context.post(job.owner, ClusterMail::ColdPage(job.request.reader, page));
     }
 
     fn fail(&self, job: &HistoryJob) {
-        (self.context.post)(job.request.reader, ClusterMail::ColdFailed(job.request.page.sub));
+        self.context.post(job.request.reader, ClusterMail::ColdFailed(job.request.page.requester));
     }
 }
 

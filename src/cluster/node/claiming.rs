@@ -5,10 +5,9 @@ use crate::cluster::ClusterContext;
 use crate::cluster::claims::ClaimHolder;
 use crate::cluster::record::{ClusterNote, ConnKey, RecordTopic};
 use crate::cluster::writer::StreamWriter;
-use crate::engine::service::extra::ExtraMail;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::ClaimDetails;
-use crate::relay::mail::extra::ExtraRelayMail;
+use crate::relay::mail::notice::RelayNotice;
 use crate::wire::json;
 
 /// The bytes that a claim's note may need for its client tag and flags.
@@ -69,7 +68,7 @@ impl ClusterNode {
 /// Remembers claims for their client's return, or restores them if it has already reconnected to this relay.
 fn lapse(context: &ClusterContext, client: &ClientTag, sessions: &[&str], now_ms: u64) {
     if let Some(offer) = context.shared.counts.lapsed_claims.lapse(client, sessions, now_ms) {
-        (context.post_extra)(offer.to.0, ExtraMail::new(ExtraRelayMail::Offer(offer)));
+        context.post(offer.to.0, RelayNotice::ClaimsLapsed(offer));
     }
 }
 

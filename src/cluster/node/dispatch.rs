@@ -90,14 +90,14 @@ impl CoreDispatch {
         };
         for (core, items) in (0..).map(CoreId).zip(&mut self.items).filter(|(_, items)| !items.is_empty()) {
             let charge = self.unapplied.charge(items.iter().map(weight).sum());
-            (self.context.post)(core, ClusterMail::Feed(std::mem::take(items), charge));
+            self.context.post(core, ClusterMail::Feed(std::mem::take(items), charge));
         }
     }
 
     /// Makes every core end its streams and WebSockets.
     pub(super) fn dismiss_all(&self) {
         for core in self.context.shared.owners.every_core() {
-            (self.context.post)(core, ClusterMail::DismissAll(self.unapplied.charge(1)));
+            self.context.post(core, ClusterMail::DismissAll(self.unapplied.charge(1)));
         }
     }
 
@@ -106,10 +106,10 @@ impl CoreDispatch {
         let charge = self.unapplied.charge(1);
         if let Some(Receipt::Post(post)) = receipt {
             self.context.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner).push((core, post, charge));
-            (self.context.post)(core, ClusterMail::Unavailable);
+            self.context.post(core, ClusterMail::Unavailable);
         } else {
             // A batch mixes the events of a core's WebSockets. None of them may get a pong that confirms the event.
-            (self.context.post)(core, ClusterMail::DismissAll(charge));
+            self.context.post(core, ClusterMail::DismissAll(charge));
         }
     }
 

@@ -70,7 +70,7 @@ impl HealthMonitor {
 
     /// Updates readiness and metrics, and makes the cores refuse or end clients if necessary.
     pub(super) fn check<T>(&mut self, writer: &StreamWriter<T>, view: &StreamView, cores: &CoreDispatch) {
-        let ClusterContext { instance, settings, stream, shared, link, post, metrics, vitals, .. } = &*self.context;
+        let ClusterContext { instance, settings, stream, shared, link, metrics, vitals, .. } = &*self.context;
         let lag = writer.lag();
         let level = if !settings.isolation_time.is_zero() && lag >= settings.isolation_time {
             HealthLevel::Isolated
@@ -93,7 +93,7 @@ impl HealthMonitor {
             HealthLevel::Ready => (self.refilling, self.progress) = (None, None),
             HealthLevel::NotReady => {}
             HealthLevel::Unavailable => {
-                shared.owners.every_core().for_each(|core| post(core, ClusterMail::Unavailable))
+                shared.owners.every_core().for_each(|core| self.context.post(core, ClusterMail::Unavailable))
             }
             HealthLevel::Isolated => cores.dismiss_all(),
         }

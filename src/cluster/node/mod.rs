@@ -294,7 +294,7 @@ impl ClusterNode {
         match self.queries.pop_front_if(|_| view.has_all_claims) {
             Some(ClaimQuery::Route(number)) => self.commands.route(number, &view.claims, &mut self.writer),
             Some(ClaimQuery::Roster(core, query)) => {
-                (self.context.post)(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
+                self.context.post(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
             }
             None => {}
         }

@@ -17,8 +17,10 @@ use crate::base::time::Now;
 use crate::engine::connection::upload::UploadTimer;
 use crate::engine::service::{HttpFault, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
+use crate::ops::metrics::{Endpoint, RouteLabel};
 use crate::wire::Decoded;
 use crate::wire::deflate::offer::CompressionOffer;
+use crate::wire::http1::answer::Fields;
 use crate::wire::http1::body::{BodyDecoder, BodyFault};
 use crate::wire::http1::fault::HeadFault;
 use crate::wire::http1::gzip::{Inflater, has_coding};
@@ -50,6 +52,21 @@ enum HttpState {
     },
 }
 
+/// The CORS headers and the metric label of a response.
+#[derive(Debug, Clone)]
+pub(in crate::engine) struct ResponseTerms {
+    pub(in crate::engine) fields: Fields,
+    pub(in crate::engine) endpoint: Endpoint,
+    /// The label that is counted instead of `endpoint`.
+    pub(in crate::engine) route: Option<RouteLabel>,
+}
+
+impl ResponseTerms {
+    pub(in crate::engine) fn new(Terms { fields, endpoint }: Terms, route: Option<RouteLabel>) -> Self {
+        Self { fields, endpoint, route }
+    }
+}
+
 /// The request that is being answered.
 #[derive(Debug)]
 struct Exchange {
@@ -61,7 +78,7 @@ struct Exchange {
     gzip: bool,
     /// The compression that the response may use. Empty if compression is off.
     offer: CompressionOffer,
-    terms: Option<Terms>,
+    terms: Option<ResponseTerms>,
     /// The request has been passed to the service.
     passed_on: bool,
     /// When the body was complete, for the publish latency metric.
@@ -151,9 +168,9 @@ impl Http {
     }
 
     /// Sets the CORS headers and metric label for the pending response.
-    pub(in crate::engine) fn set_terms(&mut self, terms: Terms) {
+    pub(in crate::engine) fn set_terms(&mut self, terms: Terms, route: Option<RouteLabel>) {
         if let HttpState::Answer(exchange) = &mut self.state {
-            exchange.terms = Some(terms);
+            exchange.terms = Some(ResponseTerms::new(terms, route));
         }
     }
 
@@ -243,7 +260,7 @@ impl Http {
 
     /// Completes the current request. Returns how to encode the response, including whether the connection stays open,
     /// or `None` if no request awaits a response.
-    pub(in crate::engine) fn answer(&mut self, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
+    pub(in crate::engine) fn answer(&mut self, close: bool) -> Option<(ReplyTo, Option<ResponseTerms>)> {
         if !matches!(self.state, HttpState::Answer(_)) {
             return None;
         }
@@ -574,7 +591,7 @@ mod tests {
         let (mut http, limits) = (Http::default(), HeadLimits::from(&Limits::default()));
         http.next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
         assert!(!http.has_terms() && !http.is_passed_on());
-        http.set_terms(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events });
+        http.set_terms(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);
         http.note_passed_on();
         http.read_body(0, 9, Now(0), TIME).unwrap();
         http.fail();

@@ -16,10 +16,9 @@ use crate::engine::connections::pacing;
 use crate::engine::connections::resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
-use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
-    Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
+    SendLane, Survey, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{PEER_SILENCE_MAX, Room};
@@ -31,13 +30,13 @@ use crate::wire::websocket::frame::{HEAD_BYTES_MAX, encode_text};
 pub(in crate::engine) struct Context<M> {
     pub(in crate::engine) connections: Connections,
     pub(in crate::engine) resources: CoreResources,
-    pub(in crate::engine) mailbox: Mailbox<AnyMail<M>>,
+    pub(in crate::engine) mailbox: Mailbox<M>,
     /// For each group, one bit per core whose ingest capacity the service has checked in this iteration.
     asked: Cell<[u64; GROUPS]>,
 }
 
 impl<M: Mail> Context<M> {
-    pub(in crate::engine) fn new(resources: CoreResources, mailbox: Mailbox<AnyMail<M>>) -> Self {
+    pub(in crate::engine) fn new(resources: CoreResources, mailbox: Mailbox<M>) -> Self {
         Self { connections: Connections::new(), resources, mailbox, asked: Cell::default() }
     }
 }
@@ -60,20 +59,20 @@ fn find_open<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<Connection
 
 /// Queues a message for a core. Debug builds check the rules of the lane.
 #[inline]
-fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
+fn send<M: Mail>(context: &mut Context<M>, to: CoreId, lane: SendLane, mail: M) {
     match lane {
-        ExtraLane::Ingest => {
+        SendLane::Ingest => {
             let asked = context.asked.get()[mail.group().index()] & bit(to) != 0;
             debug_assert!(asked, "client input was sent without a check for capacity");
             debug_assert!(!context.mailbox.has_ended_ingest(), "only replies may be sent after the end of a lane");
             context.mailbox.send_ingest(to, mail);
         }
-        ExtraLane::Fanout => {
+        SendLane::Fanout => {
             debug_assert!(!context.mailbox.has_ended_fanout(), "only replies may be sent after the end of a lane");
             context.mailbox.send_fanout(to, mail);
         }
-        ExtraLane::IngestReserved => context.mailbox.send_ingest(to, mail),
-        ExtraLane::FanoutReserved => context.mailbox.send_fanout(to, mail),
+        SendLane::IngestReserved => context.mailbox.send_ingest(to, mail),
+        SendLane::FanoutReserved => context.mailbox.send_fanout(to, mail),
     }
 }
 
@@ -275,23 +274,19 @@ impl<M: Mail> Post<M> for Context<M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        send(self, to, ExtraLane::Ingest, AnyMail::Released(mail));
+        send(self, to, SendLane::Ingest, mail);
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        send(self, to, ExtraLane::Fanout, AnyMail::Released(mail));
+        send(self, to, SendLane::Fanout, mail);
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        send(self, to, ExtraLane::IngestReserved, AnyMail::Released(mail));
+        send(self, to, SendLane::IngestReserved, mail);
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        send(self, to, ExtraLane::FanoutReserved, AnyMail::Released(mail));
-    }
-
-    fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        send(self, to, lane, AnyMail::Extra(mail));
+        send(self, to, SendLane::FanoutReserved, mail);
     }
 
     fn ingest_room(&self, to: CoreId, group: Group) -> Admits {

@@ -9,11 +9,12 @@ use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
+use crate::engine::connection::http::ResponseTerms;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::opening::state::OpeningOrder;
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::process::{GlobalConnId, Process};
-use crate::engine::service::{ConnId, CoreId, CutConnection, Terms};
+use crate::engine::service::{ConnId, CoreId, CutConnection};
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, TIMER_TICK_MS};
 use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
@@ -75,9 +76,12 @@ impl CoreResources {
     }
 
     /// Counts a response, and returns its CORS headers.
-    pub(super) fn count_answer<'a>(&self, terms: Option<&'a Terms>, status: u16) -> &'a [Field] {
-        let endpoint = terms.map_or(Endpoint::Other, |terms| terms.endpoint);
-        self.metrics.requests.increment(RequestLabels { endpoint, status: StatusClass::of(status) });
+    pub(super) fn count_answer<'a>(&self, terms: Option<&'a ResponseTerms>, status: u16) -> &'a [Field] {
+        let (endpoint, status) = (terms.map_or(Endpoint::Other, |terms| terms.endpoint), StatusClass::of(status));
+        match terms.and_then(|terms| terms.route) {
+            Some(route) => self.feature_metrics.route_requests.increment((route, status)),
+            None => self.metrics.requests.increment(RequestLabels { endpoint, status }),
+        }
         terms.map_or(&[], |terms| &terms.fields)
     }
 }

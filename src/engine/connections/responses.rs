@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use crate::engine::compression::CompressionState;
 use crate::engine::connection::event_stream::EventStream;
+use crate::engine::connection::http::ResponseTerms;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::timers::Stagger;
 use crate::engine::connection::websocket::WebSocket;
@@ -173,7 +174,7 @@ fn offer(conn: &Connection) -> CompressionOffer {
 }
 
 /// Completes the pending request. Returns how to encode its response, or `None` if no request is pending.
-fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<Terms>)> {
+fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<ResponseTerms>)> {
     let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
     let request = protocol.answer(close);
     debug_assert!(request.is_some(), "a request must be answered exactly once");
@@ -185,13 +186,14 @@ fn take_request(conn: &mut Connection, close: bool) -> Option<(ReplyTo, Option<T
 pub(in crate::engine) fn write_refusal(
     socket: &mut Socket,
     resources: &mut CoreResources,
-    terms: &Terms,
+    terms: Terms,
     response: &Response,
 ) -> bool {
+    let terms = ResponseTerms::new(terms, None);
     // The client's HTTP version is unknown.
     let to = ReplyTo { version: Version::Http11, keep_alive: false, head: false };
     let (date, fields) =
-        (resources.clock.date(), [resources.count_answer(Some(terms), response.status), &response.fields]);
+        (resources.clock.date(), [resources.count_answer(Some(&terms), response.status), &response.fields]);
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
     let (taken, all) = resources.output.write_at_once(socket, encode);
     resources.metrics.writes.increment();

@@ -239,7 +239,7 @@ fn reject_unread<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReade
     let Ok(mut socket) = Socket::accepted(stream, resources.process.tls.get()) else { return };
     debug!(peer = socket.peer().map(display), "connection rejected: out of file descriptors");
     // A TLS client could not read a refusal without a handshake, and the descriptor is needed now.
-    if !socket.is_handshaking() && write_refusal(&mut socket, resources, &terms, &response) {
+    if !socket.is_handshaking() && write_refusal(&mut socket, resources, terms, &response) {
         reader.discard(&mut socket);
     }
 }

@@ -18,7 +18,6 @@ use crate::engine::connections::outbox::Context;
 use crate::engine::core::closing::CloseQueue;
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::mailbox::LaneItem;
-use crate::engine::service::extra::AnyMail;
 use crate::engine::service::{
     ConnId, CoreId, CutConnection, Ending, HttpFault, LateInput, Outbox, Service, WebSocketClose, Who, Work,
 };
@@ -124,7 +123,7 @@ impl<S: Service> ServiceHost<S> {
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return };
         protocol.fail();
         if !protocol.has_terms() {
-            protocol.set_terms(self.service.terms(None));
+            protocol.set_terms(self.service.terms(None), None);
         }
         let response = response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_passed_on().then_some(id)));
         conn.answer(&response, ending_of(fault));
@@ -270,11 +269,8 @@ impl<S: Service> ServiceHost<S> {
         self.context.mailbox.dispatch();
     }
 
-    fn deliver(&mut self, from: CoreId, mail: AnyMail<S::Mail>) {
-        match mail {
-            AnyMail::Released(mail) => self.service.on_mail(&mut self.context, from, mail),
-            AnyMail::Extra(mail) => self.service.on_extra_mail(&mut self.context, from, mail),
-        }
+    fn deliver(&mut self, from: CoreId, mail: S::Mail) {
+        self.service.on_mail(&mut self.context, from, mail);
     }
 
     pub(super) const fn work(&self) -> Work {

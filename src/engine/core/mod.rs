@@ -39,7 +39,6 @@ use crate::engine::core::input::SocketReader;
 use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
 use crate::engine::process::Process;
-use crate::engine::service::extra::AnyMail;
 use crate::engine::service::{CoreId, Outbox, Service, Work};
 use crate::engine::socket::ring::SendRing;
 use crate::engine::token;
@@ -55,7 +54,7 @@ pub(in crate::engine) struct CoreParts<M> {
     pub(in crate::engine) poll: Poll,
     pub(in crate::engine) listeners: Vec<TcpListener>,
     pub(in crate::engine) process: Arc<Process>,
-    pub(in crate::engine) mailbox: Mailbox<AnyMail<M>>,
+    pub(in crate::engine) mailbox: Mailbox<M>,
     pub(in crate::engine) handover: SocketHandover,
     pub(in crate::engine) metrics: Arc<CoreMetrics>,
     pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,

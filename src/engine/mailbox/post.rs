@@ -10,15 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::engine::mailbox::{Depths, Inbox, MailBatch, Senders, WeightedMail};
-use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
 use crate::engine::service::{Admits, CoreId, Group, Mail};
 
 /// Sends messages to the cores from another thread. Their sender is [`CoreId::OUTSIDE`].
 #[derive(Debug)]
 pub struct Poster<M> {
     inboxes: Arc<[Inbox]>,
-    ingest: Senders<AnyMail<M>>,
-    fanout: Senders<AnyMail<M>>,
+    ingest: Senders<M>,
+    fanout: Senders<M>,
     /// The limit of one core's ingest lane.
     bytes_max: usize,
 }
@@ -37,8 +36,8 @@ impl<M> Clone for Poster<M> {
 impl<M: Mail> Poster<M> {
     pub(in crate::engine) fn new(
         inboxes: Arc<[Inbox]>,
-        ingest: Senders<AnyMail<M>>,
-        fanout: Senders<AnyMail<M>>,
+        ingest: Senders<M>,
+        fanout: Senders<M>,
         bytes_max: usize,
     ) -> Self {
         Self { inboxes, ingest, fanout, bytes_max }
@@ -46,28 +45,15 @@ impl<M: Mail> Poster<M> {
 
     /// Sends a message to a core's ingest lane. Check [`Poster::ingest_room`] first.
     pub fn send_ingest(&self, to: CoreId, mail: M) {
-        self.send(&self.ingest, |inbox| &inbox.ingest_bytes, to, AnyMail::Released(mail));
+        self.send(&self.ingest, |inbox| &inbox.ingest_bytes, to, mail);
     }
 
     /// Sends a message to a core's fan-out lane.
     pub fn send_fanout(&self, to: CoreId, mail: M) {
-        self.send(&self.fanout, |inbox| &inbox.fanout_bytes, to, AnyMail::Released(mail));
+        self.send(&self.fanout, |inbox| &inbox.fanout_bytes, to, mail);
     }
 
-    /// Sends a message of a crate-private type, in order with this thread's other messages in that lane.
-    pub(crate) fn send_extra(&self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        let mail = AnyMail::Extra(mail);
-        match lane {
-            ExtraLane::Ingest | ExtraLane::IngestReserved => {
-                self.send(&self.ingest, |inbox| &inbox.ingest_bytes, to, mail);
-            }
-            ExtraLane::Fanout | ExtraLane::FanoutReserved => {
-                self.send(&self.fanout, |inbox| &inbox.fanout_bytes, to, mail);
-            }
-        }
-    }
-
-    fn send(&self, lane: &Senders<AnyMail<M>>, depth: fn(&Inbox) -> &Depths, to: CoreId, mail: AnyMail<M>) {
+    fn send(&self, lane: &Senders<M>, depth: fn(&Inbox) -> &Depths, to: CoreId, mail: M) {
         let index = usize::from(to.0);
         let (Some(inbox), Some(channel)) = (self.inboxes.get(index), lane.get(index)) else { return };
         let (bytes, group) = (mail.weight(), mail.group().index());

@@ -17,6 +17,9 @@ use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
 
+/// A released row, and the row of the feature metrics whose series are reported under its name.
+const CONTINUED: (&str, &str) = ("requests", "route_requests");
+
 /// The only row of the table that is reported per core.
 const BY_CORE: &str = "connections";
 
@@ -100,17 +103,20 @@ impl Collector for RelayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let Self(metrics) = self;
         for row in ROWS {
+            let (help, sets) = (row.help.trim_start(), &metrics.sets);
+            let more = FEATURE_ROWS.iter().filter(|more| CONTINUED == (row.name, more.name));
+            let more: Vec<Sample> = more.flat_map(|more| sum(more, &metrics.feature_sets)).collect();
             match RENAMED.iter().find(|(before, _)| *before == row.name) {
-                None => encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.sets, metrics.cores)?,
+                None => encode_row(&mut encoder, row.name, help, row, sets, metrics.cores, &more)?,
                 Some((before, name)) => {
-                    encode_row(&mut encoder, name, row.help.trim_start(), row, &metrics.sets, metrics.cores)?;
+                    encode_row(&mut encoder, name, help, row, sets, metrics.cores, &more)?;
                     let help = format!("Alias of aep_relay_{name}_total.");
-                    encode_row(&mut encoder, before, &help, row, &metrics.sets, metrics.cores)?;
+                    encode_row(&mut encoder, before, &help, row, sets, metrics.cores, &more)?;
                 }
             }
         }
-        for row in FEATURE_ROWS {
-            encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.feature_sets, metrics.cores)?;
+        for row in FEATURE_ROWS.iter().filter(|row| row.name != CONTINUED.1) {
+            encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.feature_sets, metrics.cores, &[])?;
         }
         encode_busy(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;
@@ -183,7 +189,8 @@ fn encode_limits(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt:
     Ok(())
 }
 
-/// Encodes one metric. The first `cores` of the `sets` belong to cores, and the rest to other threads.
+/// Encodes one metric, followed by the series in `more`. The first `cores` of the `sets` belong to cores, and the rest
+/// to other threads.
 fn encode_row<S>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -191,6 +198,7 @@ fn encode_row<S>(
     row: &MetricRow<S>,
     sets: &[Arc<S>],
     cores: usize,
+    more: &[Sample],
 ) -> fmt::Result {
     let Some(first) = sets.first() else { return Ok(()) };
     let kind = (row.value)(first).kind();
@@ -225,8 +233,8 @@ fn encode_row<S>(
         }
         return Ok(());
     }
-    for sample in sum(row, sets) {
-        line(&owned(&sample), sample.value)?;
+    for sample in sum(row, sets).iter().chain(more) {
+        line(&owned(sample), sample.value)?;
     }
     Ok(())
 }

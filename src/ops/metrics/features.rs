@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use super::{Counter, Counters, Gauge, Gauges, MetricRow};
+use super::{Counter, Counters, Gauge, Gauges, MetricRow, StatusClass};
 
 table! {
     /// The feature metrics of one core or thread, written by it alone.
@@ -17,6 +17,9 @@ table! {
     compression_output_bytes: Counter,
     /// Shared compressors in use.
     compressors: Gauge,
+
+    /// Responses on the routes that have a `RouteLabel`. They are reported as further series of `requests`.
+    route_requests: Counters<(routes::RouteLabel, StatusClass)>,
 
     /// Requests whose scoped token or JWT was refused, by reason.
     tokens_refused: Counters<refusals::TokenRefusal>,
@@ -38,6 +41,18 @@ table! {
     lease_losses: Counter,
     /// Attempts to read, take or renew the lease that failed with a database error.
     lease_errors: Counter,
+}
+
+pub(super) mod routes {
+    use crate::ops::metrics::labels::{Label, labels};
+
+    labels! {
+        /// The `endpoint` label of a route that the released `Endpoint` has no member for.
+        RouteLabel as "endpoint" {
+            /// `GET /history`.
+            History => "history",
+        }
+    }
 }
 
 pub(super) mod roles {

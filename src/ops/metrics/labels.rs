@@ -157,17 +157,31 @@ pub struct RequestLabels {
     pub status: StatusClass,
 }
 
-impl Label for RequestLabels {
+impl<L: Label> Label for (L, StatusClass) {
     fn members() -> impl Iterator<Item = Self> {
-        Endpoint::members().flat_map(|endpoint| StatusClass::members().map(move |status| Self { endpoint, status }))
+        L::members().flat_map(|label| StatusClass::members().map(move |status| (label, status)))
     }
 
     fn index(self) -> usize {
-        self.endpoint.index() * StatusClass::MEMBERS.len() + self.status.index()
+        self.0.index() * StatusClass::MEMBERS.len() + self.1.index()
     }
 
     fn labels(self) -> Vec<(&'static str, &'static str)> {
-        [self.endpoint.labels(), self.status.labels()].concat()
+        [self.0.labels(), self.1.labels()].concat()
+    }
+}
+
+impl Label for RequestLabels {
+    fn members() -> impl Iterator<Item = Self> {
+        <(Endpoint, StatusClass)>::members().map(|(endpoint, status)| Self { endpoint, status })
+    }
+
+    fn index(self) -> usize {
+        (self.endpoint, self.status).index()
+    }
+
+    fn labels(self) -> Vec<(&'static str, &'static str)> {
+        (self.endpoint, self.status).labels()
     }
 }
 

@@ -13,10 +13,9 @@ use std::time::{Duration, SystemTime};
 
 use super::socket::{Exchange, Kind, Socket};
 use crate::base::time::{Deadline, Now};
-use crate::engine::service::extra::{AnyMail, ExtraLane, ExtraMail};
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, Group, LANES, Lane, Mail, Outbox, Post, Pushed, Response, Run,
-    Undone, Unsent, WebSocketClose, WebSocketUpgrade,
+    SendLane, Undone, Unsent, WebSocketClose, WebSocketUpgrade,
 };
 use crate::limits::core_settings::CoreSettings;
 use crate::limits::{Limits, Room};
@@ -39,12 +38,12 @@ struct Block {
 /// A message, with the size that it reported when it was sent.
 #[derive(Debug)]
 pub(crate) struct Weighed<M> {
-    pub(crate) mail: AnyMail<M>,
+    pub(crate) mail: M,
     pub(crate) weight: usize,
 }
 
 impl<M: Mail> Weighed<M> {
-    pub(crate) fn new(mail: AnyMail<M>) -> Self {
+    pub(crate) fn new(mail: M) -> Self {
         Self { weight: mail.weight(), mail }
     }
 }
@@ -346,19 +345,19 @@ impl<M> Outbox for SimOutbox<M> {
 
 impl<M: Mail> SimOutbox<M> {
     /// Checks the rules of the lane and records the message.
-    fn send(&mut self, to: CoreId, lane: ExtraLane, mail: AnyMail<M>) {
+    fn send(&mut self, to: CoreId, lane: SendLane, mail: M) {
         match lane {
-            ExtraLane::Ingest => {
+            SendLane::Ingest => {
                 assert!(
                     self.checked_cores.borrow().contains(&to),
                     "client input was sent without a check for capacity"
                 );
                 assert!(!self.ended[INGEST], "only replies may be sent after the end of a lane");
             }
-            ExtraLane::Fanout => assert!(!self.ended[FANOUT], "only replies may be sent after the end of a lane"),
-            ExtraLane::IngestReserved | ExtraLane::FanoutReserved => {}
+            SendLane::Fanout => assert!(!self.ended[FANOUT], "only replies may be sent after the end of a lane"),
+            SendLane::IngestReserved | SendLane::FanoutReserved => {}
         }
-        let (mail, is_ingest) = (Weighed::new(mail), matches!(lane, ExtraLane::Ingest | ExtraLane::IngestReserved));
+        let (mail, is_ingest) = (Weighed::new(mail), lane.is_ingest());
         if is_ingest {
             self.ingest_bytes[usize::from(to.0)].fetch_add(mail.weight, Ordering::Relaxed);
         }
@@ -376,23 +375,19 @@ impl<M: Mail> Post<M> for SimOutbox<M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::Ingest, AnyMail::Released(mail));
+        self.send(to, SendLane::Ingest, mail);
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::Fanout, AnyMail::Released(mail));
+        self.send(to, SendLane::Fanout, mail);
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::IngestReserved, AnyMail::Released(mail));
+        self.send(to, SendLane::IngestReserved, mail);
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, ExtraLane::FanoutReserved, AnyMail::Released(mail));
-    }
-
-    fn mail_extra(&mut self, to: CoreId, lane: ExtraLane, mail: ExtraMail) {
-        self.send(to, lane, AnyMail::Extra(mail));
+        self.send(to, SendLane::FanoutReserved, mail);
     }
 
     fn ingest_room(&self, to: CoreId, _group: Group) -> Admits {

@@ -26,6 +26,8 @@ use crate::relay::mail::cluster::{
     RosterFilter, RosterQuery,
 };
 use crate::relay::mail::list::List;
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::page::PageRequester;
 use crate::relay::mail::{OwnedBatch, OwnerInput, RelayMail};
 use crate::relay::owner;
 use crate::relay::party::parties::Parties;
@@ -211,7 +213,7 @@ impl Relay {
         let is_broken = !cluster.is_available();
         let fence = ReadFence { core: self.core, conn, number: cluster.fences, is_broken: AtomicBool::new(is_broken) };
         if is_broken {
-            self.sent.push_back((self.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
+            self.sent.push_back((self.core, RelayNotice::Cluster(ClusterMail::Synced(fence)).into()));
         } else {
             (cluster.link.send)(self.core, ClusterRequest::Sync(fence));
         }
@@ -266,12 +268,12 @@ impl Relay {
             }
             ClusterMail::ColdPage(reader, page) => owner::send_page(&self.shared, &mut self.sent, reader, page),
             ClusterMail::ColdMiss(request) => self.owner.push(request.reader, OwnerInput::ReadPage(request.page)),
-            ClusterMail::ColdFailed(query) if query.is_history() => {
-                if let Some(conn) = self.histories.abandon(query) {
+            ClusterMail::ColdFailed(PageRequester::History(number)) => {
+                if let Some(conn) = self.histories.abandon(number) {
                     out.respond(conn, unavailable());
                 }
             }
-            ClusterMail::ColdFailed(sub) => {
+            ClusterMail::ColdFailed(PageRequester::Subscription(sub)) => {
                 if let Some(conn) = self.reader.subscriptions().get(sub).map(|subscription| subscription.conn()) {
                     self.reader.dismiss(out, conn);
                 }
@@ -386,7 +388,7 @@ impl Relay {
                 FeedItem::Fence(fence) => {
                     fence.is_broken.fetch_or(cluster.is_draining, Ordering::Relaxed);
                     if let Some(fence) = Arc::into_inner(fence) {
-                        self.sent.push_back((fence.core, RelayMail::Cluster(Box::new(ClusterMail::Synced(fence)))));
+                        self.sent.push_back((fence.core, RelayNotice::Cluster(ClusterMail::Synced(fence)).into()));
                     }
                 }
                 FeedItem::Clear => self.owner.forget_history(),

@@ -12,8 +12,8 @@ use crate::relay::buffer::Marks;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Batch, Position};
 use crate::relay::lapsed_claims::ClientTag;
-use crate::relay::mail::page::{Page, PageRequest};
-use crate::relay::mail::{Command, OwnedBatch, Receipt, SubRef};
+use crate::relay::mail::page::{Page, PageRequest, PageRequester};
+use crate::relay::mail::{Command, OwnedBatch, Receipt};
 
 /// State that the cores share with the cluster thread.
 pub(crate) struct ClusterLink {
@@ -188,7 +188,7 @@ pub enum ClusterMail {
     /// To the owner: the stream has nothing older, so serve this request from memory.
     ColdMiss(ColdRequest),
     /// To the consumer's core: the history could not be read, so the consumer must reconnect.
-    ColdFailed(SubRef),
+    ColdFailed(PageRequester),
     /// The cluster has become unavailable, or cannot store one of this core's POSTs.
     Unavailable,
     /// End every stream and WebSocket, then drop the charge.

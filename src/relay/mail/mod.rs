@@ -12,9 +12,9 @@
 
 pub mod claim;
 pub mod cluster;
-pub(crate) mod extra;
 pub mod history;
 pub mod list;
+pub(crate) mod notice;
 pub mod page;
 pub(crate) mod resume;
 pub mod share;
@@ -32,8 +32,9 @@ use crate::relay::error::Code;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
 
-use claim::ClaimNote;
+use claim::{ClaimNote, Claimant};
 use list::{Ask, Part};
+use notice::RelayNotice;
 use page::{Page, PageRequest, SessionNote};
 
 /// Identifies a subscription on its core.
@@ -47,25 +48,13 @@ pub struct SubRef {
 
 slab_key!(SubRef);
 
-impl SubRef {
-    /// Stands in for a subscription when a core asks for arrival numbers to advance its cursor.
-    pub(crate) const HEARTBEAT: Self = Self { slot: u32::MAX - 1, generation: 0 };
-
-    /// Returns the stand-in for a subscription in the page requests of a `/history` request.
-    pub(crate) fn history(number: u32) -> Self {
-        Self { slot: u32::MAX, generation: number }
-    }
-
-    pub(crate) fn is_history(self) -> bool {
-        self.slot == u32::MAX
-    }
-}
-
 /// A core's outgoing messages in order, each with its destination, which may be the same core. Components append to
 /// this queue and `relay/exchange.rs` sends it, so that no component borrows another.
 pub type RelayMailQueue = VecDeque<(CoreId, RelayMail)>;
 
 /// A message between the relays of two cores, or between the components of one.
+///
+/// This enum is released and cannot grow. Callers cannot name `OwnerInput` and `RelayNotice`, so those can.
 #[derive(Debug)]
 pub enum RelayMail {
     /// Core → owner: a request.
@@ -124,8 +113,8 @@ pub enum RelayMail {
     Gather(Ask),
     /// The reply to [`RelayMail::Gather`].
     Gathered(Part),
-    /// A message from the cluster thread, or one that a core sends on its behalf.
-    Cluster(Box<cluster::ClusterMail>),
+    /// Any other message to a core, also outside a cluster. Make one with `into()`.
+    Cluster(Box<RelayNotice>),
 }
 
 /// A request to an owner.
@@ -151,8 +140,8 @@ pub enum OwnerInput {
         /// Set for a cursor subscription.
         cursor: Option<Box<CursorRegistration>>,
     },
-    /// A core wants the owner's arrival number; answered by [`RelayMail::Registered`] with this stand-in.
-    ReportArrival(SubRef),
+    /// A core wants the owner's arrival number; answered by [`RelayNotice::Arrival`].
+    ReportArrival,
     /// In a cluster, the stream has no further event for this owner up to this arrival number.
     Progress(u64),
     /// The sender's last subscription with this filter has ended.
@@ -162,6 +151,8 @@ pub enum OwnerInput {
     },
     /// A reader wants a page; answered by [`RelayMail::Page`].
     ReadPage(Box<PageRequest>),
+    /// A reconnected client has its claims on these sessions again, all of which belong to this owner.
+    RestoreClaims(Box<Claimant>, Vec<Arc<str>>),
     /// Claims of a connection end.
     Unclaim {
         /// The connection, on the sender's core.
@@ -268,12 +259,10 @@ impl RelayMail {
             | Self::Page(_)
             | Self::Handover { .. }
             | Self::CommandAnswer { .. } => true,
-            Self::Owner(_)
-            | Self::Cluster(_)
-            | Self::Evict { .. }
-            | Self::EvictAnswered { .. }
-            | Self::Gather(_)
-            | Self::Gathered(_) => false,
+            Self::Cluster(notice) => notice.is_for_reader(),
+            Self::Owner(_) | Self::Evict { .. } | Self::EvictAnswered { .. } | Self::Gather(_) | Self::Gathered(_) => {
+                false
+            }
         }
     }
 }

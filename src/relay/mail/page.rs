@@ -126,11 +126,20 @@ impl ReplayPhase {
     }
 }
 
+/// The recipient of a page, on the core that asked for it.
+#[derive(Debug, Clone, Copy)]
+pub enum PageRequester {
+    /// A subscription's replay.
+    Subscription(SubRef),
+    /// The `/history` request with this number.
+    History(u32),
+}
+
 /// A request for the next page.
 #[derive(Debug)]
 pub struct PageRequest {
-    /// The requesting subscription.
-    pub sub: SubRef,
+    /// The recipient of the page.
+    pub requester: PageRequester,
     /// The subscription's filter.
     pub filter: Arc<Filter>,
     /// The point to continue from.
@@ -191,8 +200,8 @@ pub enum PageItem {
 /// A batch of replayed events and notices, sent from an owner to a reader.
 #[derive(Debug)]
 pub struct Page {
-    /// The requesting subscription.
-    pub sub: SubRef,
+    /// The recipient of the page.
+    pub requester: PageRequester,
     /// The cursor for the next page. `None` if this owner is finished, in which case any live delivery from it starts
     /// now.
     pub next: Option<Cursor>,

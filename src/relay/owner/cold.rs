@@ -176,9 +176,9 @@ fn catch_up(
     } else if live && until < newest {
         // The next round shares this page. Otherwise steady publishing would keep the replay from ever ending.
         let phase = ReplayPhase::CatchingUp { after: until, until: newest, walk: SessionWalk::BEGINNING };
-        let Page { sub, scanned, items, bytes, .. } = page;
+        let Page { requester, scanned, items, bytes, .. } = page;
         let (cursor, memory) = (cursor(HistorySource::Undecided, phase), PageMemory { items, bytes });
-        page = catch_up(directory, parser, shared, PageRequest { sub, filter, cursor, memory }, newest);
+        page = catch_up(directory, parser, shared, PageRequest { requester, filter, cursor, memory }, newest);
         page.scanned += scanned;
     }
     page

@@ -38,12 +38,12 @@ pub(crate) fn read_page(
     request: PageRequest,
     ranking: SessionRanking,
 ) -> Page {
-    let PageRequest { sub, filter, mut cursor, .. } = request;
+    let PageRequest { requester, filter, mut cursor, .. } = request;
     let scanned = match &mut cursor.phase {
         ReplayPhase::History(query) => read(directory, parser, &filter, query, ranking, shared.budgets.page_scan_bytes),
         _ => 0,
     };
-    Page { sub, next: Some(cursor), arrival: 0, scanned, items: Vec::new(), bytes: Vec::new() }
+    Page { requester, next: Some(cursor), arrival: 0, scanned, items: Vec::new(), bytes: Vec::new() }
 }
 
 /// Continues a query until it is finished or `scan_bytes` have been examined. Returns the bytes examined.

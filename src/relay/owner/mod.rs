@@ -40,9 +40,9 @@ use super::event::{Event, Parser, Scope};
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
-use crate::relay::mail::claim::Claimant;
 use crate::relay::mail::cluster::ClusterLink;
-use crate::relay::mail::page::{Cursor, Page, PageItem, PageRequest, ReplayPhase, SessionNote};
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::page::{Cursor, Page, PageItem, PageRequest, PageRequester, ReplayPhase, SessionNote};
 use crate::relay::mail::{
     CursorRegistration, Fanout, OwnedBatch, OwnerInput, RelayMail, RelayMailQueue, Routed, SubRef,
 };
@@ -202,10 +202,6 @@ impl Owner {
         describe::session(self.core, &self.directory, self.commands.claimants(name), name)
     }
 
-    pub(in crate::relay) fn restore_claims(&mut self, claimant: &Claimant, sessions: Vec<Arc<str>>) {
-        self.commands.restore(claimant, sessions);
-    }
-
     /// Returns whether [`Owner::run`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -241,12 +237,16 @@ impl Owner {
                     self.register(sent, from, sub, interest.as_deref());
                 }
                 OwnerInput::Progress(arrival) => self.progress = arrival,
-                OwnerInput::ReportArrival(sub) => {
+                OwnerInput::ReportArrival => {
                     self.raise_arrival();
-                    self.register(sent, from, sub, None);
+                    sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
                 }
                 OwnerInput::Withdraw { interest } => self.withdraw(from, &interest),
                 OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
+                OwnerInput::RestoreClaims(claimant, sessions) => {
+                    spent.events += sessions.len();
+                    self.commands.restore(&claimant, sessions);
+                }
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
                     self.commands.unclaim((from, conn), &sessions);
@@ -296,8 +296,8 @@ impl Owner {
         self.raise_arrival();
         if let Some(reason) = cursor.point.as_ref().and_then(|point| resume::find_gap(self.view(&cursor.filter), point))
         {
-            let items = vec![PageItem::Gap(reason)];
-            let page = Page { sub, next: None, arrival: self.arrival, scanned: 0, items, bytes: Vec::new() };
+            let (requester, items) = (PageRequester::Subscription(sub), vec![PageItem::Gap(reason)]);
+            let page = Page { requester, next: None, arrival: self.arrival, scanned: 0, items, bytes: Vec::new() };
             send_page(&self.shared, sent, from, page);
         }
     }
@@ -317,7 +317,7 @@ impl Owner {
                 let walk = resume::read(self.view(&request.filter), &mut writer, *walk, (!live).then_some(snapshot));
                 let phase = walk.map(|walk| ReplayPhase::Resume(Box::new(walk)));
                 let next = phase.map(|phase| Cursor { snapshot, announce, live, source, phase });
-                Some(writer.into_page(request.sub, next, self.arrival))
+                Some(writer.into_page(request.requester, next, self.arrival))
             }
             ReplayPhase::History(ref mut query) => {
                 if query.until.is_none() {

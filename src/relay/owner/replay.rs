@@ -20,9 +20,9 @@ use std::sync::Arc;
 use crate::relay::buffer::{CatchUpCursor, Marks, PageCursor, PageEnd, ReplayCursor, Stored};
 use crate::relay::event::{Parser, Position};
 use crate::relay::filter::Filter;
-use crate::relay::mail::SubRef;
 use crate::relay::mail::page::{
-    Asked, Cursor, HistorySource, Page, PageItem, PageMemory, PageRequest, ReplayPhase, SessionNote, SessionWalk,
+    Asked, Cursor, HistorySource, Page, PageItem, PageMemory, PageRequest, PageRequester, ReplayPhase, SessionNote,
+    SessionWalk,
 };
 use crate::relay::owner::directory::{Directory, Kept, SessionId};
 use crate::relay::owner::visibility::excludes_type;
@@ -46,7 +46,7 @@ pub fn read(
     limits: PageLimits,
     request: PageRequest,
 ) -> Page {
-    let PageRequest { sub, filter, cursor, memory } = request;
+    let PageRequest { requester, filter, cursor, memory } = request;
     let Cursor { snapshot, announce, live, source, mut phase } = cursor;
     let writer = ReplayPageWriter::new(parser, &filter, memory, limits);
     let mut reading = ReplayPageReader { directory, writer, snapshot, announce, source };
@@ -62,7 +62,7 @@ pub fn read(
             PhaseProgress::FinishedAt(_) => break None,
         };
     };
-    reading.writer.into_page(sub, next.map(|phase| Cursor { snapshot, announce, live, source, phase }), arrival)
+    reading.writer.into_page(requester, next.map(|phase| Cursor { snapshot, announce, live, source, phase }), arrival)
 }
 
 /// Returns the sessions that a walk has yet to finish, each with its cursor if it is partly read.
@@ -258,8 +258,8 @@ impl<'a> ReplayPageWriter<'a> {
         Self { parser, filter, takes_everything: filter.is_everything(), items, bytes, limits, scanned: 0, named: None }
     }
 
-    pub(super) fn into_page(self, sub: SubRef, next: Option<Cursor>, arrival: u64) -> Page {
-        Page { sub, next, arrival, scanned: self.scanned, items: self.items, bytes: self.bytes }
+    pub(super) fn into_page(self, requester: PageRequester, next: Option<Cursor>, arrival: u64) -> Page {
+        Page { requester, next, arrival, scanned: self.scanned, items: self.items, bytes: self.bytes }
     }
 
     pub(super) fn push(&mut self, item: PageItem) {

@@ -34,7 +34,8 @@ fn owner_with_events() -> (Owner, Parser) {
 }
 
 fn ask(owner: &mut Owner, filter: &Arc<Filter>, sub: SubRef, cursor: Cursor) {
-    let request = PageRequest { sub, filter: Arc::clone(filter), cursor, memory: PageMemory::default() };
+    let requester = PageRequester::Subscription(sub);
+    let request = PageRequest { requester, filter: Arc::clone(filter), cursor, memory: PageMemory::default() };
     owner.push(HERE, OwnerInput::ReadPage(Box::new(request)));
 }
 
@@ -70,9 +71,10 @@ fn replays_that_match_nothing_share_the_scan_budget() {
         );
         for page in pages {
             assert!(page.items.iter().all(|item| matches!(item, PageItem::Session { .. })));
-            served[page.sub.slot as usize] += page.scanned;
+            let PageRequester::Subscription(sub) = page.requester else { panic!("only replays asked for pages") };
+            served[sub.slot as usize] += page.scanned;
             match page.next {
-                Some(cursor) => ask(&mut owner, &filter, page.sub, cursor),
+                Some(cursor) => ask(&mut owner, &filter, sub, cursor),
                 None => open -= 1,
             }
         }

@@ -5,27 +5,25 @@
 
 use std::sync::Arc;
 
-use crate::engine::service::extra::{ExtraLane, ExtraMail};
-use crate::engine::service::{ConnId, CoreId, Post};
+use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::protocol::moment::milliseconds;
 use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
-use crate::relay::lapsed_claims::ClaimOffer;
-use crate::relay::mail::RelayMail;
 use crate::relay::mail::claim::Claimant;
-use crate::relay::mail::extra::ExtraRelayMail;
+use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::{OwnerInput, RelayMail};
 
 impl Relay {
     /// Restores the claims of a client that has just sent its hello.
-    pub(in crate::relay) fn on_client_connected(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
+    pub(in crate::relay) fn on_client_connected(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(client) = self.parties.get(conn).and_then(|party| party.hello.as_ref()?.client()) else { return };
-        let now_ms = milliseconds(out.out().time_of_day());
+        let now_ms = milliseconds(out.time_of_day());
         let sessions = self.shared.counts.lapsed_claims.connect(client, (self.core, conn), now_ms);
-        self.restore_claims(out, conn, sessions);
+        self.restore_claims(conn, sessions);
     }
 
     /// Remembers the claims of a connection that is ending. Call this before `Parties` withdraws them.
-    pub(in crate::relay) fn on_client_disconnected(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
+    pub(in crate::relay) fn on_client_disconnected(&mut self, out: &dyn Outbox, conn: ConnId) {
         let Some(party) = self.parties.get(conn) else { return };
         let Some(client) = party.hello.as_ref().and_then(|hello| hello.client()) else { return };
         let lapsed = &self.shared.counts.lapsed_claims;
@@ -35,20 +33,13 @@ impl Relay {
             return;
         }
         let sessions: Vec<&str> = party.claims.iter_from(0).map(|(_, session)| session).collect();
-        if let Some(offer) = lapsed.lapse(client, &sessions, milliseconds(out.out().time_of_day())) {
-            out.mail_extra(offer.to.0, ExtraLane::FanoutReserved, ExtraMail::new(ExtraRelayMail::Offer(offer)));
-        }
-    }
-
-    pub(in crate::relay) fn on_claim_mail(&mut self, out: &mut dyn Post<RelayMail>, mail: ExtraRelayMail) {
-        match mail {
-            ExtraRelayMail::Offer(ClaimOffer { to: (_, conn), sessions }) => self.restore_claims(out, conn, sessions),
-            ExtraRelayMail::Restored(claimant, sessions) => self.owner.restore_claims(&claimant, sessions),
+        if let Some(offer) = lapsed.lapse(client, &sessions, milliseconds(out.time_of_day())) {
+            self.sent.push_back((offer.to.0, RelayNotice::ClaimsLapsed(offer).into()));
         }
     }
 
     /// Restores those claims that the connection's token still allows.
-    fn restore_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, mut sessions: Vec<Arc<str>>) {
+    pub(in crate::relay) fn restore_claims(&mut self, conn: ConnId, mut sessions: Vec<Arc<str>>) {
         let Some(hello) = self.parties.get(conn).and_then(|party| party.hello.as_ref()) else { return };
         if let Some(principal) = self.principals.get(conn) {
             let (grants, agent) = (&ActivityGrants::of(principal).publish, hello.full_agent());
@@ -67,13 +58,8 @@ impl Relay {
             by_owner[usize::from(self.shared.owners.owner_of(session.as_bytes()).0)].push(session);
         }
         for (owner, sessions) in (0..).map(CoreId).zip(by_owner).filter(|(_, sessions)| !sessions.is_empty()) {
-            // Applied at once on this core, so that the later end of the claims cannot overtake it.
-            if owner == self.core {
-                self.owner.restore_claims(&claimant, sessions);
-            } else {
-                let mail = ExtraMail::new(ExtraRelayMail::Restored(claimant.clone(), sessions));
-                out.mail_extra(owner, ExtraLane::IngestReserved, mail);
-            }
+            let input = OwnerInput::RestoreClaims(Box::new(claimant.clone()), sessions);
+            self.sent.push_back((owner, RelayMail::Owner(input)));
         }
     }
 }

@@ -64,7 +64,7 @@ impl Relay {
         match message {
             Message::Text(text) if party.hello.is_none() => {
                 self.handle_hello(out.outbox(), conn, &text, principal.as_deref());
-                self.on_client_connected(out, conn);
+                self.on_client_connected(out.out(), conn);
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
                 self.deferred.push_back(DeferredMessage {

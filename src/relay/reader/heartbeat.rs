@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, Outbox};
-use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::reader::consumers::Consumers;
 use crate::relay::shared::Shared;
 
@@ -56,12 +56,7 @@ impl CursorHeartbeat {
 
     fn probe(&mut self, sent: &mut RelayMailQueue, shared: &Shared) {
         self.unanswered += shared.owners.cores();
-        sent.extend(
-            shared
-                .owners
-                .every_core()
-                .map(|owner| (owner, RelayMail::Owner(OwnerInput::ReportArrival(SubRef::HEARTBEAT)))),
-        );
+        sent.extend(shared.owners.every_core().map(|owner| (owner, RelayMail::Owner(OwnerInput::ReportArrival))));
     }
 
     /// Counts an owner's answer. After the last one, schedules the heartbeats over half an interval. They begin after

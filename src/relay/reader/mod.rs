@@ -159,13 +159,21 @@ impl Reader {
         }
     }
 
-    /// Handles an owner's confirmation of a subscription, or its reply to a heartbeat query.
-    pub fn on_registered(&mut self, now: Now, owner: CoreId, sub: SubRef, arrival: u64) {
+    /// Handles an owner's reply to a heartbeat query.
+    pub fn on_arrival(&mut self, now: Now, owner: CoreId, arrival: u64) {
+        self.advance_to(owner, arrival);
+        self.heartbeat.on_answer(now, &mut self.consumers, &self.shared);
+    }
+
+    /// Records that this core has received all of an owner's events up to `arrival`.
+    fn advance_to(&mut self, owner: CoreId, arrival: u64) {
         self.note_arrival(owner, arrival);
         self.consumers.cursor_mut().advance(owner, arrival);
-        if sub == SubRef::HEARTBEAT {
-            return self.heartbeat.on_answer(now, &mut self.consumers, &self.shared);
-        }
+    }
+
+    /// Handles an owner's confirmation of a subscription.
+    pub fn on_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
+        self.advance_to(owner, arrival);
         let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
         if subscription.on_registered(owner, arrival) {
             self.shared.counts.streams.fetch_add(usize::from(subscription.id().is_none()), Ordering::Relaxed);
@@ -274,17 +282,17 @@ impl Reader {
         sent: &mut RelayMailQueue,
         parser: &mut Parser,
         owner: CoreId,
+        sub: SubRef,
         page: Page,
     ) {
-        self.note_arrival(owner, page.arrival);
-        self.consumers.cursor_mut().advance(owner, page.arrival);
+        self.advance_to(owner, page.arrival);
         if let [PageItem::Gap(reason)] = page.items[..]
-            && let Some(subscription) = self.consumers.subscriptions_mut().get_mut(page.sub)
+            && let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub)
             && !subscription.is_registered()
         {
             return subscription.note_gap(reason);
         }
-        self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, page);
+        self.replays.on_page(out, &mut self.consumers, &mut self.frames, sent, parser, owner, sub, page);
     }
 
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {

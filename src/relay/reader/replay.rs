@@ -18,7 +18,9 @@ use crate::relay::cursor::LiveCursor;
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::filter::grants::GrantList;
 use crate::relay::frames::{Frames, append_frame, cursor, message};
-use crate::relay::mail::page::{Cursor, Page, PageItem, PageMemory, PageRequest, ReplayPhase, SessionNote};
+use crate::relay::mail::page::{
+    Cursor, Page, PageItem, PageMemory, PageRequest, PageRequester, ReplayPhase, SessionNote,
+};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::owner::visibility;
 use crate::relay::reader::consumer::Consumer;
@@ -81,7 +83,8 @@ impl Replays {
                     replay.turn = ReplayTurn::Running;
                     let Some(class) = consumers.classes().class(class) else { return };
                     let (filter, memory) = (class.key().filter.clone(), self.memory.pop().unwrap_or_default());
-                    let request = Box::new(PageRequest { sub, filter, cursor, memory });
+                    let requester = PageRequester::Subscription(sub);
+                    let request = Box::new(PageRequest { requester, filter, cursor, memory });
                     return sent.push_back((owner, RelayMail::Owner(OwnerInput::ReadPage(request))));
                 }
                 PageStep::Wait => return,
@@ -116,15 +119,16 @@ impl Replays {
         sent: &mut RelayMailQueue,
         parser: &mut Parser,
         owner: CoreId,
+        sub: SubRef,
         mut page: Page,
     ) {
         let next = page.next.take();
-        self.store_gap_checks(consumers, &page);
-        if let Some(conn) = consumers.subscriptions().get(page.sub).map(Subscription::conn) {
-            if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, owner, conn) {
+        self.store_gap_checks(consumers, sub, &page);
+        if let Some(conn) = consumers.subscriptions().get(sub).map(Subscription::conn) {
+            if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, owner, sub, conn) {
                 delivery.run(frames, parser, &self.metrics);
             }
-            self.after_page(out, consumers, sent, owner, page.sub, next);
+            self.after_page(out, consumers, sent, owner, sub, next);
         }
         if self.memory.len() < PAGE_MEMORY_KEPT {
             self.memory.push(page.into_memory(self.shared.limits.page_bytes()));
@@ -164,14 +168,14 @@ impl Replays {
 
     /// Stores a page's deferred gap checks in its subscription. The owner has already counted them, so those that are
     /// not stored are subtracted again.
-    fn store_gap_checks(&self, consumers: &mut Consumers, page: &Page) {
+    fn store_gap_checks(&self, consumers: &mut Consumers, sub: SubRef, page: &Page) {
         let mut session: &str = "";
         let mut forgotten = 0;
         for item in &page.items {
             match *item {
                 PageItem::Session { name, .. } => session = text(page, name),
                 PageItem::Unknown { asked } => {
-                    let subscription = consumers.subscriptions_mut().get_mut(page.sub);
+                    let subscription = consumers.subscriptions_mut().get_mut(sub);
                     let is_new = subscription
                         .is_some_and(|subscription| subscription.defer_gap_check(session, PendingGap::After(asked)));
                     forgotten += usize::from(!is_new);
@@ -190,6 +194,7 @@ struct PageDelivery<'a> {
     pending: &'a mut Vec<u8>,
     page: &'a Page,
     owner: CoreId,
+    sub: SubRef,
     conn: ConnId,
     binding: Binding,
     ceiling: Capture,
@@ -229,9 +234,10 @@ impl<'a> PageDelivery<'a> {
         pending: &'a mut Vec<u8>,
         page: &'a Page,
         owner: CoreId,
+        sub: SubRef,
         conn: ConnId,
     ) -> Option<Self> {
-        let subscription = consumers.subscriptions().get(page.sub)?;
+        let subscription = consumers.subscriptions().get(sub)?;
         let (class, (cursor, uncovered_bytes)) = (subscription.class(), subscription.replay_cursor(consumers.cursor()));
         let key = consumers.classes().class(class)?.key();
         let (ceiling, cursors, grants) = (key.ceiling, key.cursors, key.filter.grants().cloned());
@@ -242,7 +248,7 @@ impl<'a> PageDelivery<'a> {
             consumer.announce_dropped(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
         let plain = alone && consumer.commands().is_none() && grants.is_none();
-        let coverage = (!alone).then(|| Coverage::new(consumers, conn, page.sub, owner));
+        let coverage = (!alone).then(|| Coverage::new(consumers, conn, sub, owner));
         let (session, note, interned_name) = ("", SessionNote::default(), None);
         Some(Self {
             out,
@@ -250,6 +256,7 @@ impl<'a> PageDelivery<'a> {
             pending,
             page,
             owner,
+            sub,
             conn,
             binding,
             ceiling,
@@ -278,7 +285,7 @@ impl<'a> PageDelivery<'a> {
                 }
                 PageItem::Gap(reason) => {
                     self.push();
-                    self.consumers.send_gap(self.out, page.sub, reason);
+                    self.consumers.send_gap(self.out, self.sub, reason);
                 }
                 PageItem::Unknown { .. } => {}
                 PageItem::Event { raw, arrival, position, placement, outline } => {
@@ -293,7 +300,7 @@ impl<'a> PageDelivery<'a> {
             }
         }
         self.push();
-        let replay = self.consumers.subscriptions_mut().get_mut(page.sub).and_then(Subscription::replay_mut);
+        let replay = self.consumers.subscriptions_mut().get_mut(self.sub).and_then(Subscription::replay_mut);
         if let Some(cursors) = replay.and_then(|replay| replay.cursors.as_mut()) {
             cursors.on_page(self.owner, self.covered, self.uncovered_bytes);
         }
@@ -308,7 +315,7 @@ impl<'a> PageDelivery<'a> {
         self.push();
         let Some(cursor) = &mut self.cursor else { return };
         cursor.advance(self.owner, arrival);
-        self.consumers.send_own_cursor(self.out, self.page.sub, Some(cursor.text()));
+        self.consumers.send_own_cursor(self.out, self.sub, Some(cursor.text()));
         self.uncovered_bytes = 0;
     }
 
@@ -324,9 +331,9 @@ impl<'a> PageDelivery<'a> {
     /// Appends an event's frame to `pending`, unless it is a duplicate or not permitted. Returns whether it did.
     fn write_event(&mut self, frames: &mut Frames, parser: &mut Parser, event: PageEvent<'_>) -> bool {
         let PageEvent { raw, position, outline, stored, is_covered } = event;
-        if self.consumers.subscriptions().get(self.page.sub).is_some_and(|sub| sub.pending_gap_checks() > 0) {
+        if self.consumers.subscriptions().get(self.sub).is_some_and(|sub| sub.pending_gap_checks() > 0) {
             self.push();
-            self.consumers.resolve_gap_check(self.out, self.page.sub, Some(self.session), position, self.note);
+            self.consumers.resolve_gap_check(self.out, self.sub, Some(self.session), position, self.note);
         }
         let begun = self.pending.len();
         let cursor_framing = match self.binding {
@@ -361,7 +368,7 @@ impl<'a> PageDelivery<'a> {
         if let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn) {
             consumer.count(len);
             if let (Some(name), Some(position)) = (&self.interned_name, position) {
-                consumer.note(std::iter::once(self.page.sub), len, name, position);
+                consumer.note(std::iter::once(self.sub), len, name, position);
             }
         }
         if self.pending.len() >= RUN_BYTES {
@@ -395,7 +402,7 @@ impl<'a> PageDelivery<'a> {
     /// Reports a gap, unless it was already reported. `earliest` rises with every further loss, so it identifies the
     /// gap.
     fn announce_once(&mut self, earliest: Position) {
-        let (sub, session) = (self.page.sub, self.session);
+        let (sub, session) = (self.sub, self.session);
         let replay = self.consumers.subscriptions_mut().get_mut(sub).and_then(Subscription::replay_mut);
         let known = replay.and_then(|replay| replay.announced.insert(session.into(), earliest));
         if known == Some(earliest) {
@@ -412,7 +419,7 @@ impl<'a> PageDelivery<'a> {
     fn was_routed_here(&self, event: &Event<'_>, arrival: u64) -> bool {
         let subscriptions = self.consumers.subscriptions();
         let commands = subscriptions.consumer(self.conn).and_then(Consumer::commands);
-        let covered = subscriptions.get(self.page.sub).and_then(Subscription::covered);
+        let covered = subscriptions.get(self.sub).and_then(Subscription::covered);
         event.scope() == Scope::Command
             && commands.is_some_and(|commands| commands.contains(&event.fingerprint()))
             && covered

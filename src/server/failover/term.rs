@@ -9,8 +9,8 @@ use tracing::{error, warn};
 use crate::base::lease_term::LeaseTerm;
 use crate::devices::Devices;
 use crate::engine::service::CoreId;
-use crate::engine::service::extra::ExtraLane;
 use crate::engine::{EngineClock, EngineHandle, Poster};
+use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
 use crate::protocol::leased::{TermMail, TermOffer};
@@ -44,8 +44,8 @@ impl TermRunner {
         match self.load(grant, term, in_use) {
             Ok(Some(store)) => {
                 let answer = |core, answer| {
-                    let mail = TermMail::wrap(term.id(), SessionMail::Store(answer));
-                    self.poster.send_extra(core, ExtraLane::Fanout, mail);
+                    let mail = TermMail { term: Some(term.id()), mail: SessionMail::Store(answer) };
+                    self.poster.send_fanout(core, OneOf::Second(mail));
                 };
                 store.run(self.metrics.thread(STORE), answer, activate);
             }

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use crate::engine::service::Response;
 use crate::protocol::moment::date_time;
+use crate::sessions::mail::notice::SessionNotice;
 use crate::store::DeadLetterRow;
 use crate::wire::http1::answer::json_response;
 use crate::wire::json::{ObjectWriter, array};
@@ -52,6 +53,8 @@ pub struct ListPart {
     records: Vec<(String, Vec<u8>)>,
     bytes: usize,
     more: bool,
+    /// Set only by `sessions/mail/released.rs`, in a part that belongs to no list.
+    notice: Option<Box<SessionNotice>>,
 }
 
 /// A finished page.
@@ -100,6 +103,18 @@ impl ListAsk {
 }
 
 impl ListPart {
+    pub(in crate::sessions) fn carrying(notice: SessionNotice) -> Self {
+        Self { notice: Some(Box::new(notice)), ..Self::default() }
+    }
+
+    pub(in crate::sessions) fn notice(&self) -> Option<&SessionNotice> {
+        self.notice.as_deref()
+    }
+
+    pub(in crate::sessions) fn take_notice(&mut self) -> Option<SessionNotice> {
+        self.notice.take().map(|notice| *notice)
+    }
+
     /// Creates an empty part of a list that has `total` records.
     #[must_use]
     pub fn of(total: u64) -> Self {
@@ -188,7 +203,7 @@ mod tests {
 
     fn part(keys: &[&str], more: bool) -> ListPart {
         let records = keys.iter().map(|key| ((*key).to_owned(), key.as_bytes().to_vec())).collect();
-        ListPart { total: keys.len() as u64, records, bytes: 0, more }
+        ListPart { total: keys.len() as u64, records, more, ..ListPart::default() }
     }
 
     fn merged(limit: usize, parts: Vec<ListPart>) -> (String, Option<String>) {

@@ -113,6 +113,7 @@ impl<S: Service> ServiceHost<S> {
     fn decide_request(&mut self, id: ConnId, head: &RequestHead<'_>) -> Option<Verdict> {
         self.context_mut().resources.log.note_request(id, head);
         let terms = self.service().terms(Some(head));
+        let route = if terms.endpoint == Endpoint::Other { self.service().route_label(head) } else { None };
         let is_passed_on = self.passes_to_service(LateInput::Request(head));
         let compresses = self.context().resources.core_settings.compression;
         let mut conn = self.find(id)?;
@@ -122,7 +123,7 @@ impl<S: Service> ServiceHost<S> {
             protocol.set_offer(CompressionOffer::of(head));
         }
         let endpoint = terms.endpoint;
-        protocol.set_terms(terms);
+        protocol.set_terms(terms, route);
         if head.expect_other {
             self.refuse(id, HttpFault::Expectation);
             return None;

@@ -51,15 +51,6 @@ impl<P: Protocol> Machine<P> {
         (at.conn, &head).hash(&mut core.out.trace);
         let head = RequestHead::decode_whole(head.as_bytes()).expect("the request head should be valid");
         let target = Target::parse(head.target);
-        let extra = routes::find(core.protocol.extra_paths(), target.path, head.method);
-        if let Some(Match { segment, route: Route::To(_, endpoint) }) = extra {
-            let request = Request { head: &head, target, segment, is_foreign: false };
-            match core.protocol.on_extra_request(&mut core.out, at.conn, endpoint, &request, principal.as_ref()) {
-                Verdict::Respond(response) => core.out.respond(at.conn, response),
-                verdict => assert!(matches!(verdict, Verdict::Later), "extra paths take no body"),
-            }
-            return;
-        }
         let found = routes::find(core.protocol.paths(), target.path, head.method);
         let Some(Match { segment, route: Route::To(_, endpoint) }) = found else {
             panic!("no protocol handles {} {}", head.method, head.target)

@@ -4,7 +4,6 @@
 use std::hash::Hash;
 use std::sync::atomic::Ordering;
 
-use crate::engine::service::extra::AnyMail;
 use crate::engine::service::{Admits, CoreId, Mail};
 use crate::protocol::Protocol;
 use crate::protocol::simulation::machine::drain::Stage;
@@ -24,11 +23,6 @@ impl<P: Protocol> Machine<P> {
 
     /// Sends a message from a background thread. The message is lost if the core has exited.
     pub(crate) fn post(&mut self, to: usize, lane: usize, mail: P::Mail) {
-        self.post_any(to, lane, AnyMail::Released(mail));
-    }
-
-    /// Sends either a protocol's own message or an `ExtraMail` from a background thread, like [`Machine::post`].
-    pub(crate) fn post_any(&mut self, to: usize, lane: usize, mail: AnyMail<P::Mail>) {
         let outside = self.cores.len();
         let mail = Weighed::new(mail);
         let core = &mut self.cores[to];
@@ -70,10 +64,7 @@ impl<P: Protocol> Machine<P> {
                         self.ingest_bytes[core].fetch_sub(weight, Ordering::Relaxed);
                     }
                     let from = if from == outside { CoreId::OUTSIDE } else { CoreId(u16::try_from(from).unwrap()) };
-                    match mail {
-                        AnyMail::Released(mail) => node.protocol.on_mail(&mut node.out, from, mail),
-                        AnyMail::Extra(mail) => node.protocol.on_extra_mail(&mut node.out, from, mail),
-                    }
+                    node.protocol.on_mail(&mut node.out, from, mail);
                 }
                 Some(LaneEntry::End) => node.ends[lane] += 1,
                 None => return,

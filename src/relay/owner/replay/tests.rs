@@ -42,10 +42,10 @@ impl CatchingUp {
 
     /// Summarizes the next page: `a3` is the event of session `a` with arrival number 3, and `a!` is a gap in `a`.
     fn page(&mut self) -> String {
-        let sub = SubRef { slot: 0, generation: 0 };
+        let requester = PageRequester::Subscription(SubRef { slot: 0, generation: 0 });
         let filter = Arc::new(Filter::everything());
         let cursor = self.cursor.take().unwrap();
-        let request = PageRequest { sub, filter, cursor, memory: PageMemory::default() };
+        let request = PageRequest { requester, filter, cursor, memory: PageMemory::default() };
         let mut parser = Parser::new(Fingerprinter::new());
         let mut page = read(&mut self.directory, &mut parser, self.arrival, LIMITS, request);
         self.cursor = page.next.take();
