@@ -101,7 +101,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         load: LoadArgs,
         #[command(flatten)]
-        extra: ExtraConsumerArgs,
+        background: BackgroundConsumerArgs,
     },
     /// Measure publishing throughput with no consumers
     #[command(after_help = "Example:\n  aep-load ingest --publishers 4 --batch 100 --size 2048")]
@@ -433,7 +433,7 @@ pub(crate) struct ConsumerArgs {
 
 /// Consumers in addition to `--consumers`, with the same options.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ExtraConsumerArgs {
+pub(crate) struct BackgroundConsumerArgs {
     /// Number of additional consumers whose filter matches no event
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub(crate) quiet: u32,
@@ -442,7 +442,7 @@ pub(crate) struct ExtraConsumerArgs {
     pub(crate) joins: Option<f64>,
 }
 
-impl ExtraConsumerArgs {
+impl BackgroundConsumerArgs {
     /// Returns how many consumers join if the run takes its whole `--duration`.
     pub(crate) fn joining(&self, pace: &PaceArgs) -> u32 {
         (self.joins.unwrap_or(0.0) * pace.duration.as_secs_f64()).ceil() as u32

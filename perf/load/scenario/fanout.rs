@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::load::arguments::{Common, ConsumerArgs, ExtraConsumerArgs, LoadArgs};
+use crate::load::arguments::{BackgroundConsumerArgs, Common, ConsumerArgs, LoadArgs};
 use crate::load::consumers::{Fleet, numbered_plans, plans, quiet_plans};
 use crate::load::failure::Failure;
 use crate::load::publishers::Pace;
@@ -13,18 +13,19 @@ pub(super) fn run(
     common: &Common,
     consumers: &ConsumerArgs,
     load: &LoadArgs,
-    extra: &ExtraConsumerArgs,
+    background: &BackgroundConsumerArgs,
 ) -> Result<Report, Failure> {
     let rig = Rig::for_load(common, load, Some(consumers))?;
     let mut report = Report::new("fanout");
     let memory = rig.server_memory();
-    let fleet = rig.open([plans(consumers, &rig.shared), quiet_plans(consumers, &rig.shared, extra.quiet)].concat())?;
-    report.memory(memory, rig.server_memory(), (consumers.consumers + extra.quiet).into());
+    let fleet =
+        rig.open([plans(consumers, &rig.shared), quiet_plans(consumers, &rig.shared, background.quiet)].concat())?;
+    report.memory(memory, rig.server_memory(), (consumers.consumers + background.quiet).into());
     let mut publishers = rig.publishers(load)?;
     let pace = Pace::of_load(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
-    let joining = consumers.consumers..consumers.consumers.saturating_add(extra.joining(&load.pace));
-    let late = extra.joins.map(|rate| rig.join_gradually(numbered_plans(consumers, &rig.shared, joining), rate));
+    let joining = consumers.consumers..consumers.consumers.saturating_add(background.joining(&load.pace));
+    let late = background.joins.map(|rate| rig.join_gradually(numbered_plans(consumers, &rig.shared, joining), rate));
     let late = late.transpose()?;
     let span = rig.publish(&mut publishers, &pace, "publishing")?;
     // A server may allocate a connection's compressor only when it first sends to it.

@@ -37,8 +37,8 @@ pub(crate) fn planned(command: &Command) -> Duration {
 /// Runs a scenario, unless it needs more than `descriptors` file descriptors.
 pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Result<Report, Failure> {
     let needed = match command {
-        Command::Fanout { consumers, load, extra } => {
-            [consumers.consumers, load.pace.publishers, extra.quiet, extra.joining(&load.pace)]
+        Command::Fanout { consumers, load, background } => {
+            [consumers.consumers, load.pace.publishers, background.quiet, background.joining(&load.pace)]
                 .map(u64::from)
                 .iter()
                 .sum()
@@ -63,7 +63,7 @@ pub(crate) fn run(command: &Command, common: &Common, descriptors: u64) -> Resul
         )));
     }
     match command {
-        Command::Fanout { consumers, load, extra } => fanout::run(common, consumers, load, extra),
+        Command::Fanout { consumers, load, background } => fanout::run(common, consumers, load, background),
         Command::Ingest { load } => ingest::run(common, load),
         Command::Connect { consumers, ramp, hold } => connect::run(common, consumers, *ramp, *hold),
         Command::Resume { consumers, load, preload, cut_every } => {
