@@ -118,6 +118,11 @@ impl BodyLines {
         (self.line.start < self.body.len()).then_some((self.number, line))
     }
 
+    /// Returns whether the body ends with the current line or its newline.
+    pub(crate) fn is_last(&self) -> bool {
+        self.line.end + 1 >= self.body.len()
+    }
+
     pub fn advance(&mut self) {
         self.number += 1;
         self.seek((self.line.end + 1).min(self.body.len()));

@@ -42,8 +42,8 @@ use std::sync::Arc;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{
-    Admits, ConnId, CoreId, Ending, Flow, Group, Message, Outbox, Post, Response, Verdict, WebSocketClose,
-    WebSocketRules, Who, Work,
+    Admits, ConnId, CoreId, Ending, Flow, Group, Message, Post, Response, Verdict, WebSocketClose, WebSocketRules, Who,
+    Work,
 };
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
@@ -68,7 +68,7 @@ use crate::relay::frames::discovery;
 use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::Allowances;
 use crate::relay::ingest::session_cap::{OwedEvictions, SessionCap};
-use crate::relay::ingest::{Ingest, PostParseOutcome};
+use crate::relay::ingest::{Ingest, PostParseOutcome, backpressure};
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::owner::Owner;
@@ -170,8 +170,12 @@ impl Relay {
     }
 
     /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
-    fn parse_posts(&mut self, out: &mut dyn Outbox) {
-        let PostParseOutcome { refused, empty, largest } = self.ingest.parse(&self.shared, &mut self.parser);
+    fn parse_posts(&mut self, out: &mut dyn Post<RelayMail>) {
+        // A cluster stores or refuses each POST on its own.
+        let may_merge = |owner| self.cluster.is_none() && backpressure::capacity(out, owner) == Admits::Everything;
+        let PostParseOutcome { refused, empty, largest } =
+            self.ingest.parse(&self.shared, &mut self.parser, &may_merge);
+        let out = out.outbox();
         self.inflow.record_processed(largest);
         for conn in empty {
             out.respond(conn, ingest::accepted_response(0));
@@ -246,7 +250,7 @@ impl Relay {
             self.parse_deferred_message(out);
         }
         if !self.inflow.had_large() {
-            self.parse_posts(out.outbox());
+            self.parse_posts(out);
         }
     }
 
@@ -413,7 +417,7 @@ impl Protocol for Relay {
     // ── Called by the engine ──
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.ingest.begin(&self.shared, conn, BodyKind::of_tag(tag), body, self.principals.get(conn).cloned());
+        self.ingest.begin(conn, BodyKind::of_tag(tag), body, self.principals.get(conn).cloned());
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {

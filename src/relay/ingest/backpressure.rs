@@ -7,7 +7,7 @@
 //!
 //! Blocked publishers are checked in every event loop iteration, in rotating order so that none starves.
 
-use crate::engine::service::{Admits, Outbox, Post, Undone};
+use crate::engine::service::{Admits, CoreId, Outbox, Post, Undone};
 use crate::protocol::inflow::Inflow;
 use crate::protocol::shares::ACTIVITY;
 
@@ -30,9 +30,14 @@ impl Relay {
         let (now, websocket_events) = (out.out().now(), ingest.websocket_bytes());
         ingest.offer_batches(&mut |conn, to, batch| {
             let bytes = batch.batch.weight();
-            let room = cluster.as_ref().map_or_else(|| out.ingest_room(to, ACTIVITY.group), |cluster| cluster.room());
-            if !allowances.try_admit(out.out().admits(ACTIVITY.group).min(room), conn, bytes, now) {
-                return Some(batch);
+            if let Some(conn) = conn {
+                let admits = match cluster {
+                    Some(cluster) => cluster.room().min(out.out().admits(ACTIVITY.group)),
+                    None => capacity(out, to),
+                };
+                if !allowances.try_admit(admits, conn, bytes, now) {
+                    return Some(batch);
+                }
             }
             if let Some(cluster) = cluster {
                 cluster.publish(*core, to, batch, Default::default());
@@ -76,6 +81,11 @@ impl Relay {
             !may_resume
         });
     }
+}
+
+/// Returns which publishers may send events to `owner`, outside a cluster.
+pub(in crate::relay) fn capacity(out: &dyn Post<RelayMail>, owner: CoreId) -> Admits {
+    out.ingest_room(owner, ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
 }
 
 /// Returns the backlog of the owner, plus `websocket_bytes` of unsent WebSocket events, and the backlog of the reader.

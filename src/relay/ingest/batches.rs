@@ -14,18 +14,19 @@ use crate::relay::shared::Shared;
 
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The events of one POST, or the unsent events of all WebSockets, by owner.
-#[derive(Debug)]
+/// The events of one POST, of merged POSTs, or the unsent events of all WebSockets, by owner.
+#[derive(Debug, Default)]
 pub(super) struct Batches {
+    /// Ends at the highest owner that has had an event.
     by_owner: Vec<VecDeque<Box<OwnedBatch>>>,
     events: u32,
     bytes: usize,
 }
 
 impl Batches {
-    #[must_use]
-    pub(super) fn new(cores: usize) -> Self {
-        Self { by_owner: (0..cores).map(|_| VecDeque::new()).collect(), events: 0, bytes: 0 }
+    /// Returns the core that orders an event.
+    pub(super) fn owner_of(shared: &Shared, event: &Event<'_>) -> CoreId {
+        shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()))
     }
 
     #[must_use]
@@ -45,10 +46,24 @@ impl Batches {
 
     /// Adds an event to its owner's last batch, and sets the event index in `claim`.
     pub(super) fn push(&mut self, shared: &Shared, event: Event<'_>, claim: Option<ClaimNote>) {
-        let owner = shared.owners.owner_of(event.session().unwrap_or_else(|| event.agent()));
-        let Some(batches) = self.by_owner.get_mut(usize::from(owner.0)) else { return };
+        self.push_to(shared, Self::owner_of(shared, &event), event, claim);
+    }
+
+    /// Like [`Batches::push`], for a caller that knows the event's `owner`. Returns the number of events in the batch.
+    #[inline]
+    pub(super) fn push_to(
+        &mut self,
+        shared: &Shared,
+        owner: CoreId,
+        event: Event<'_>,
+        claim: Option<ClaimNote>,
+    ) -> usize {
+        let owner = usize::from(owner.0);
+        if owner >= self.by_owner.len() {
+            self.by_owner.resize_with(owner + 1, VecDeque::new);
+        }
         let bytes = event.raw().len();
-        let batch = open_batch(shared, batches, bytes);
+        let batch = open_batch(shared, &mut self.by_owner[owner], bytes);
         if let Some(claim) = claim {
             batch.claims.push(ClaimNote { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
         }
@@ -56,6 +71,13 @@ impl Batches {
         batch.ordinals.push(self.events);
         self.events += 1;
         self.bytes += bytes;
+        batch.batch.len()
+    }
+
+    /// Returns all batches, owner by owner.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (CoreId, &OwnedBatch)> {
+        let owners = (0u16..).map(CoreId).zip(&self.by_owner);
+        owners.flat_map(|(owner, batches)| batches.iter().map(move |batch| (owner, &**batch)))
     }
 
     /// Assigns recency ticks to the events and `receipt` to the batches. Returns the number of batches.

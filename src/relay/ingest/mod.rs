@@ -8,6 +8,8 @@
 //! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
 //!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
 //!
+//! POSTs of a single event share their batches (`merged.rs`).
+//!
 //! WebSocket events are collected and sent once per event loop iteration, or earlier if a message must not overtake
 //! them. A client that waits for them waits for all batches sent so far ([`Barrier`]).
 //!
@@ -17,6 +19,7 @@
 pub mod allowance;
 pub mod backpressure;
 mod batches;
+mod merged;
 pub mod session_cap;
 
 use std::collections::{HashMap, VecDeque};
@@ -35,6 +38,7 @@ use super::error::Code;
 use super::event::{Event, EventFault, Parser, Scope, SlicedParse};
 use crate::protocol::refusal::Refusal;
 use crate::relay::ingest::batches::Batches;
+use crate::relay::ingest::merged::MergedPosts;
 use crate::relay::ingest::session_cap::{DeferredReply, OwedEvictions};
 use crate::relay::mail::claim::ClaimNote;
 use crate::relay::mail::{OwnedBatch, OwnerInput, Receipt};
@@ -48,8 +52,9 @@ const PARSE_BYTES_PER_JOB: usize = 32 << 10;
 /// Maximum send attempts per event loop iteration. Each offers one POST's next batch for every owner.
 const OFFERS_PER_TURN: usize = 1024;
 
-/// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that.
-pub type Offer<'a> = dyn FnMut(ConnId, CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>> + 'a;
+/// Tries to send a publisher's batch to an owner. Returns the batch if backpressure prevents that. A batch of
+/// merged POSTs has no single publisher, and must be sent.
+pub type Offer<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnedBatch>) -> Option<Box<OwnedBatch>> + 'a;
 
 #[derive(Debug)]
 struct ParsingPost {
@@ -70,8 +75,20 @@ struct ParsingPost {
 /// A validated POST with batches left to send.
 #[derive(Debug)]
 struct ValidatedPost {
-    conn: ConnId,
+    /// `None` for merged POSTs.
+    conn: Option<ConnId>,
     batches: Batches,
+}
+
+/// How far parsing a POST has got.
+#[derive(Debug, Clone, Copy)]
+enum ParseProgress {
+    /// The budget is spent.
+    Partial,
+    /// The last line is validated.
+    Complete,
+    /// The POST's only event was added to the merged POSTs.
+    Merged,
 }
 
 /// A POST whose batches are not all acknowledged.
@@ -100,6 +117,7 @@ pub struct Ingest {
     next_job: u64,
     /// The unacknowledged POSTs, by job number.
     waiting: HashMap<u64, WaitingPost>,
+    merged: MergedPosts,
     /// WebSocket events that have not been sent yet.
     websocket_events: Batches,
     /// Tracks the unacknowledged batches of WebSocket events.
@@ -116,7 +134,8 @@ impl Ingest {
             ready: VecDeque::new(),
             next_job: 0,
             waiting: HashMap::new(),
-            websocket_events: Batches::new(cores),
+            merged: MergedPosts::default(),
+            websocket_events: Batches::default(),
             barrier: Barrier::new(cores),
             event_bytes_max: usize::MAX,
         }
@@ -128,6 +147,7 @@ impl Ingest {
         self.jobs.is_empty()
             && self.ready.is_empty()
             && self.waiting.is_empty()
+            && self.merged.is_idle()
             && self.websocket_events.is_empty()
             && self.barrier.is_idle()
     }
@@ -158,7 +178,7 @@ impl Ingest {
     /// Abandons one unanswered POST and returns its connection. Batches already sent may still be buffered.
     pub(in crate::relay) fn abandon_post(&mut self, job: u64) -> Option<ConnId> {
         let conn = self.waiting.remove(&job)?.conn;
-        self.ready.retain(|ready| ready.conn != conn);
+        self.ready.retain(|ready| ready.conn != Some(conn));
         Some(conn)
     }
 
@@ -169,14 +189,7 @@ impl Ingest {
         self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
     }
 
-    pub fn begin(
-        &mut self,
-        shared: &Shared,
-        conn: ConnId,
-        kind: BodyKind,
-        body: Vec<u8>,
-        principal: Option<Arc<Principal>>,
-    ) {
+    pub fn begin(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, principal: Option<Arc<Principal>>) {
         let number = self.next_job;
         self.next_job += 1;
         self.jobs.push_back(ParsingPost {
@@ -188,12 +201,19 @@ impl Ingest {
             excess_count: None,
             event_bytes_max: self.event_bytes_max,
             large: None,
-            batches: Batches::new(shared.owners.cores()),
+            batches: Batches::default(),
         });
     }
 
-    /// Parses queued bodies until this iteration's budget is spent.
-    pub fn parse(&mut self, shared: &Shared, parser: &mut Parser) -> PostParseOutcome {
+    /// Parses queued bodies until this iteration's budget is spent. `may_merge` returns whether POSTs for an owner may
+    /// share a batch now.
+    pub fn parse(
+        &mut self,
+        shared: &Shared,
+        parser: &mut Parser,
+        may_merge: &dyn Fn(CoreId) -> bool,
+    ) -> PostParseOutcome {
+        self.merged.begin_iteration();
         let mut budget = PARSE_BYTES_PER_TURN;
         let (mut refused, mut empty, mut largest) = (Vec::new(), Vec::new(), 0);
         while budget > 0
@@ -201,20 +221,19 @@ impl Ingest {
         {
             let given = budget.min(PARSE_BYTES_PER_JOB);
             let (mut left, mut taken) = (given, 0);
-            let parsed = job.parse(shared, parser, &mut left, &mut |bytes| {
+            let mut merge = |conn, event: Event<'_>| self.merged.try_add(shared, conn, event, may_merge);
+            let parsed = job.parse(shared, parser, &mut left, &mut merge, &mut |bytes| {
                 taken += bytes;
                 largest = largest.max(bytes);
             });
             // The last line may exceed the remaining budget.
             budget = budget.saturating_sub((given - left).max(taken));
             match parsed {
-                Ok(Some(waiting)) if waiting.accepted == 0 => empty.push(job.conn),
-                Ok(Some(waiting)) => {
-                    // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
-                    self.waiting.insert(job.number, waiting);
-                    self.ready.push_back(ValidatedPost { conn: job.conn, batches: job.batches });
-                }
-                Ok(None) => self.jobs.push_back(job),
+                Ok(ParseProgress::Merged) if self.merged.is_full() => self.queue_merged(shared),
+                Ok(ParseProgress::Merged) => {}
+                Ok(ParseProgress::Complete) if job.batches.events() == 0 => empty.push(job.conn),
+                Ok(ParseProgress::Complete) => self.queue_post(shared, job),
+                Ok(ParseProgress::Partial) => self.jobs.push_back(job),
                 Err(refusal) => {
                     let figures =
                         job.excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
@@ -223,7 +242,26 @@ impl Ingest {
                 }
             }
         }
+        self.queue_merged(shared);
         PostParseOutcome { refused, empty, largest }
+    }
+
+    /// Seals a validated POST and queues it for sending, after the merged POSTs that were parsed before it.
+    fn queue_post(&mut self, shared: &Shared, job: ParsingPost) {
+        self.queue_merged(shared);
+        let ParsingPost { number, conn, mut batches, .. } = job;
+        let missing = batches.seal(shared, Receipt::Post(number));
+        // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
+        self.waiting.insert(number, WaitingPost { conn, missing, accepted: batches.events(), owed: 0 });
+        self.ready.push_back(ValidatedPost { conn: Some(conn), batches });
+    }
+
+    /// Seals the merged POSTs, if there are any, and queues them for sending.
+    fn queue_merged(&mut self, shared: &Shared) {
+        if let Some(batches) = self.merged.seal(shared, self.next_job) {
+            self.next_job += 1;
+            self.ready.push_back(ValidatedPost { conn: None, batches });
+        }
     }
 
     /// Offers batches round-robin, until none is accepted in a full round or the budget is spent. A batch that `offer`
@@ -251,6 +289,9 @@ impl Ingest {
             self.schedule_evictions(owed);
             return None;
         };
+        if let Some(publishers) = self.merged.take_acknowledged(job, owner) {
+            return Some(OwedEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
+        }
         let waiting = self.waiting.get_mut(&job)?;
         waiting.owed += owed;
         waiting.missing -= 1;
@@ -330,16 +371,18 @@ impl ParsingPost {
         }
     }
 
-    /// Continues parsing, and reports each line's size to `on_line`. Returns `Some` once the last line is validated.
+    /// Continues parsing, and reports each line's size to `on_line`. If the body has only one event, offers it to
+    /// `merge`, which returns whether it took the event.
     fn parse(
         &mut self,
         shared: &Shared,
         parser: &mut Parser,
         budget: &mut usize,
+        merge: &mut dyn FnMut(ConnId, Event<'_>) -> bool,
         on_line: &mut dyn FnMut(usize),
-    ) -> Result<Option<WaitingPost>, Refusal<Code>> {
+    ) -> Result<ParseProgress, Refusal<Code>> {
         if !self.count(shared.limits.batch_events_max, budget)? {
-            return Ok(None);
+            return Ok(ParseProgress::Partial);
         }
         while *budget > 0
             && let Some((number, line)) = self.lines.line()
@@ -368,7 +411,13 @@ impl ParsingPost {
                 Ok(event) if self.principal.as_ref().is_some_and(|by| !ActivityGrants::of(by).may_publish(&event)) => {
                     return Err(Refusal { line: Some(number), ..Refusal::new(Code::NotGranted, NO_PUBLISH) });
                 }
-                Ok(event) => self.batches.push(shared, event, None),
+                Ok(event) => {
+                    let is_only = self.batches.events() == 0 && self.lines.is_last();
+                    if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event) {
+                        return Ok(ParseProgress::Merged);
+                    }
+                    self.batches.push(shared, event, None);
+                }
                 Err(EventFault::Json(JsonFault { kind: JsonFaultKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
                 Err(fault) => return Err(refusal_of(&fault, number)),
@@ -376,14 +425,7 @@ impl ParsingPost {
             self.large = None;
             self.lines.advance();
         }
-        Ok(self.lines.line().is_none().then(|| self.seal(shared)))
-    }
-
-    /// Frees the body and seals the batches after the last line is validated.
-    fn seal(&mut self, shared: &Shared) -> WaitingPost {
-        self.lines = BodyLines::new(BodyKind::Single, Vec::new());
-        let missing = self.batches.seal(shared, Receipt::Post(self.number));
-        WaitingPost { conn: self.conn, missing, accepted: self.batches.events(), owed: 0 }
+        Ok(if self.lines.line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
     }
 }
 
@@ -394,7 +436,11 @@ pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<Code> {
 }
 
 pub(in crate::relay) fn accepted_response(count: u32) -> Response {
-    json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes())
+    match count {
+        // The most frequent response needs no formatting and no allocation for its body.
+        1 => json_response(202, Vec::new(), br#"{"accepted":1}"#.as_slice()),
+        _ => json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes()),
+    }
 }
 
 /// Returns whether a line holds only Unicode white space or byte order marks, which the reference relay skips.
@@ -417,6 +463,91 @@ fn refusal_of(fault: &EventFault, line: u64) -> Refusal<Code> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::Limits;
+    use crate::relay::event::testing::with_event;
+
+    fn conn(slot: usize) -> ConnId {
+        ConnId { slot: slot as u32, generation: 0 }
+    }
+
+    fn event_of(session: &str) -> String {
+        with_event(&format!(r#""type":"run.started","session":"{session}","seq":1"#), |event| {
+            String::from_utf8_lossy(event.raw()).into_owned()
+        })
+    }
+
+    /// A batch as it was offered: its publisher, its owner and itself.
+    type Offered = (Option<ConnId>, CoreId, Box<OwnedBatch>);
+
+    /// Posts each body from the connection with the body's index, and runs one iteration.
+    fn post(ingest: &mut Ingest, shared: &Shared, bodies: &[String], may_merge: bool) -> Vec<Offered> {
+        for (slot, body) in bodies.iter().enumerate() {
+            ingest.begin(conn(slot), BodyKind::Lines, body.clone().into_bytes(), None);
+        }
+        ingest.parse(shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
+        let mut offered = Vec::new();
+        ingest.offer_batches(&mut |conn, owner, batch| {
+            offered.push((conn, owner, batch));
+            None
+        });
+        offered
+    }
+
+    fn sizes(offered: &[Offered]) -> Vec<(Option<ConnId>, usize)> {
+        offered.iter().map(|(conn, _, owned)| (*conn, owned.batch.len())).collect()
+    }
+
+    #[test]
+    fn single_event_posts_share_a_batch_and_keep_their_order_among_other_posts() {
+        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(1));
+        let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(event_of);
+        let bodies = [a.clone(), format!("{a}\n{{"), format!("{b}\n"), format!("{c}\n{d}"), e];
+        let offered = post(&mut ingest, &shared, &bodies, true);
+        assert_eq!(sizes(&offered), [(None, 2), (Some(conn(3)), 2), (None, 1)]);
+        assert_eq!(offered.iter().map(|(.., owned)| owned.first_tick).collect::<Vec<_>>(), [1, 3, 5]);
+        let answers = [
+            DeferredReply::Accepted(vec![conn(0), conn(2)]),
+            DeferredReply::Response(conn(3), accepted_response(2)),
+            DeferredReply::Accepted(vec![conn(4)]),
+        ];
+        for ((_, owner, owned), answer) in offered.into_iter().zip(answers) {
+            assert!(!ingest.is_idle());
+            let due = ingest.admitted(owner, owned.acknowledge.unwrap(), 1);
+            assert_eq!(due, Some(OwedEvictions { owed: 1, answer: Some(answer) }));
+        }
+        assert!(ingest.is_idle());
+    }
+
+    #[test]
+    fn posts_are_not_merged_under_backpressure_or_above_the_iteration_share() {
+        let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
+        let (shared, bodies) = (Shared::new(limits, 1, false), vec![event_of("a"); 20]);
+        let alone = |slots: std::ops::Range<usize>| slots.map(|slot| (Some(conn(slot)), 1)).collect::<Vec<_>>();
+        assert_eq!(sizes(&post(&mut Ingest::new(1), &shared, &bodies, false)), alone(0..20));
+        let (merged, mut ingest) = (1024 / bodies[0].len(), Ingest::new(1));
+        for _iteration in 0..2 {
+            let offered = post(&mut ingest, &shared, &bodies, true);
+            assert_eq!(sizes(&offered), [vec![(None, merged)], alone(merged..20)].concat());
+        }
+    }
+
+    #[test]
+    fn each_merged_post_is_answered_once_by_its_own_owner() {
+        let (shared, mut ingest) = (Shared::new(Limits::default(), 8, false), Ingest::new(8));
+        let bodies: Vec<_> = (0..200).map(|slot| event_of(&slot.to_string())).collect();
+        let mut answered = Vec::new();
+        for (_, owner, owned) in post(&mut ingest, &shared, &bodies, true).into_iter().rev() {
+            assert!(owned.batch.len() <= 8, "{} events in one batch", owned.batch.len());
+            let publishers: Vec<_> =
+                owned.batch.events().map(|event| conn(event.session().unwrap().parse().unwrap())).collect();
+            let due = ingest.admitted(owner, owned.acknowledge.unwrap(), 0).unwrap();
+            assert_eq!(due.answer, Some(DeferredReply::Accepted(publishers.clone())));
+            answered.extend(publishers);
+        }
+        answered.sort_unstable();
+        assert_eq!(answered, (0..200).map(conn).collect::<Vec<_>>());
+        assert!(ingest.is_idle());
+    }
 
     #[test]
     fn owed_evictions_merge_with_earlier_ones_but_not_with_a_reply() {

@@ -34,6 +34,8 @@ use crate::relay::shared::Shared;
 #[derive(Debug, PartialEq, Eq)]
 pub enum DeferredReply {
     Response(ConnId, Response),
+    /// The 202 for each of several POSTs of one event.
+    Accepted(Vec<ConnId>),
     /// A WebSocket frame, after which reading from the connection resumes.
     Frame(ConnId, Vec<u8>),
 }

@@ -1,0 +1,101 @@
+//! Merges the single-event POSTs of one event loop iteration, so that they share one batch per owner.
+//!
+//! A batch costs several allocations and three messages, whatever its size. With many publishers that each send one
+//! event per request, that is more than buffering the event costs.
+//!
+//! A POST is merged only while its owner's queue is free of backpressure, and its batch is then sent without a second
+//! check. Under backpressure each POST keeps its own batch, so that its publisher's allowance decides. A POST is
+//! answered when its owner acknowledges the batch, so it never waits for another owner.
+
+use std::collections::HashMap;
+
+use crate::engine::service::{ConnId, CoreId};
+use crate::relay::event::Event;
+use crate::relay::ingest::batches::Batches;
+use crate::relay::mail::Receipt;
+use crate::relay::shared::Shared;
+
+/// The events merged in one iteration take at most `Limits::stage_bytes` divided by this number. Further POSTs keep
+/// their own batches.
+const STAGE_SHARE: usize = 4;
+/// With more cores than this, a merged batch has at most [`MANY_CORES_EVENTS_MAX`] events.
+const FEW_CORES: usize = 4;
+/// A core that wants one event of a batch looks up all of them. On many cores, that would outweigh the saving.
+const MANY_CORES_EVENTS_MAX: usize = 8;
+
+/// The single-event POSTs that share batches, until their owners acknowledge them.
+#[derive(Debug, Default)]
+pub(super) struct MergedPosts {
+    /// The events that are not sealed yet, in at most one batch per owner.
+    open: Batches,
+    /// The publisher of each event in `open`, by ordinal.
+    conns: Vec<ConnId>,
+    /// Whether a batch in `open` can take no further event.
+    is_full: bool,
+    /// The bytes of events merged in this iteration.
+    iteration_bytes: usize,
+    /// The publishers of each unacknowledged batch, by job number and owner.
+    waiting: HashMap<(u64, CoreId), Vec<ConnId>>,
+}
+
+impl MergedPosts {
+    pub(super) fn is_idle(&self) -> bool {
+        self.conns.is_empty() && self.waiting.is_empty()
+    }
+
+    /// Returns whether [`MergedPosts::seal`] must be called before the next event is added.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    pub(super) fn begin_iteration(&mut self) {
+        self.iteration_bytes = 0;
+    }
+
+    /// Adds a POST's only event, if it fits in this iteration's share and its owner `has_capacity`. Returns whether it
+    /// was added.
+    pub(super) fn try_add(
+        &mut self,
+        shared: &Shared,
+        conn: ConnId,
+        event: Event<'_>,
+        has_capacity: &dyn Fn(CoreId) -> bool,
+    ) -> bool {
+        let bytes = self.iteration_bytes + event.raw().len();
+        if bytes > shared.limits.stage_bytes() / STAGE_SHARE {
+            return false;
+        }
+        let owner = Batches::owner_of(shared, &event);
+        if !has_capacity(owner) {
+            return false;
+        }
+        self.iteration_bytes = bytes;
+        self.conns.push(conn);
+        let events = self.open.push_to(shared, owner, event, None);
+        self.is_full = events >= shared.budgets.batch_events
+            || (events >= MANY_CORES_EVENTS_MAX && shared.owners.cores() > FEW_CORES);
+        true
+    }
+
+    /// Seals the events added since the last call as job `number`. Returns their batches, if there are any.
+    pub(super) fn seal(&mut self, shared: &Shared, number: u64) -> Option<Batches> {
+        if self.conns.is_empty() {
+            return None;
+        }
+        let mut batches = std::mem::take(&mut self.open);
+        batches.seal(shared, Receipt::Post(number));
+        for (owner, batch) in batches.iter() {
+            let publishers = batch.ordinals.iter().map(|&ordinal| self.conns[ordinal as usize]).collect();
+            let replaced = self.waiting.insert((number, owner), publishers);
+            debug_assert!(replaced.is_none(), "merged POSTs must have one batch per owner");
+        }
+        self.conns.clear();
+        self.is_full = false;
+        Some(batches)
+    }
+
+    /// Returns the publishers of a batch that `owner` has acknowledged, or `None` if job `number` is an ordinary POST.
+    pub(super) fn take_acknowledged(&mut self, number: u64, owner: CoreId) -> Option<Vec<ConnId>> {
+        self.waiting.remove(&(number, owner))
+    }
+}
