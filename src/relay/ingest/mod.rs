@@ -120,6 +120,8 @@ pub struct Ingest {
     merged: MergedPosts,
     /// WebSocket events that have not been sent yet.
     websocket_events: Batches,
+    /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
+    replies: Vec<(ConnId, Vec<u8>)>,
     /// Tracks the unacknowledged batches of WebSocket events.
     barrier: Barrier<OwedEvictions>,
     /// The largest event that the cluster can store. Unlimited outside a cluster.
@@ -136,6 +138,7 @@ impl Ingest {
             waiting: HashMap::new(),
             merged: MergedPosts::default(),
             websocket_events: Batches::default(),
+            replies: Vec::new(),
             barrier: Barrier::new(cores),
             event_bytes_max: usize::MAX,
         }
@@ -325,9 +328,18 @@ impl Ingest {
         self.schedule_evictions(owed);
     }
 
-    /// Schedules a frame for when all WebSocket events sent so far are buffered and their evictions are done.
+    /// Schedules a frame for when all WebSocket events received so far are buffered and their evictions are done.
     pub fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
-        self.barrier.wait(OwedEvictions { owed: 0, answer: Some(DeferredReply::Frame(conn, frame)) });
+        self.replies.push((conn, frame));
+        if self.websocket_events.events() == 0 {
+            self.move_replies_to_barrier();
+        }
+    }
+
+    fn move_replies_to_barrier(&mut self) {
+        for (conn, frame) in self.replies.drain(..) {
+            self.barrier.wait(OwedEvictions { owed: 0, answer: Some(DeferredReply::Frame(conn, frame)) });
+        }
     }
 
     /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
@@ -342,7 +354,7 @@ impl Ingest {
 
     /// Passes the batches of WebSocket events to `take`.
     pub fn flush_websocket_events(&mut self, shared: &Shared, take: &mut dyn FnMut(CoreId, OwnerInput)) {
-        if self.websocket_events.is_empty() {
+        if self.websocket_events.events() == 0 {
             return;
         }
         self.websocket_events.seal(shared, Receipt::Live);
@@ -350,6 +362,7 @@ impl Ingest {
             self.barrier.hand_over(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
         }
+        self.move_replies_to_barrier();
     }
 }
 
@@ -546,6 +559,28 @@ mod tests {
         }
         answered.sort_unstable();
         assert_eq!(answered, (0..200).map(conn).collect::<Vec<_>>());
+        assert!(ingest.is_idle());
+    }
+
+    #[test]
+    fn pongs_wait_for_unsent_websocket_events_without_splitting_their_batch() {
+        let (shared, mut ingest) = (Shared::new(Limits::default(), 1, false), Ingest::new(1));
+        for slot in 0..2 {
+            with_event(r#""type":"run.started","session":"a","seq":1"#, |event| {
+                ingest.push_websocket_event(&shared, event, None);
+            });
+            ingest.reply_after_websocket_events(conn(slot), Vec::new());
+        }
+        assert_eq!(ingest.take_websocket_evictions(), None, "the events are not sent yet");
+        let mut batches = 0;
+        ingest.flush_websocket_events(&shared, &mut |_, _| batches += 1);
+        assert_eq!(batches, 1);
+        assert_eq!(ingest.take_websocket_evictions(), None, "the events are not buffered yet");
+        ingest.admitted(CoreId(0), Receipt::Live, 0);
+        for slot in 0..2 {
+            let answer = ingest.take_websocket_evictions().unwrap().answer;
+            assert_eq!(answer, Some(DeferredReply::Frame(conn(slot), Vec::new())));
+        }
         assert!(ingest.is_idle());
     }
 

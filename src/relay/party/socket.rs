@@ -230,7 +230,6 @@ impl Relay {
             FrameRequest::Nothing => {}
             // A pong after events confirms that they are buffered and that the resulting evictions are done.
             FrameRequest::Pong(pong) if self.parties.take_published(conn) => {
-                self.flush_websocket_events(out);
                 self.parties.await_answer(conn);
                 self.ingest.reply_after_websocket_events(conn, pong);
             }
