@@ -40,7 +40,7 @@ struct FlushBudget {
 }
 
 impl Connections {
-    /// Writes queued output within the budget. Consumers are written through `batch` if there is one.
+    /// Writes queued output within the budget. Small writes go through `batch` if there is one.
     pub(in crate::engine) fn flush(&mut self, resources: &mut CoreResources, mut batch: Option<&mut SendBatch>) {
         let mut flush = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         self.release_held(resources);
@@ -66,7 +66,6 @@ impl Connections {
                         batch.submit(self, resources);
                     }
                 } else if let Some(batch) = &mut batch
-                    && nth >= answers
                     && batch.stage(&mut conn)
                 {
                     flush.calls -= 1;

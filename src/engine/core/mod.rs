@@ -69,7 +69,7 @@ pub(in crate::engine) struct Core<S: Service> {
     accept_state: AcceptState,
     expiry: Expiry,
     reader: SocketReader,
-    /// `Some` if consumers are written through io_uring.
+    /// `Some` if small writes go through io_uring.
     batch: Option<SendBatch>,
     /// Set once a graceful shutdown has begun.
     drain: Option<Drain>,

@@ -1,4 +1,4 @@
-//! Writes many consumers' queues with one io_uring submission.
+//! Writes many connections' queues with one io_uring submission.
 //!
 //! A batch is staged, submitted and settled within one flush, and nothing else touches its connections in between. It
 //! takes only queues that fit into one small send. For larger ones, the overhead of the system call is negligible.
