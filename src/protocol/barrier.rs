@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use smallvec::SmallVec;
+
 /// Counts the items sent to a fixed set of receivers, and queues the waiters (`W`).
 #[derive(Debug)]
 pub struct Barrier<W> {
@@ -18,7 +20,7 @@ pub struct Barrier<W> {
 #[derive(Debug)]
 struct Wait<W> {
     /// The acknowledgement count that each receiver must reach.
-    until: Vec<u64>,
+    until: SmallVec<[u64; 4]>,
     waiter: W,
 }
 
@@ -49,7 +51,7 @@ impl<W> Barrier<W> {
 
     /// Queues `waiter` until everything sent so far is acknowledged.
     pub fn wait(&mut self, waiter: W) {
-        self.waiting.push_back(Wait { until: self.sent.clone(), waiter });
+        self.waiting.push_back(Wait { until: SmallVec::from_slice(&self.sent), waiter });
     }
 
     /// Offers to merge work into the last waiter, so that small items do not pile up. Returns whether it was merged.
@@ -61,7 +63,7 @@ impl<W> Barrier<W> {
         let Some(last) = self.waiting.back_mut().filter(|_| !is_first) else { return false };
         let merged = merge(&mut last.waiter);
         if merged {
-            last.until.clone_from(&self.sent);
+            last.until.copy_from_slice(&self.sent);
         }
         merged
     }

@@ -11,6 +11,8 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 use crate::base::footprint;
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::Room;
@@ -143,6 +145,7 @@ impl<K: Copy> RunGroup<K> {
     pub fn settle(&mut self, out: &mut dyn Outbox) -> Settled<K> {
         let pieces = std::mem::take(&mut self.pieces);
         let joined = joined(&pieces);
+        let joined = joined.as_slice();
         if out.extra_limits().compression {
             let mut joiners = self.members.iter().skip(self.reported as usize).map(|member| member.conn);
             out.share_compression(&mut self.compression, self.bytes, &mut joiners);
@@ -151,7 +154,7 @@ impl<K: Copy> RunGroup<K> {
         // Count the frames not queued, so that a member that takes everything costs no bookkeeping.
         let (mut missed, mut behind) = (0, Vec::new());
         for &member in &self.members {
-            for &Joined { run, first, end } in &joined {
+            for &Joined { run, first, end } in joined {
                 match out.push_run(member.conn, run, Room::Unreserved, end) {
                     Pushed::Queued => {}
                     Pushed::Full => {
@@ -202,8 +205,9 @@ struct Joined {
     end: u64,
 }
 
-fn joined(pieces: &[RunPiece]) -> Vec<Joined> {
-    let mut joined: Vec<Joined> = Vec::new();
+/// Merges adjacent frames. A few runs need no allocation, which matters when every consumer has its own group.
+fn joined(pieces: &[RunPiece]) -> SmallVec<[Joined; RETAINED_PIECES]> {
+    let mut joined = SmallVec::<[Joined; RETAINED_PIECES]>::new();
     for (index, piece) in pieces.iter().enumerate() {
         if let Some(last) = joined.last_mut()
             && let Some(longer) = last.run.join(piece.run)

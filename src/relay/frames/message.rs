@@ -63,7 +63,9 @@ fn comment(framing: StreamFraming, text: &[u8]) -> Vec<u8> {
 
 /// Starts a JSON object with this `type`.
 fn of_type(kind: &str) -> ObjectWriter {
-    let mut frame = ObjectWriter::default();
+    /// Enough for a pong or a confirmation, so that writing it does not reallocate.
+    const CAPACITY_BYTES: usize = 64;
+    let mut frame = ObjectWriter::with_capacity(CAPACITY_BYTES);
     frame.string("type", kind);
     frame
 }
