@@ -56,16 +56,17 @@ impl EventId<'_> {
 pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
     let id = id.filter(EventId::can_round_trip);
     let id_bytes = id.map_or(0, |id| id.line_len());
-    let content_bytes = id_bytes + "event: \ndata: \n\n".len() + text_len(kind.as_bytes()) + text_len(data);
+    let (kind_bytes, data_bytes) = (text_len(kind.as_bytes()), text_len(data));
+    let content_bytes = id_bytes + "event: \ndata: \n\n".len() + kind_bytes + data_bytes;
     framing.begin(out, content_bytes);
     let start = out.len();
     if let Some(id) = id {
         id.push_line(out);
     }
     out.extend_from_slice(b"event: ");
-    push_text(out, kind.as_bytes());
+    push_measured_text(out, kind.as_bytes(), kind_bytes);
     out.extend_from_slice(b"\ndata: ");
-    push_text(out, data);
+    push_measured_text(out, data, data_bytes);
     out.extend_from_slice(b"\n\n");
     debug_assert_eq!(out.len() - start, content_bytes);
     framing.finish(out, content_bytes);
@@ -115,6 +116,11 @@ pub fn encode_comment(out: &mut Vec<u8>, framing: StreamFraming, text: &[u8]) {
 /// Returns the number of bytes that [`push_text`] writes.
 fn text_len(text: &[u8]) -> usize {
     text.len() - memchr2_iter(b'\r', b'\n', text).count()
+}
+
+/// Like [`push_text`], but does not search again if `len`, the text's [`text_len`], shows that it has no line break.
+fn push_measured_text(out: &mut Vec<u8>, text: &[u8], len: usize) {
+    if len == text.len() { out.extend_from_slice(text) } else { push_text(out, text) }
 }
 
 /// Appends text without its line breaks.
