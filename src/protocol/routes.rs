@@ -51,12 +51,12 @@ pub enum Route<E> {
 
 /// Returns `None` if `path` does not match. Otherwise returns the variable segment, if the pattern has one.
 pub(crate) fn segment<'a>(pattern: &str, path: &'a str) -> Option<Option<&'a str>> {
-    // Search for one byte, because searching for `{}` costs more than the rest of the lookup.
-    let Some((before, after)) = pattern.split_once('{') else {
-        return (pattern == path).then_some(None);
+    // Most rows differ from the path within a few bytes, so compare before searching for `{}`.
+    let same = pattern.bytes().zip(path.bytes()).take_while(|&(own, other)| own == other && own != b'{').count();
+    let Some(after) = pattern.get(same..)?.strip_prefix("{}") else {
+        return (same == pattern.len() && same == path.len()).then_some(None);
     };
-    let after = after.strip_prefix('}')?;
-    let segment = path.strip_prefix(before)?.strip_suffix(after)?;
+    let segment = path.get(same..)?.strip_suffix(after)?;
     (!segment.is_empty() && !segment.contains('/')).then_some(Some(segment))
 }
 
