@@ -48,9 +48,14 @@ impl<V> AgedMap<V> {
 
     /// Removes the oldest entry and returns its name.
     pub fn pop_oldest(&mut self) -> Option<Arc<str>> {
+        self.pop_oldest_entry().map(|(name, _)| name)
+    }
+
+    /// Removes the oldest entry and returns its name and value.
+    pub(crate) fn pop_oldest_entry(&mut self) -> Option<(Arc<str>, V)> {
         let (_, name) = self.by_age.pop_first()?;
-        self.by_name.remove(&name);
-        Some(name)
+        let (_, value) = self.by_name.remove(&name)?;
+        Some((name, value))
     }
 
     #[must_use]

@@ -235,7 +235,7 @@ impl Directory {
         let session = self.take(id)?;
         let evicted = Evicted { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
-        self.tombstones.insert(&mut self.pool, session.name, marks);
+        self.tombstones.insert_new(&mut self.pool, session.name, marks);
         Some(evicted)
     }
 

@@ -54,9 +54,14 @@ impl Tombstones {
         self.entries.get(name)
     }
 
-    /// Adds a tombstone, dropping the oldest ones if a limit requires it.
+    /// Adds or replaces a tombstone, dropping the oldest ones if a limit requires it.
     pub(super) fn insert(&mut self, pool: &mut SegmentPool, name: Arc<str>, marks: Marks) {
         self.remove(pool, &name);
+        self.insert_new(pool, name, marks);
+    }
+
+    /// Like [`Tombstones::insert`], for a name that has no tombstone.
+    pub(super) fn insert_new(&mut self, pool: &mut SegmentPool, name: Arc<str>, marks: Marks) {
         let bytes = bytes_of(&name);
         self.evicted_arrival = self.evicted_arrival.max(marks.evicted_arrival());
         if bytes > self.bytes_max || self.count_max == 0 {
@@ -81,9 +86,8 @@ impl Tombstones {
     }
 
     fn remove_oldest(&mut self, pool: &mut SegmentPool) -> bool {
-        let oldest = self.entries.ages_from(0).next().and_then(|(_, name)| self.entries.get(name));
-        self.forget(oldest.map_or(0, Marks::evicted_arrival));
-        let Some(name) = self.entries.pop_oldest() else { return false };
+        let Some((name, marks)) = self.entries.pop_oldest_entry() else { return false };
+        self.forget(marks.evicted_arrival());
         self.release(pool, &name);
         true
     }
