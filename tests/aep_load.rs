@@ -13,6 +13,8 @@ mod proxy;
 mod reference;
 #[path = "aep_load/sessions.rs"]
 mod sessions;
+#[path = "aep_load/sources.rs"]
+mod sources;
 #[path = "aep_load/stalled.rs"]
 mod stalled;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]

@@ -1,5 +1,6 @@
 //! The subcommands and flags of `aep-load`, and their validation.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -46,6 +47,10 @@ pub(crate) struct Common {
     /// to the next URL each time it reconnects
     #[arg(long, global = true, value_name = "URL", default_value = "http://127.0.0.1:8787")]
     pub(crate) target: String,
+    /// Local IP addresses to connect from, in rotation, separated by commas. On Linux, one address allows about 28,000
+    /// connections (default: the system chooses one)
+    #[arg(long, global = true, value_name = "ADDRESSES", value_delimiter = ',')]
+    pub(crate) source: Vec<IpAddr>,
     /// Type of server to test
     #[arg(long, global = true, value_enum, default_value_t = Kind::Aep)]
     pub(crate) kind: Kind,

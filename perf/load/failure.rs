@@ -45,6 +45,12 @@ impl fmt::Display for Failure {
             Self::Unreachable(address, error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 write!(f, "nothing is listening on {address}: is the server running?")
             }
+            Self::Unreachable(address, error) if is_out_of_ports(error) => {
+                write!(
+                    f,
+                    "cannot connect to {address}: {error}; if local ports have run out, add addresses with --source"
+                )
+            }
             Self::Unreachable(address, error) => write!(f, "cannot connect to {address}: {error}"),
             Self::Unauthorized { request, with_token: false } => {
                 write!(f, "{request} was refused with 401: the server requires a token; set AEP_TOKEN")
@@ -63,4 +69,10 @@ impl fmt::Display for Failure {
             Self::Interrupted => f.write_str("interrupted"),
         }
     }
+}
+
+/// Returns whether a connection failed because its source address has no free port.
+pub(crate) fn is_out_of_ports(error: &io::Error) -> bool {
+    // `bind` reports the first error, and `connect` on an unbound socket the second.
+    matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable)
 }

@@ -18,6 +18,7 @@ mod report;
 mod rig;
 mod scenario;
 mod shared;
+mod sources;
 mod span;
 mod target;
 mod transport;

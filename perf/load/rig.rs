@@ -84,7 +84,7 @@ impl<'a> Rig<'a> {
     }
 
     fn replaying(common: &'a Common, sessions: u32, trace: Option<Arc<Trace>>) -> Result<Self, Failure> {
-        let target = Target::list(&common.target, common.kind)?;
+        let target = Target::list(&common.target, common.kind)?.with_sources(&common.source, 0)?;
         if let Some(pid) = process::first_absent(&common.pid) {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::net::{IpAddr, TcpStream, ToSocketAddrs as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,6 +20,7 @@ use super::decode::websocket::{WebSocket, push_text};
 use super::event::session::publishing_session;
 use super::event::session_name;
 use super::failure::Failure;
+use super::sources::Sources;
 use super::transport::{TlsClient, Transport};
 
 /// The timeout for blocking connects and reads.
@@ -38,6 +39,7 @@ pub(crate) struct Target {
     pub(crate) kind: Kind,
     pub(crate) address: ListenAddress,
     pub(crate) tls: Option<TlsClient>,
+    pub(crate) sources: Sources,
     /// `host:port` as given, or `localhost` for a Unix socket.
     authority: String,
     token: Option<String>,
@@ -87,6 +89,13 @@ impl Target {
         }
     }
 
+    /// Makes connections start from `addresses`, in rotation from index `first`.
+    pub(crate) fn with_sources(mut self, addresses: &[IpAddr], first: usize) -> Result<Self, Failure> {
+        self.sources = Sources::new(addresses, &self.address, first)?;
+        let others = self.others.into_iter().map(|other| other.with_sources(addresses, first));
+        Ok(Self { others: others.collect::<Result<_, _>>()?, ..self })
+    }
+
     /// Returns all listed servers, starting with this one.
     pub(crate) fn servers(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.others)
@@ -113,6 +122,7 @@ impl Target {
                 tls: None,
                 authority: "localhost".to_owned(),
                 token,
+                sources: Sources::default(),
                 others: Vec::new(),
                 assigned: AtomicUsize::new(0),
             });
@@ -142,6 +152,7 @@ impl Target {
             tls,
             authority,
             token,
+            sources: Sources::default(),
             others: Vec::new(),
             assigned: AtomicUsize::new(0),
         })
@@ -150,8 +161,11 @@ impl Target {
     /// Opens a blocking connection.
     pub(crate) fn connect(&self) -> Result<TcpStream, Failure> {
         let connected = match &self.address {
-            ListenAddress::Inet(address) => TcpStream::connect_timeout(address, PREFLIGHT_TIMEOUT)
-                .and_then(|stream| stream.set_nodelay(true).map(|()| stream)),
+            ListenAddress::Inet(address) => self.sources.socket(*address).and_then(|socket| {
+                socket.connect_timeout(&(*address).into(), PREFLIGHT_TIMEOUT)?;
+                socket.set_tcp_nodelay(true)?;
+                Ok(socket.into())
+            }),
             // `TcpStream`'s reads and writes work on any stream socket.
             ListenAddress::Unix(path) => UnixStream::connect(path).map(|stream| OwnedFd::from(stream).into()),
         };

@@ -5,7 +5,7 @@ use crate::sources::{Source, load_sources, report};
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
     &["decode", "failure", "interrupt", "process", "progress", "transport"],
-    &["event"],
+    &["event", "sources"],
     &["arguments", "check", "shared"],
     &["span", "target"],
     &["publishers"],

@@ -8,7 +8,7 @@ use super::Plan;
 use super::link::{Link, LinkStatus};
 use crate::load::check::Check;
 use crate::load::decode::ServerMessage;
-use crate::load::failure::Failure;
+use crate::load::failure::{Failure, is_out_of_ports};
 use crate::load::shared::Shared;
 use crate::load::target::{CursorRequest, Subscription, Target};
 
@@ -164,6 +164,7 @@ fn connection_failure(target: &Target, error: io::Error) -> Failure {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset | io::ErrorKind::TimedOut => {
             target.connection_failure(error)
         }
+        _ if is_out_of_ports(&error) => target.connection_failure(error),
         _ => Failure::Local("a consumer's connection", error),
     }
 }

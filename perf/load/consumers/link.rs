@@ -46,7 +46,7 @@ impl Link {
         registry: &Registry,
         token: Token,
     ) -> io::Result<Self> {
-        let mut stream = connect(&target.address, stalls)?;
+        let mut stream = connect(target, stalls)?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         let stream = Transport::new(stream, target.tls.as_ref())?;
         Ok(Self { stream, decoder, out, sent: 0, open: false })
@@ -108,23 +108,22 @@ impl Link {
     }
 }
 
-fn connect(address: &ListenAddress, stalls: bool) -> io::Result<TcpStream> {
-    let (domain, server) = match address {
-        ListenAddress::Inet(address) => (Domain::for_address(*address), SockAddr::from(*address)),
-        ListenAddress::Unix(path) => (Domain::UNIX, SockAddr::unix(path)?),
+fn connect(target: &Target, stalls: bool) -> io::Result<TcpStream> {
+    let (socket, server) = match &target.address {
+        ListenAddress::Inet(address) => (target.sources.socket(*address)?, SockAddr::from(*address)),
+        ListenAddress::Unix(path) => (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?),
     };
-    let socket = Socket::new(domain, Type::STREAM, None)?;
     if stalls {
         // The SYN advertises the window, so set the buffer size before connecting.
         socket.set_recv_buffer_size(STALLED_RECEIVE_BYTES)?;
     }
     // A Unix socket connects at once, or must block until the accept backlog has space.
-    socket.set_nonblocking(domain != Domain::UNIX)?;
+    socket.set_nonblocking(!server.is_unix())?;
     match socket.connect(&server) {
         Err(error) if error.raw_os_error() != Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => return Err(error),
         _ => socket.set_nonblocking(true)?,
     }
-    if domain != Domain::UNIX {
+    if !server.is_unix() {
         socket.set_tcp_nodelay(true)?;
     }
     Ok(TcpStream::from_std(socket.into()))

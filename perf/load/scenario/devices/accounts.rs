@@ -29,13 +29,13 @@ pub(super) fn make(common: &Common, arguments: &DeviceArgs, run: u32) -> Result<
     let is_relay = common.kind == Kind::Aep;
     let each = u64::from(arguments.desktops + arguments.phones);
     let account = |number: u32| {
-        let mut target = Target::new(&common.target, common.kind)?;
+        let first = u64::from(number) * each;
+        let mut target = Target::new(&common.target, common.kind)?.with_sources(&common.source, first as usize)?;
         if is_relay {
             let name = format!("load-{run:08x}-{number}");
             command(arguments, &["account", "add", &name])?;
             target = target.with_token(command(arguments, &["token", "issue", &name])?);
         }
-        let first = u64::from(number) * each;
         let devices = (first..first + each).map(|device| format!("{run:08x}-0000-4000-8000-{device:012x}")).collect();
         Ok(Account { target, devices })
     };

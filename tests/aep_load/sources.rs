@@ -1,0 +1,60 @@
+//! `--source`: connections start from the given addresses in rotation.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{Receiver, channel};
+use std::thread;
+
+use crate::support::Relay;
+use crate::{aep_load, run};
+
+/// Starts a proxy to `relay`. Returns its address, and a channel that gets each client's IP address.
+fn recording_proxy(relay: SocketAddr) -> (SocketAddr, Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, (record, clients)) = (listener.local_addr().unwrap(), channel());
+    thread::spawn(move || {
+        while let Ok((client, from)) = listener.accept() {
+            record.send(from.ip().to_string()).unwrap();
+            let server = TcpStream::connect(relay).unwrap();
+            for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                thread::spawn(move || {
+                    let _may_be_reset = io::copy(&mut from, &mut to);
+                    to.shutdown(Shutdown::Write)
+                });
+            }
+        }
+    });
+    (address, clients)
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux has all of 127.0.0.0/8 on its loopback interface")]
+fn connections_are_spread_evenly_over_the_source_addresses() {
+    let relay = Relay::plain();
+    let (proxy, clients) = recording_proxy(relay.address());
+    let arguments = "fanout --consumers 30 --binding mix --publishers 3 --events 6 \
+                     --source 127.0.0.2,127.0.0.3 --source 127.0.0.4";
+    let (status, report, stderr) = run(&mut aep_load(&arguments.split(' ').collect::<Vec<_>>(), proxy, "aep"));
+    assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &180.into()), "{stderr}{report:#}");
+    let mut counts = BTreeMap::<String, u32>::new();
+    clients.try_iter().for_each(|client| *counts.entry(client).or_default() += 1);
+    assert_eq!(counts.keys().collect::<Vec<_>>(), ["127.0.0.2", "127.0.0.3", "127.0.0.4"]);
+    let (least, most) = (counts.values().min().unwrap(), counts.values().max().unwrap());
+    assert!(*least >= 11 && most - least <= 1, "{counts:?}");
+}
+
+#[test]
+fn an_unusable_source_address_is_reported_before_the_run() {
+    let relay = Relay::plain();
+    // 192.0.2.1 is reserved for documentation, so binding to it fails and nothing is sent.
+    for (source, error) in [
+        ("127.0.0.1,192.0.2.1", "--source 192.0.2.1: cannot bind to this address"),
+        ("::1", "use addresses of the same IP version"),
+        ("localhost", "invalid IP address"),
+    ] {
+        let (status, _, stderr) = run(&mut aep_load(&["ingest", "--source", source], relay.address(), "aep"));
+        assert_eq!(status, Some(2), "{source}: {stderr}");
+        assert!(stderr.contains(error), "{source}: {stderr}");
+    }
+}
