@@ -19,7 +19,7 @@ use memchr::memmem;
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
-use socket::{BareSocket, push_text, upgrade};
+use socket::{BareSocket, push_text, take_frame, upgrade};
 
 /// Baseline server for device relay benchmarks. Forwards WebSocket frames between paired connections.
 #[derive(Debug, Parser)]
@@ -172,12 +172,10 @@ impl Forwarder {
             used = end + 4;
         }
         self.frames.clear();
-        while let Some((start, end)) = frame(&input[used..]) {
-            let (head, payload) = input[used..used + end].split_at_mut(start);
-            unmask(payload, [head[start - 4], head[start - 3], head[start - 2], head[start - 1]]);
-            used += end;
+        while let Some((first_byte, payload, length)) = take_frame(&mut input[used..]) {
+            used += length;
             // Ignore control frames. A close is followed by the end of the stream.
-            if head[0] & 0x08 != 0 {
+            if first_byte & 0x08 != 0 {
                 continue;
             }
             if device.stage == Stage::Registering {
@@ -216,27 +214,6 @@ impl Forwarder {
         }
         group.push((index, desktop.is_some()));
     }
-}
-
-/// Returns the payload range of the first frame, if the frame is complete.
-fn frame(input: &[u8]) -> Option<(usize, usize)> {
-    let short = usize::from(input.get(1)? & 0x7f);
-    let (start, length) = match short {
-        126 => (8, usize::from(u16::from_be_bytes(input.get(2..4)?.try_into().ok()?))),
-        127 => (14, usize::try_from(u64::from_be_bytes(input.get(2..10)?.try_into().ok()?)).ok()?),
-        _ => (6, short),
-    };
-    (input.len() >= start + length).then_some((start, start + length))
-}
-
-fn unmask(payload: &mut [u8], mask: [u8; 4]) {
-    let wide = u32::from_ne_bytes(mask);
-    let mut words = payload.chunks_exact_mut(4);
-    for word in &mut words {
-        let unmasked = u32::from_ne_bytes([word[0], word[1], word[2], word[3]]) ^ wide;
-        word.copy_from_slice(&unmasked.to_ne_bytes());
-    }
-    words.into_remainder().iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
 }
 
 /// Returns the bytes from the end of `name` to the next quotation mark.

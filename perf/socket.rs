@@ -69,3 +69,33 @@ pub(crate) fn push_text(out: &mut Vec<u8>, text: &[u8]) {
     }
     out.extend_from_slice(text);
 }
+
+/// Unmasks the client's frame at the start of `input`, if it is complete. Returns its first byte, its payload and its
+/// length.
+pub(crate) fn take_frame(input: &mut [u8]) -> Option<(u8, &[u8], usize)> {
+    let (start, end) = frame(input)?;
+    let (head, payload) = input[..end].split_at_mut(start);
+    unmask(payload, [head[start - 4], head[start - 3], head[start - 2], head[start - 1]]);
+    Some((head[0], payload, end))
+}
+
+/// Returns the payload range of the first frame, if the frame is complete.
+fn frame(input: &[u8]) -> Option<(usize, usize)> {
+    let short = usize::from(input.get(1)? & 0x7f);
+    let (start, length) = match short {
+        126 => (8, usize::from(u16::from_be_bytes(input.get(2..4)?.try_into().ok()?))),
+        127 => (14, usize::try_from(u64::from_be_bytes(input.get(2..10)?.try_into().ok()?)).ok()?),
+        _ => (6, short),
+    };
+    (input.len() >= start + length).then_some((start, start + length))
+}
+
+fn unmask(payload: &mut [u8], mask: [u8; 4]) {
+    let wide = u32::from_ne_bytes(mask);
+    let mut words = payload.chunks_exact_mut(4);
+    for word in &mut words {
+        let unmasked = u32::from_ne_bytes([word[0], word[1], word[2], word[3]]) ^ wide;
+        word.copy_from_slice(&unmasked.to_ne_bytes());
+    }
+    words.into_remainder().iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
+}

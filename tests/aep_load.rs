@@ -316,6 +316,26 @@ fn a_server_that_is_absent_or_refuses_is_said_so() {
 }
 
 #[test]
+fn the_bare_loop_delivers_broadcasts_and_single_sessions_over_every_transport() {
+    /// Stops the server even if an assertion fails.
+    struct Bare(Child);
+    impl Drop for Bare {
+        fn drop(&mut self) {
+            let _may_have_exited = self.0.kill().and_then(|()| self.0.wait());
+        }
+    }
+    let mut bare = Bare(Command::new(env!("CARGO_BIN_EXE_aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
+    let startup = BufReader::new(bare.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let address = startup.rsplit('/').next().unwrap().parse().unwrap();
+    for (filter, publish, delivered) in [("one", "http", 60), ("2", "ws", 120), ("all", "http", 360)] {
+        let fleet = "fanout --consumers 6 --sessions 6 --binding mix --publishers 2 --events 60 --batch 10";
+        let arguments: Vec<_> = fleet.split(' ').chain(["--filter", filter, "--publish", publish]).collect();
+        let (status, report, stderr) = run(&mut aep_load(&arguments, address, "bare"));
+        assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &delivered.into()), "{stderr}{report:#}");
+    }
+}
+
+#[test]
 fn a_server_that_loses_events_is_faulty() {
     let server = forgetful_server();
     let arguments = ["fanout", "--consumers", "2", "--events", "5", "--patience", "100ms"];

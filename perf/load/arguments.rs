@@ -85,7 +85,7 @@ pub(crate) enum Kind {
     /// The AEP reference relay, which runs on Node.js
     #[value(alias = "node")]
     Reference,
-    /// A baseline server (aep-bare or aep-forward), which has no filters or hello handshake
+    /// A baseline server (aep-bare or aep-forward), which has no hello handshake and filters only by session
     Bare,
     /// nginx with nchan: one channel, `/pub/load` and `/sub/load`
     Nchan,

@@ -368,14 +368,19 @@ impl Target {
         }
         if subscription.websocket {
             let (greeting, awaited) = if self.is_relay() { subscription.greeting() } else { (Vec::new(), 0) };
-            let path = if self.kind == Kind::Nchan { "/sub/load" } else { "/socket" };
+            let path = match self.kind {
+                Kind::Nchan => "/sub/load".to_owned(),
+                Kind::Bare => format!("/socket{}", subscription.baseline_query()),
+                _ => "/socket".to_owned(),
+            };
             let offer = if subscription.compress { DEFLATE_OFFER } else { "" };
-            return (self.upgrade(path, offer), Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, awaited)));
+            return (self.upgrade(&path, offer), Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, awaited)));
         }
         let path = match self.kind {
             Kind::Nchan => "/sub/load".to_owned(),
             Kind::Sessions => session_path(subscription.session.unwrap_or_default()),
-            Kind::Bare => format!("/stream{}", if subscription.from.is_some() { "?from=all" } else { "" }),
+            Kind::Bare if subscription.from.is_some() => "/stream?from=all".to_owned(),
+            Kind::Bare => format!("/stream{}", subscription.baseline_query()),
             Kind::Reference => subscription.path(Some(MARKER_SESSION)),
             _ => subscription.path(None),
         };
@@ -402,7 +407,13 @@ impl Target {
                 let decoder = Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, greeting, 1));
                 Ok(Some((self.upgrade("/socket", ""), decoder)))
             }
-            _ => Err(Failure::Usage("--publish ws requires an AEP relay; use --publish http".into())),
+            (Kind::Bare, Publishing::Ws) => {
+                let decoder = Decoder::WebSocket(WebSocket::new(WEBSOCKET_KEY, vec![PING.to_owned()], 1));
+                Ok(Some((self.upgrade("/publish", ""), decoder)))
+            }
+            _ => Err(Failure::Usage(
+                "--publish ws requires an AEP relay or a baseline server; use --publish http".into(),
+            )),
         }
     }
 
@@ -542,6 +553,12 @@ impl Subscription<'_> {
             .filter_map(|(name, value)| value.map(|value| format!("{name}={}", percent_encoded(&value))))
             .collect();
         if query.is_empty() { "/stream".into() } else { format!("/stream?{}", query.join("&")) }
+    }
+
+    /// Returns the query that tells a baseline server which sessions to send. It is empty for all sessions.
+    fn baseline_query(&self) -> String {
+        let filter = self.filters.first().filter(|_| self.follows.count < self.follows.of);
+        filter.map_or(String::new(), |filter| format!("?filter={}", percent_encoded(filter)))
     }
 
     /// Returns the `hello` and `subscribe` messages, and the number of `subscribed` replies to expect.

@@ -1,4 +1,6 @@
 // The least that Bun can do for a fan-out: `server.publish` of each posted line to every WebSocket, without parsing it.
+// For a fleet, a WebSocket at /publish sends events. Each is parsed and published to its session's topic, to which a
+// consumer subscribes with its `filter` parameter.
 // Usage: [COMPRESSOR=shared|dedicated] bun bun.mjs PORT [CERT KEY]
 // `shared` compresses each message without history. `dedicated` keeps a deflate stream for each connection.
 import { argv, env, file, serve } from "bun";
@@ -6,13 +8,13 @@ import { argv, env, file, serve } from "bun";
 const [port, cert, key] = argv.slice(2);
 const compressor = env.COMPRESSOR === "shared" || env.COMPRESSOR === "dedicated" ? env.COMPRESSOR : undefined;
 
-serve({
+const listener = serve({
   hostname: "127.0.0.1",
   port: Number(port),
   tls: cert ? { cert: file(cert), key: file(key) } : undefined,
   /**
    * @param {Request} request
-   * @param {import("bun").Server<undefined>} server
+   * @param {import("bun").Server<string[]>} server
    * @returns {Promise<Response | undefined>}
    */
   async fetch(request, server) {
@@ -21,14 +23,25 @@ serve({
       for (const event of events) server.publish("load", event, compressor !== undefined);
       return Response.json({ accepted: events.length }, { status: 202 });
     }
-    return server.upgrade(request) ? undefined : Response.json({ ok: true });
+    const { pathname, searchParams } = new URL(request.url);
+    /** @type {string[]} */
+    const topics = pathname === "/publish" ? [] : (JSON.parse(searchParams.get("filter") ?? "{}").session ?? ["load"]);
+    return server.upgrade(request, { data: topics }) ? undefined : Response.json({ ok: true });
   },
   websocket: {
     perMessageDeflate: compressor ? { compress: compressor, decompress: "shared" } : false,
-    /** @param {import("bun").ServerWebSocket} socket */
+    /** @param {import("bun").ServerWebSocket<string[]>} socket */
     open(socket) {
-      socket.subscribe("load");
+      for (const topic of socket.data) socket.subscribe(topic);
     },
-    message() {},
+    /**
+     * @param {import("bun").ServerWebSocket<string[]>} socket
+     * @param {string | Buffer} text
+     */
+    message(socket, text) {
+      const message = JSON.parse(text.toString());
+      if (message.type === "ping") socket.send('{"type":"pong","t":0}');
+      else listener.publish(message.session, text);
+    },
   },
 });
