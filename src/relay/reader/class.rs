@@ -112,7 +112,7 @@ impl Class {
     /// Compacts the log records whose frames every member has sent.
     fn compact_log(&mut self, out: &dyn Outbox) {
         let Some(log) = &mut self.log else { return };
-        if log.needs_compaction() {
+        if log.needs_compaction(self.group.members().len()) {
             let most = self.group.members().iter().map(|member| out.queued_bytes(member.conn)).max().unwrap_or(0);
             // Queued bytes from other sources only make the log keep more records than needed.
             log.compact(self.group.bytes().saturating_sub(most as u64));

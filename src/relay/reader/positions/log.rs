@@ -20,7 +20,10 @@ use std::ops::Range;
 use crate::base::footprint;
 use crate::relay::event::Position;
 
-/// The smallest log that is compacted. It is small in tests, so that the simulation reaches it.
+/// A log is compacted from this many records per connection, so that the log of a single consumer stays small.
+const RECORDS_PER_CONNECTION: usize = 4;
+/// The smallest log that is compacted if it has many connections. It is small in tests, so that the simulation reaches
+/// it.
 const COMPACTION_RECORDS_MIN: usize = if cfg!(test) { 8 } else { 128 };
 
 /// The order of a position in its log.
@@ -45,21 +48,15 @@ pub struct PositionLog<K> {
     compacted: HashMap<K, (LogOrder, Position)>,
     adopted: u64,
     keys_max: usize,
-    /// The number of records at which the next compaction is due.
-    compact_at: usize,
+    /// The number of records that the last compaction left.
+    uncompacted: usize,
 }
 
 impl<K: Hash + Ord + Clone> PositionLog<K> {
     /// Creates an empty log that retains at least the latest `keys_max` keys.
     #[must_use]
     pub fn new(keys_max: usize) -> Self {
-        Self {
-            records: VecDeque::new(),
-            compacted: HashMap::new(),
-            adopted: 0,
-            keys_max,
-            compact_at: COMPACTION_RECORDS_MIN,
-        }
+        Self { records: VecDeque::new(), compacted: HashMap::new(), adopted: 0, keys_max, uncompacted: 0 }
     }
 
     /// Records that the bytes `frame` of the stream hold the event at `position`.
@@ -68,9 +65,11 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         self.records.push_back(Record { frame, key, position });
     }
 
+    /// Returns whether it is time to check how far the log's `connections` have got, and to compact it.
     #[must_use]
-    pub fn needs_compaction(&self) -> bool {
-        self.records.len() >= self.compact_at
+    pub fn needs_compaction(&self, connections: usize) -> bool {
+        let least = COMPACTION_RECORDS_MIN.min(RECORDS_PER_CONNECTION * connections.max(1));
+        self.records.len() >= least.max(2 * self.uncompacted)
     }
 
     /// Returns the memory used in bytes, excluding what the keys point to.
@@ -84,10 +83,13 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
     pub fn compact(&mut self, offset: u64) {
         while self.records.front().is_some_and(|record| record.frame.end <= offset) {
             let Some(Record { frame, key, position }) = self.records.pop_front() else { break };
-            self.compact_one(LogOrder { end: frame.end, adopted: 0 }, key, position);
+            let is_superseded = self.records.front().is_some_and(|next| next.frame.end <= offset && next.key == key);
+            if !is_superseded {
+                self.compact_one(LogOrder { end: frame.end, adopted: 0 }, key, position);
+            }
         }
         self.records.shrink_to(COMPACTION_RECORDS_MIN.max(4 * self.records.len()));
-        self.compact_at = COMPACTION_RECORDS_MIN.max(2 * self.records.len());
+        self.uncompacted = self.records.len();
     }
 
     fn compact_one(&mut self, when: LogOrder, key: K, position: Position) {
@@ -176,19 +178,32 @@ mod tests {
     }
 
     #[test]
+    fn the_log_of_one_connection_that_keeps_up_stays_small() {
+        let mut log = PositionLog::new(10);
+        for seq in 0..100 {
+            log.push(seq * 10..seq * 10 + 10, "a", at(seq));
+            if log.needs_compaction(1) {
+                log.compact(seq * 10);
+            }
+            assert!(log.records.len() < RECORDS_PER_CONNECTION, "{} records", log.records.len());
+            assert_eq!(log.sent_positions(0, seq * 10).get("a").map(|(_, at)| at.seq), seq.checked_sub(1));
+        }
+    }
+
+    #[test]
     fn compaction_is_due_only_after_the_log_doubles() {
         let mut log = PositionLog::new(4);
         let mut looks = Vec::new();
         for end in 1..=1000 {
             log.push(end - 1..end, "a", at(end));
-            if log.needs_compaction() {
+            if log.needs_compaction(1000) {
                 looks.push(end);
                 log.compact(0);
             }
         }
         assert_eq!(looks, [8, 16, 32, 64, 128, 256, 512]);
         log.compact(u64::MAX);
-        assert_eq!((log.records.len(), log.needs_compaction()), (0, false));
+        assert_eq!((log.records.len(), log.needs_compaction(1000)), (0, false));
         assert_eq!(log.sent_positions(0, u64::MAX), HashMap::from([("a", pushed(1000, 1000))]));
     }
 

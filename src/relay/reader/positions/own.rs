@@ -56,7 +56,7 @@ impl OwnPositions {
     /// Compacts the log if that is due. All logged frames must have been pushed, and at most `queued` bytes be unsent.
     /// Returns the memory used before and after.
     pub fn compact(&mut self, queued: impl FnOnce() -> usize) -> (usize, usize) {
-        if self.log.needs_compaction() {
+        if self.log.needs_compaction(1) {
             // Queued bytes from other sources only make the log keep more records than needed.
             self.log.compact(self.pushed.saturating_sub(queued() as u64));
         }
