@@ -26,8 +26,10 @@ use crate::engine::service::{Admits, CoreId, GROUPS, Group, Mail, Undone};
 /// A lane's unprocessed bytes, by backpressure group.
 pub(in crate::engine) type Depths = [AtomicUsize; GROUPS];
 
-/// The part of a core's mailbox that other threads see: its lane depths and its sleep state.
+/// The part of a core's mailbox that other threads see: its lane depths and its sleep state. It is aligned so that
+/// neighbouring cores do not write to the same cache line.
 #[derive(Debug)]
+#[repr(align(128))]
 pub(in crate::engine) struct Inbox {
     waker: Waker,
     sleeping: AtomicBool,
