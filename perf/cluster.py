@@ -199,6 +199,7 @@ def print_sizing(figures: Figures) -> None:
         f"{reading:.1f} µs for a relay to read\nan event, and in NATS {storing:.1f} µs per event plus "
         f"{per_relay:.1f} µs per relay. Each relay has 8 cores at half load, 5 Gbit/s to\nspare and at most "
         "100,000 connections. The publishing ceiling allows one core for NATS and one for a relay's reading.\n"
+        "It subtracts the heartbeat that each relay writes every second.\n"
     )
     print("| Consumers | Events/s each | Relays | First limit on a relay | Publishing ceiling, events/s | Set by |")
     print("|---|---|---|---|---|---|")
@@ -211,7 +212,9 @@ def print_sizing(figures: Figures) -> None:
             )
             relays = math.ceil(needed)
             cost, bottleneck = max((storing + relays * per_relay, "NATS"), (reading, "relay"))
-            print(f"| {consumers:,} | {rate} | {relays} | {limit} | {round(1e6 / cost, -2):,.0f} | {bottleneck} |")
+            ceiling = 1e6 / cost - relays
+            ceiling = round(ceiling, -2 if ceiling >= 1000 else -1)
+            print(f"| {consumers:,} | {rate} | {relays} | {limit} | {ceiling:,.0f} | {bottleneck} |")
 
 
 def main() -> None:
